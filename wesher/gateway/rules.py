@@ -22,13 +22,16 @@ from wesher.guests import GUESTS_INTERFACE, Guest
 
 TABLE: Final = "wesher"
 
-_OTHER_PORTS: Final = (
-    "meta l4proto { tcp, udp } meta l4proto . th sport != { tcp . 665-1023 } ",
-    " to :61000-65535",
+_SOURCE_PORTS: Final = (
+    ("meta l4proto udp ", " to :61000-65535"),
+    ("tcp sport != 665-1023 ", " to :61000-65535"),
+    ("", ""),
 )
-"""A condition and an end for rules that give packets the address of this node. If a packet kept the port of a service
-here, others' packets for the service would go to the sender of this packet (CVE-2021-3773). A NAS accepts a connection
-for NFS only from the TCP ports that are left out. This node's own connections have ports below 61000."""
+"""The match and the port range of each masquerade rule, in order. If a packet kept the port of a service here, others'
+packets for the service would go to the sender of this packet (CVE-2021-3773). A NAS accepts a connection for NFS only
+from the TCP ports that are left out. This node's own connections have ports below 61000.
+
+TCP and UDP have a rule each, because Linux 7 rejects what nft 1.0.6 generates for `meta l4proto . th sport`."""
 
 
 class Overlay(NamedTuple):
@@ -125,7 +128,7 @@ def _list_crossing(closed_interfaces: Sequence[str]) -> Iterator[str]:
 
 
 def _list_leaving(family: str, forwarding: Forwarding) -> Iterator[str]:
-    for condition, ports in (_OTHER_PORTS, ("", "")):
+    for condition, ports in _SOURCE_PORTS:
         for interface, _, networks in forwarding.overlays:
             if networks:
                 target = f"ct original {family} daddr {_make_set(networks)}"

@@ -46,10 +46,12 @@ ip saddr . ip daddr != \
   }
   chain leaving {
     type nat hook postrouting priority srcnat
-    iifname "wgoverlay" meta l4proto { tcp, udp } meta l4proto . th sport != { tcp . 665-1023 } \
+    iifname "wgoverlay" meta l4proto udp \
 ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
-    iifname "wesher-guests" meta l4proto { tcp, udp } meta l4proto . th sport != { tcp . 665-1023 } \
-masquerade to :61000-65535
+    iifname "wesher-guests" meta l4proto udp masquerade to :61000-65535
+    iifname "wgoverlay" tcp sport != 665-1023 \
+ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
+    iifname "wesher-guests" tcp sport != 665-1023 masquerade to :61000-65535
     iifname "wgoverlay" ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade
     iifname "wesher-guests" masquerade
   }
