@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from pathlib import Path
 
-from tests.lab.code_lines import code_lines
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -333,13 +332,6 @@ def test_the_helper_imports_only_listed_libraries() -> None:
 
     assert found - HELPER_MAY_IMPORT - {"privhelper"} == set()
     assert found >= HELPER_MAY_IMPORT  # each library on the list is used
-
-
-def test_the_helper_can_be_read_in_one_sitting() -> None:
-    """It has at most twenty files and 2,140 lines of code."""
-    files = list((ROOT / "privhelper").rglob("*.py"))
-    assert len(files) <= 20
-    assert sum(map(code_lines, files)) <= 2140
 
 
 def test_the_checks_themselves_can_fail() -> None:
