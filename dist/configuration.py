@@ -60,8 +60,7 @@ An option takes effect when its process starts again. The last column of each ta
 The helper gives its options to the agent. If the agent is started with one of them too, both must have the same \
 value.
 
-If wesher runs as one command or as `wesher-launcher`, a restart applies all options. \
-[Services](services.md) explains these layouts.
+If wesher runs as one command, a restart applies all options.
 """
 
 _NEEDS_DROP_IN: Final = "A service also needs the [drop-in](services.md#options-that-need-a-drop-in)"

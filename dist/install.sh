@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# sudo dist/install.sh [--prefix P] [--launcher] [--take-over]: install this checkout or release on Debian 12 or 13, and
+# sudo dist/install.sh [--prefix P] [--take-over]: install this checkout or release on Debian 12 or 13, and
 # restart the services that run. A second run changes nothing, or repairs what an interrupted run has left.
 #
 #   PREFIX/lib/wesher/VERSION    the files of a version, which never change (dist/tree.sh)
@@ -7,7 +7,6 @@
 #   PREFIX/bin/wesher, -privhelper    links to the programs in `current`
 #   units, manual pages, completions  copies of the files in the version's directory `outside`
 #
-# --launcher    run agent and helper in one service, wesher-launcher.service, and not in two
 # --take-over   replace an installed Go wesher, and continue as a member of its mesh (dist/take-over.sh)
 set -euo pipefail
 # shellcheck source=dist/tree.sh
@@ -16,16 +15,15 @@ source "$(dirname "${BASH_SOURCE[0]}")/tree.sh"
 source "$checkout/dist/services.sh"
 export LC_ALL=C.UTF-8
 
-prefix=/usr/local launcher='' take_over='' changed=''
+prefix=/usr/local take_over='' changed=''
 
 read_arguments() {
   while (($#)); do
     case $1 in
       --prefix=*) prefix=${1#*=} ;;
       --prefix) prefix=${2-} && shift ;;
-      --launcher) launcher=yes ;;
       --take-over) take_over=yes ;;
-      *) fail "usage: sudo $0 [--prefix P] [--launcher] [--take-over]" ;;
+      *) fail "usage: sudo $0 [--prefix P] [--take-over]" ;;
     esac
     shift || break
   done
@@ -144,8 +142,6 @@ put_outside() {
       share/*) put "$tree/outside/$file" "$prefix/$file" ;;
     esac
   done < <(cd "$tree/outside" && find . -type f -printf '%P\n' | sort) >"$work/files"
-  has_wireguard || put "$tree/outside/share/doc/wesher/examples/launcher-userspace.conf" \
-    /etc/systemd/system/wesher-launcher.service.d/launcher-userspace.conf >>"$work/files"
   if [[ -e $lib/files ]]; then
     sort "$work/files" | comm -13 - <(sort "$lib/files") | while read -r file; do rm -f "$file"; done
   fi
@@ -195,33 +191,15 @@ remove_old_versions() {
 
 # --- services
 
-# With --launcher, wesher-launcher.service replaces wesher.service and its helper. Instances do not change.
-choose_layout() {
-  local running enabled pair=(wesher-privhelper.{service,socket} wesher.service wesher-wireguard-go.service)
-  [[ $launcher ]] && has_systemd || return 0
-  running=$(active wesher.service)
-  enabled=$(systemctl is-enabled wesher.service 2>/dev/null || true)
-  if [[ ! $running && $enabled != enabled* ]]; then
-    systemctl --quiet disable --now wesher-wireguard-go.service # an earlier run may have started it
-    return 0
-  fi
-  say "wesher.service and its helper give way to wesher-launcher.service: tunnels are down for a moment"
-  systemctl stop "${pair[@]}"
-  systemctl --quiet disable "${pair[@]}"
-  [[ $enabled != enabled* ]] || systemctl --quiet enable wesher-launcher.service
-  [[ ! $running ]] || restart wesher-launcher.service || status=1
-}
-
 say_what_next() {
-  local unit=wesher program=wesher
+  local program=wesher
   [[ $(command -v wesher) -ef $prefix/bin/wesher ]] || program=$prefix/bin/wesher
-  [[ ! $launcher ]] || unit=wesher-launcher
-  if ! has_systemd || [[ $(active wesher{,-privhelper,-launcher}.service 'wesher*@*.service') ]]; then
+  if ! has_systemd || [[ $(active wesher{,-privhelper}.service 'wesher*@*.service') ]]; then
     return
   fi
   cat <<TEXT
-Next, on the first node of a mesh:   sudo systemctl enable --now $unit && sudo $program invite
-On every other one:                  sudo $program join$([[ $unit == wesher ]] || echo " --unit $unit")
+Next, on the first node of a mesh:   sudo systemctl enable --now wesher && sudo $program invite
+On every other one:                  sudo $program join
 This asks for the token that the first one has printed.
 TEXT
 }
@@ -247,9 +225,8 @@ main() {
   fi
   rm "$lib/pending"
   remove_old_versions
-  if [[ ! $launcher ]]; then use_wireguard_go "enable $([[ $take_over ]] || echo --now)"; fi
-  [[ ! $take_over ]] || "$tree/take-over.sh" ${launcher:+--launcher} || status=1
-  choose_layout
+  use_wireguard_go "enable $([[ $take_over ]] || echo --now)"
+  [[ ! $take_over ]] || "$tree/take-over.sh" || status=1
   say_what_next
   exit "$status"
 }

@@ -8,10 +8,9 @@ has_systemd() { [[ -d /run/systemd/system ]]; }
 has_wireguard() { [[ -d /sys/module/wireguard ]] || modprobe --quiet --dry-run wireguard 2>/dev/null; }
 
 # If the kernel has no WireGuard, start wireguard-go with $1, which is `enable --now`, or `enable` as long as another
-# program has the interface. wesher-launcher.service starts it by itself.
+# program has the interface.
 use_wireguard_go() {
-  local launcher=wesher-launcher.service
-  if has_wireguard || ! has_systemd || systemctl --quiet is-enabled "$launcher" || systemctl --quiet is-active "$launcher"; then
+  if has_wireguard || ! has_systemd; then
     return 0
   fi
   if ! command -v wireguard-go >/dev/null; then
@@ -59,7 +58,6 @@ follow_installed() {
   systemctl daemon-reload
   for unit in $(active 'wesher*.service'); do
     [[ $unit == wesher-wireguard-go* ]] || is_not_ours "$unit" || units+=("$unit")
-    [[ $unit != wesher-launcher* ]] || say "$unit is restarted, and in it both halves: tunnels are down for a moment"
     [[ $unit != wesher-privhelper* ]] || say "$unit is restarted: tunnels stay up"
   done
   ((!${#units[@]})) || restart "${units[@]}"
@@ -76,8 +74,7 @@ end_services() {
   has_systemd || return 0
   mapfile -t helpers < <(active wesher-privhelper.{service,socket} 'wesher-privhelper@*'.{service,socket})
   ((!${#helpers[@]})) || systemctl stop "${helpers[@]}"
-  for unit in $(active wesher.service 'wesher@*.service' wesher-launcher.service 'wesher-launcher@*.service') \
-    $(active 'wesher-wireguard-go*.service' wesher-gateway.service); do
+  for unit in $(active wesher.service 'wesher@*.service') $(active 'wesher-wireguard-go*.service' wesher-gateway.service); do
     is_not_ours "$unit" || systemctl stop "$unit"
   done
   # otherwise systemd would still list a failed service after its removal
@@ -100,7 +97,7 @@ is_not_ours() {
 # Print the enabled units of wesher, with instances. The links in /etc/systemd/system show them.
 enabled_units() {
   find /etc/systemd/system -path '*.wants/*' \( -name 'wesher.service' -o -name 'wesher@*.service' \
-    -o -name 'wesher-launcher*.service' -o -name 'wesher-privhelper*' -o -name 'wesher-wireguard-go*.service' \) \
+    -o -name 'wesher-privhelper*' -o -name 'wesher-wireguard-go*.service' \) \
     -printf '%f\n' | sort -u
 }
 

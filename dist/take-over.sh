@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# take-over.sh [--launcher]: replace an installed Go wesher, and continue as a member of its mesh. With --launcher,
-# agent and helper run in one service. `--back` restores the Go wesher, and `--list` prints its files. install.sh also
-# uses `--check`, which finds obstacles, and `--aside`, which only renames the files.
+# take-over.sh: replace an installed Go wesher, and continue as a member of its mesh. `--back` restores the Go wesher,
+# and `--list` prints its files. install.sh also uses `--check`, which finds obstacles, and `--aside`, which only renames
+# the files.
 #
 # Both programs have the same options, variables (/etc/default/wesher), state file, hosts lines, interface and protocol.
 # So nothing must be converted. But the Go wesher's unit has the same name, and its program may be found first in PATH.
@@ -140,10 +140,10 @@ move_aside() {
   done
 }
 
-# Stop the Go wesher, and start our unit $1 in its place.
+# Stop the Go wesher, and start our unit in its place.
 take_over() {
   local was
-  [[ $(find {/run,/usr/local/lib,/usr/lib}/systemd/system/wesher-launcher.service 2>/dev/null) ]] ||
+  [[ $(find {/run,/usr/local/lib,/usr/lib}/systemd/system/wesher-privhelper.service 2>/dev/null) ]] ||
     fail "this wesher is not installed yet: sudo dist/install.sh --take-over does both; nothing has been changed"
   move_aside
   [[ -e $note ]] || return 0
@@ -154,7 +154,7 @@ take_over() {
   systemctl --quiet disable wesher.service
   warn_of_key
   # shellcheck disable=SC2086 # two words
-  turn "$1" $was
+  turn wesher.service $was
 }
 
 # Print the name of the interface. Like systemd, use the last value in the file, with or without quotes.
@@ -223,13 +223,10 @@ give_back() {
   rm -f "$note"
 }
 end_ours() {
-  local unit was='' state
-  for unit in wesher.service wesher-launcher.service; do
-    [[ $was == *yes* ]] || was=$(turned "$unit")
-  done
-  take_note "$was"
-  for unit in wesher.service wesher-launcher.service; do systemctl --quiet disable "$unit" 2>/dev/null || true; done
-  systemctl stop wesher.service wesher-launcher.service wesher-{privhelper,wireguard-go}.service wesher-privhelper.socket
+  local state
+  take_note "$(turned wesher.service)"
+  systemctl --quiet disable wesher.service 2>/dev/null || true
+  systemctl stop wesher.service wesher-{privhelper,wireguard-go}.service wesher-privhelper.socket
   # a killed helper has left routes that lead nowhere, and the Go wesher does not replace them
   "$(dirname "$0")/bin/wesher" leave --interface "$(interface_name)" >/dev/null 2>&1 || true
   state=/var/lib/wesher/$(interface_name).json
@@ -244,13 +241,12 @@ list() {
 main() {
   ((EUID == 0)) || fail "it changes units, so run it as root: sudo $0"
   case $* in
-    '') take_over wesher.service ;;
-    --launcher) take_over wesher-launcher.service ;;
+    '') take_over ;;
     --back) give_back ;;
     --list) list ;;
     --check) check ;;
     --aside) move_aside ;;
-    *) fail "usage: sudo $0 [--launcher | --back | --list]" ;;
+    *) fail "usage: sudo $0 [--back | --list]" ;;
   esac
 }
 main "$@"

@@ -37,7 +37,7 @@ def test_an_installation_starts_no_service_and_names_the_next_commands(fresh: Ma
     assert done.status == 0, done
     assert "systemctl enable --now wesher" in done.out + done.err
     assert f"v{NOW}" == fresh.run_ok("wesher", "--version").strip()
-    for unit in (*PAIR, "wesher-launcher.service", "wesher-privhelper.socket"):
+    for unit in (*PAIR, "wesher-privhelper.socket"):
         assert fresh.run("systemctl", "is-active", unit).out == "inactive\n"
         assert fresh.run("systemctl", "is-enabled", unit).out in ("disabled\n", "indirect\n")  # indirect: has Also=
 
@@ -67,7 +67,7 @@ def test_systemd_accepts_the_installed_units(installed: Machine, way: Way) -> No
     assert len(units) > 4
     done = installed.run("systemd-analyze", "verify", "--man=no", *(unit for unit in units if "@" not in unit))
     assert (done.status, done.err) == (0, "")
-    for unit in ("wesher", "wesher-privhelper", "wesher-launcher"):
+    for unit in ("wesher", "wesher-privhelper"):
         program = installed.run_ok("systemctl", "show", "--property", "ExecStart", "--value", unit)
         assert f"path={way.prefix}/bin/wesher" in program
 

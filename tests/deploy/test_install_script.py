@@ -181,7 +181,7 @@ def test_a_start_command_ends_with_an_error_and_the_service_starts_when_it_can(m
 
 def test_systemd_does_not_limit_the_number_of_starts(machine: Machine) -> None:
     """Its default limit is five starts in ten seconds. After that, the agent would have no socket."""
-    units = (HELPER, AGENT, "wesher-wireguard-go.service", "wesher-launcher.service", "wesher-privhelper.socket")
+    units = (HELPER, AGENT, "wesher-wireguard-go.service", "wesher-privhelper.socket")
     for unit in units:
         limit = machine.run_ok("systemctl", "show", "--property=StartLimitIntervalUSec", "--value", unit).strip()
         assert limit == "0", unit
@@ -197,17 +197,11 @@ def test_the_journal_has_the_reason_if_wireguard_go_cannot_start(machine: Machin
 
 
 def test_a_check_of_a_unit_reports_problems_between_systemd_and_the_program(machine: Machine) -> None:
-    """systemd cannot open the hosts file for the helper. And the launcher's unit blocks a device that the program
-    needs."""
+    """systemd cannot open the hosts file for the helper."""
     machine.run_ok("sh", "-ec", "mount --bind /etc/hosts /etc/hosts; mount -o remount,bind,ro /etc/hosts")
     done = machine.run("wesher", "check", "--unit", "wesher")
     assert done.status == 1
     assert "/etc/hosts cannot be opened (Read-only file system), and systemd hands it to the helper" in done.out
-    machine.write("/etc/default/wesher", "WESHER_WIREGUARD=userspace\n")
-    machine.run_ok("rm", "-rf", "/etc/systemd/system/wesher-launcher.service.d")
-    machine.run_ok("systemctl", "daemon-reload")
-    done = machine.run("wesher", "check", "--unit", "wesher-launcher")
-    assert (done.status, "launcher-userspace.conf" in done.out) == (1, True)
 
 
 def test_a_check_of_a_unit_uses_the_settings_that_systemd_has_loaded(machine: Machine) -> None:
@@ -236,31 +230,6 @@ def test_a_check_of_an_instance_reads_the_files_of_the_instance(machine: Machine
     output = machine.run("wesher", "check", "--unit", "wesher@lab").out
     assert "192.0.2.1 is announced" in output
     assert "given in /etc/credstore/wesher-lab.cluster-key" in output
-
-
-def test_the_launchers_service_can_replace_the_two_services(machine: Machine) -> None:
-    """It is enabled if they were, and they are disabled."""
-    start_pair(machine)
-    done = SCRIPT.install(machine, NOW, "--launcher")
-    assert done.status == 0, done
-    assert "enabled" == machine.run("systemctl", "is-enabled", "wesher-launcher").out.strip()
-    assert "disabled" == machine.run("systemctl", "is-enabled", AGENT).out.strip()
-    until(lambda: main_pid(machine, "wesher-launcher.service") > 0, 10, "it runs")
-    done = SCRIPT.install(machine, LATER)
-    assert "both halves: tunnels are down for a moment" in done.err
-
-
-@pytest.mark.guards("F-58")
-def test_root_does_not_become_the_owner_of_the_agents_files(machine: Machine) -> None:
-    """The launcher runs as root. An attacker's program with the set-user-ID bit would otherwise belong to root."""
-    start_pair(machine)
-    left = "/var/lib/wesher/left"
-    machine.run_ok("install", "-o", "wesher", "-g", "wesher", "-m", "4755", "/usr/bin/id", left)
-    done = SCRIPT.install(machine, NOW, "--launcher")
-    assert done.status == 0, done
-    until(lambda: main_pid(machine, "wesher-launcher.service") > 0, 10, "it runs")
-    owners = machine.run_ok("stat", "--format", "%U", "/var/lib/wesher", left)
-    assert owners.split() == ["wesher", "wesher"]
 
 
 @pytest.mark.guards("F-61")
@@ -446,7 +415,6 @@ def packages(machine: Machine) -> list[str]:
 UNIT = "/etc/systemd/system/wesher.service"
 
 
-@pytest.mark.parametrize("layout", [(), ("--launcher",)], ids=["pair", "launcher"])
 @pytest.mark.parametrize(
     ("path", "lines", "named"),
     [
@@ -468,7 +436,7 @@ UNIT = "/etc/systemd/system/wesher.service"
     ],
 )
 def test_a_take_over_is_refused_if_the_go_weshers_unit_has_options(
-    go_machine: Machine, layout: tuple[str, ...], path: str, lines: str, named: str
+    go_machine: Machine, path: str, lines: str, named: str
 ) -> None:
     """Otherwise they would be lost. The error names them in every form, but does not print a key. Nothing changes."""
     unit = GO_UNIT.replace("ExecStart=/usr/local/sbin/wesher", lines) if path == UNIT else f"[Service]\n{lines}\n"
@@ -476,7 +444,7 @@ def test_a_take_over_is_refused_if_the_go_weshers_unit_has_options(
     go_machine.write("/usr/local/sbin/start-mesh", "#!/bin/sh\nexec wesher --init\n", "755")
     go_machine.write(path, unit)
     before, pid = go_machine.snapshot(), main_pid(go_machine, AGENT)
-    done = SCRIPT.install(go_machine, NOW, "--take-over", *layout)
+    done = SCRIPT.install(go_machine, NOW, "--take-over")
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert named in done.err
     assert "write them into /etc/default/wesher" in done.err
@@ -552,20 +520,6 @@ def test_an_interrupted_take_over_can_continue_or_go_back(go_machine: Machine, t
         if there:
             assert go_machine.run(script).status == 0
     assert step > 5
-
-
-def test_the_launchers_service_is_enabled_only_if_the_two_services_were(machine: Machine) -> None:
-    """Otherwise a new node would begin its own mesh at the next boot. Instances for other clusters do not change."""
-    machine.run_ok("systemd-sysusers", "--inline", "u wesher-lab", "u wesher-priv-lab")
-    machine.run_ok("systemctl", "enable", "wesher@lab.service")
-    done = SCRIPT.install(machine, NOW, "--launcher")
-    assert done.status == 0, done
-    assert "disabled" == machine.run("systemctl", "is-enabled", "wesher-launcher").out.strip()
-    start_pair(machine)
-    done = SCRIPT.install(machine, NOW, "--launcher")
-    assert done.status == 0, done
-    assert "enabled" == machine.run("systemctl", "is-enabled", "wesher-launcher").out.strip()
-    assert "enabled" == machine.run("systemctl", "is-enabled", "wesher@lab").out.strip()
 
 
 def test_a_purge_with_the_wrong_prefix_changes_nothing(machine: Machine) -> None:

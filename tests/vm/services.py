@@ -21,7 +21,6 @@ UNITS: Final = Path("/run/systemd/system")
 BIN: Final = "/usr/local/bin"
 ADDRESS: Final = "192.168.77.100"
 AGENT, HELPER, SOCKET = "wesher.service", "wesher-privhelper.service", "wesher-privhelper.socket"
-LAUNCHER: Final = "wesher-launcher.service"
 
 START_LIMIT_S: Final = bound(12)
 """The units allow 90 s for a start, which is too little for an emulated machine that is busy."""

@@ -10,7 +10,6 @@ import re
 import shutil
 import signal
 import subprocess
-import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,12 +17,12 @@ from pathlib import Path
 import pytest
 
 from security.privileges.asked import cannot_ask, stopped
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, latest_handshake, managed_names, start
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start
 from tests.e2e.test_processes import descriptors, proc_status
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.owner import Owner
 from tests.vm import services
-from tests.vm.services import AGENT, HELPER, LAUNCHER, SOCKET, get_property, journal, main_pid, public_key, run
+from tests.vm.services import AGENT, HELPER, SOCKET, get_property, journal, main_pid, public_key, run
 
 pytestmark = pytest.mark.vm
 
@@ -41,7 +40,7 @@ def other_machine() -> Iterator[Node]:
         start(node)
         services.configure(join=node.address, bind_addr=services.ADDRESS)
         yield node
-        run("systemctl", "stop", AGENT, HELPER, SOCKET, LAUNCHER)
+        run("systemctl", "stop", AGENT, HELPER, SOCKET)
     assert before == Path("/etc/hosts").read_bytes()
 
 
@@ -249,25 +248,20 @@ def test_stopping_the_helper_leaves_the_mesh_and_removes_everything(peer: Node) 
 
 
 @pytest.mark.guards("F-86")
-@pytest.mark.parametrize("unit", [HELPER, LAUNCHER])
-def test_only_a_stop_of_a_unit_opens_addresses(other_machine: Node, unit: str) -> None:
+def test_only_a_stop_of_the_helper_opens_addresses(peer: Node) -> None:
     """A restart leaves each address closed, also for the moment without a helper."""
-    run("systemctl", "start", AGENT if unit == HELPER else LAUNCHER)
-    await_mesh(other_machine)
-    address = managed_names_here()[other_machine.name]
+    address = managed_names_here()[peer.name]
     monitor = services.start_program("ip", "-o", "monitor", "route")
     key = public_key()
 
-    run("systemctl", "restart", unit)
-    agent = AGENT if unit == HELPER else LAUNCHER
-    until(lambda: get_property(agent, "ActiveState") == "active", 60, "the next agent serves the tunnels that stayed")
-    await_mesh(other_machine)
+    run("systemctl", "restart", HELPER)
+    until(lambda: services.is_active(AGENT), 60, "the next agent serves the tunnels that stayed")
+    await_mesh(peer)
 
-    assert (public_key() == key) is (unit == HELPER)  # the next helper takes over its tunnels
-    assert unit == HELPER or f"{address} dev wgoverlay" in monitor.stdout_text()
+    assert public_key() == key
     assert "Deleted unreachable" not in monitor.stdout_text()
-    run("systemctl", "stop", unit)
-    assert get_property(unit, "Result") == "success"
+    run("systemctl", "stop", HELPER)
+    assert get_property(HELPER, "Result") == "success"
     until(lambda: f"Deleted unreachable {address}" in monitor.stdout_text(), 10, "the address is open")
     monitor.kill()
 
@@ -278,25 +272,8 @@ def managed_names_here() -> dict[str, str]:
     return {name: address for address, name, *_ in lines}
 
 
-@pytest.mark.nightly
-def test_the_launchers_unit_replaces_the_two_other_units(other_machine: Node) -> None:
-    """It uses the same state and key, and its processes have the same privileges as elsewhere."""
-    run("systemctl", "start", LAUNCHER)
-    until(lambda: get_property(HELPER, "ActiveState") == "inactive", 10, "the pair has given way")
-    await_mesh(other_machine)
-    assert int(proc_status(main_pid(LAUNCHER))["CapEff"], 16) == NET_ADMIN
-    assert services.warnings(LAUNCHER)[0].startswith("WARNING helper: sandbox without ")
-    run("systemctl", "reload", LAUNCHER)
-    until(lambda: services.warnings(LAUNCHER)[-1].startswith("WARNING agent: reload: "), 10, "the agent's word too")
-    run("systemctl", "stop", LAUNCHER)
-    assert get_property(LAUNCHER, "Result") == "success"
-    assert "Killing process" not in journal(LAUNCHER)
-    assert "wgoverlay" not in run("ip", "-brief", "link")
-
-
 def test_the_units_keep_the_node_key_of_a_mesh_with_an_owner(peer: Node) -> None:
-    """With the first owner, the key of the link becomes the node key, and no ping is lost. The launcher finds this key.
-    After a crash, its new link begins a new session with the other machine, which still has the former one."""
+    """With the first owner, the key of the link becomes the node key, and no ping is lost. The key outlasts a stop."""
     key, pinging = public_key(), Pinging(services.start_program, peer.name, every=0.2)
     services.configure(join=peer.address, bind_addr=services.ADDRESS, owner=Owner().option, unsigned="all")
     run("systemctl", "restart", HELPER)
@@ -308,16 +285,12 @@ def test_the_units_keep_the_node_key_of_a_mesh_with_an_owner(peer: Node) -> None
         ("wesher-priv", 0o700),
     ]
 
-    run("systemctl", "start", LAUNCHER)
+    run("systemctl", "stop", HELPER, AGENT)
+    run("systemctl", "start", AGENT)
     await_mesh(peer)
     assert public_key() == key
-    crashed = int(time.time())
-    os.kill(main_pid(LAUNCHER), signal.SIGKILL)
-    until(lambda: latest_handshake(peer, key) > crashed + 1, 8, "a new session, with the unit's pause of two seconds")
-    assert peer.ping(managed_names(peer)["guest"])
-    assert public_key() == key
 
-    run("systemctl", "stop", LAUNCHER)
+    run("systemctl", "stop", HELPER, AGENT)
     services.configure(join=peer.address, bind_addr=services.ADDRESS)
 
 

@@ -32,31 +32,25 @@ def describe_stopped_service(instance: str) -> str:
     """
     if not has_systemd():
         return ""
-    suffix = f"@{instance}" if instance else ""
-    names = [f"{name}{suffix}.service" for name in ("wesher", "wesher-launcher")]
-    command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,UnitFileState", "--", *names]
+    name = f"wesher@{instance}.service" if instance else "wesher.service"
+    command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,UnitFileState", "--", name]
     try:
         done = subprocess.run(  # noqa: S603 - found in a fixed PATH
             command, capture_output=True, text=True, check=False, env=BASE_ENVIRONMENT, timeout=_TIMEOUT_S
         )
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return choose_service(done.stdout, is_instance=bool(instance))
+    return describe_service(done.stdout)
 
 
-def choose_service(properties: str, *, is_instance: bool) -> str:
-    """Return the text of `describe_stopped_service`. `properties` is the output of `systemctl show`.
-
-    An enabled service comes first. Each instance can be loaded, so one that is not enabled counts only if it has run.
-    """
-    blocks = [dict(line.split("=", 1) for line in block.splitlines()) for block in properties.strip().split("\n\n")]
-    services = [service for service in blocks if service.get("LoadState") == "loaded"]
-    services.sort(key=lambda service: service["UnitFileState"] != "enabled")
-    for service in services:
-        name, state = service["Id"].removesuffix(".service"), service["ActiveState"]
-        if is_instance and service["UnitFileState"] != "enabled" and state == "inactive":
-            continue
-        is_new = state == "inactive" and service["UnitFileState"] != "enabled"  # a start would begin another mesh
-        remedy = _REMEDIES.get("new" if is_new else state, _DEFAULT_REMEDY).format(name=name)
-        return "" if state == "active" else f"the service {name} is {state}; {remedy}"
-    return ""
+def describe_service(properties: str) -> str:
+    """Return the text of `describe_stopped_service`. `properties` is the output of `systemctl show`."""
+    service = dict(line.split("=", 1) for line in properties.splitlines())
+    if service.get("LoadState") != "loaded" or service["ActiveState"] == "active":
+        return ""
+    name, state = service["Id"].removesuffix(".service"), service["ActiveState"]
+    is_new = state == "inactive" and service["UnitFileState"] != "enabled"  # a start would begin another mesh
+    if is_new and "@" in name:  # systemd loads any instance, even a misspelled one
+        return ""
+    remedy = _REMEDIES.get("new" if is_new else state, _DEFAULT_REMEDY).format(name=name)
+    return f"the service {name} is {state}; {remedy}"

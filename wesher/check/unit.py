@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from wesher.check.finding import CheckOutput, error, warning
-from wesher.launcher.preflight import predict_kernel_wireguard
 from wesher.launcher.processes.spawn import BASE_ENVIRONMENT
 
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
@@ -37,7 +36,7 @@ class NoUnit(Exception):
 @dataclass(frozen=True, slots=True)
 class Service:
     """The arguments and WESHER_ variables that a service gives to wesher, and the settings that systemd reports.
-    `helper`: the settings of the helper's service. None if the service starts the launcher."""
+    `helper`: the settings of the helper's service. None if the service runs the single command."""
 
     words: Sequence[str]
     variables: Mapping[str, str]
@@ -85,13 +84,6 @@ def check_service(service: Service, values: Mapping[str, Any]) -> CheckOutput:
                 f"{path} cannot be opened ({reason}), and systemd hands it to the helper, which would never start; "
                 "make it writable, or take the drop-in no-hosts-file.conf"
             )
-    kind = values["wireguard"]
-    needs_tun = kind == "userspace" or (kind == "auto" and predict_kernel_wireguard() is False)
-    if service.helper is None and service.settings["PrivateDevices"] and needs_tun:
-        yield error(
-            "PrivateDevices= closes /dev/net/tun, which userspace WireGuard needs; take the drop-in "
-            "launcher-userspace.conf, or load the kernel's: modprobe wireguard"
-        )
 
 
 def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[str]]:

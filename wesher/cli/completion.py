@@ -28,7 +28,7 @@ _SERVICE_FILES: Final = (
     "/etc/systemd/system/wesher*.service",
     "/etc/systemd/system/*.wants/wesher*.service",  # instances such as wesher@lab
 )
-_AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:-launcher)?(?:@.+)?)\.service")
+_AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:@.+)?)\.service")
 
 
 def complete_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:

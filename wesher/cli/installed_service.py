@@ -5,11 +5,9 @@ from __future__ import annotations
 import base64
 import json
 import os
-import select
 import signal
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -30,8 +28,6 @@ from wesher.launcher.processes.spawn import run_program
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedNode, SavedState, StateError
 from wesher.options import DAEMON_OPTIONS, DEFAULT_USERS
-
-_STOP_TIMEOUT_S: Final = 45.0  # as in wesher-launcher.service
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -158,15 +154,8 @@ class InstalledService:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
     def _stop(self) -> bool:
-        """Stop the service, and return whether it was running. It may not open closed addresses. But a launcher does
-        that after SIGTERM (privhelper/lifetime.py), which systemd sends, so it gets the signal for a restart."""
+        """Stop the agent, and return whether it was running. The helper keeps the tunnels."""
         now = read_service(self.name).settings
-        if self.unit.helper is None and now["MainPID"]:
-            with suppress(ProcessLookupError):
-                process = os.pidfd_open(now["MainPID"])
-                signal.pidfd_send_signal(process, signal.SIGUSR2)
-                select.select([process], [], [], _STOP_TIMEOUT_S)
-                os.close(process)
         _systemctl("stop", self.name)
         return now["ActiveState"] not in ("inactive", "failed")
 

@@ -30,7 +30,6 @@ TYPES = {
     "User": "s",
     "LoadCredential": "a(ss)",
     "StandardInput": "s",
-    "PrivateDevices": "b",
 }
 SOCKET = "/run/wesher-priv/lab.sock"
 AGENT = ("/usr/bin/wesher", "--helper-socket", SOCKET)
@@ -52,7 +51,7 @@ def settings_of(name: str, *command: str, **others: object) -> Settings:
     start = [command[0], command, False, 0, 0, 0, 0, 0, 0, 0]
     found = {"Id": f"{name}.service", "LoadState": "loaded", "ExecStart": [start], "User": "", "StandardInput": "null"}
     empty = {"Environment": [], "EnvironmentFiles": [], "LoadCredential": []}
-    return {**found, **empty, "NeedDaemonReload": False, "PrivateDevices": True, **others}
+    return {**found, **empty, "NeedDaemonReload": False, **others}
 
 
 class Systemd:
@@ -64,7 +63,7 @@ class Systemd:
             "wesher-privhelper@lab": settings_of(
                 "wesher-privhelper@lab", "/usr/bin/wesher-privhelper", User="wesher-priv-lab", StandardInput="file"
             ),
-            "wesher-launcher": settings_of("wesher-launcher", "/usr/bin/wesher"),
+            "my-mesh": settings_of("my-mesh", "/usr/bin/wesher"),
         }
 
     def run(self, command: Sequence[str], **_: object) -> subprocess.CompletedProcess[str]:
@@ -107,23 +106,23 @@ def test_an_agent_is_checked_with_its_helper(systemd: Systemd) -> None:
     assert read_service("wesher@lab.service") == found
 
 
-def test_a_launcher_has_no_other_service(systemd: Systemd) -> None:
+def test_a_unit_that_runs_the_single_command_has_no_helper_service(systemd: Systemd) -> None:
     """Its user is root, and its arguments stay as they are, also with spaces."""
-    systemd.services["wesher-launcher"] = settings_of("x", "/opt/bin/wesher", "agent", "--state-dir", "/srv/my mesh")
-    found = read_service("wesher-launcher")
+    systemd.services["my-mesh"] = settings_of("x", "/opt/bin/wesher", "agent", "--state-dir", "/srv/my mesh")
+    found = read_service("my-mesh")
     assert (found.words, found.variables, found.helper) == (["--state-dir", "/srv/my mesh"], {}, None)
 
 
 def test_files_of_variables_are_read_as_at_the_start(systemd: Systemd, tmp_path: Path) -> None:
     """They have priority over the variables of the unit, and their values replace names in the arguments."""
     (tmp_path / "default").write_text(VARIABLES)
-    systemd.services["wesher-launcher"] = settings_of(
-        "wesher-launcher",
+    systemd.services["my-mesh"] = settings_of(
+        "my-mesh",
         *("/usr/bin/wesher", "--log-level=${LEVEL}", "$MORE", "$NONE"),
         Environment=["WESHER_MTU=1280", "WESHER_PROFILE=lan"],
         EnvironmentFiles=[[f"{tmp_path}/none", True], [f"{tmp_path}/default", False]],
     )
-    found = read_service("wesher-launcher")
+    found = read_service("my-mesh")
     assert found.words == ["--log-level=debug", "--init", "--mtu", "1300"]
     assert found.variables == {"WESHER_MTU": "1400", "WESHER_JOIN": "a,b", "WESHER_PROFILE": ""}
 
@@ -133,18 +132,18 @@ def test_a_credential_is_the_cluster_key_if_no_other_is_given(
     systemd: Systemd, tmp_path: Path, is_absolute: bool
 ) -> None:
     """The daemon does the same. A credential without a file is no key."""
-    service = systemd.services["wesher-launcher"]
+    service = systemd.services["my-mesh"]
     path = tmp_path / "wesher.key"
     service["LoadCredential"] = [["other", "/dev/null"], ["cluster-key", str(path) if is_absolute else path.name]]
-    assert read_service("wesher-launcher").variables == {}
+    assert read_service("my-mesh").variables == {}
     path.touch()
-    assert read_service("wesher-launcher").variables == {"WESHER_CLUSTER_KEY_FILE": str(path)}
+    assert read_service("my-mesh").variables == {"WESHER_CLUSTER_KEY_FILE": str(path)}
     for other in ("WESHER_CLUSTER_KEY=x", "WESHER_CLUSTER_KEY_FILE=/x"):
         service["Environment"] = [other]
-        assert read_service("wesher-launcher").variables == dict([other.split("=")])
+        assert read_service("my-mesh").variables == dict([other.split("=")])
     service["Environment"] = []
     service["ExecStart"][0][1] = ["/usr/bin/wesher", "--cluster-key-file=/x"]
-    assert read_service("wesher-launcher").variables == {}
+    assert read_service("my-mesh").variables == {}
 
 
 @pytest.mark.parametrize(
@@ -200,20 +199,20 @@ def test_the_options_of_the_service_replace_the_variables_of_the_shell(
 ) -> None:
     """Options on the command line have priority over both."""
     places = [f"WESHER_{name}={directory}/{file}" for name, file in (("STATE_DIR", "state"), ("RUNTIME_DIR", "run"))]
-    systemd.services["wesher-launcher"]["Environment"] = [*places, "WESHER_ADVERTISE_ADDR=192.0.2.7"]
+    systemd.services["my-mesh"]["Environment"] = [*places, "WESHER_ADVERTISE_ADDR=192.0.2.7"]
     shell = {"WESHER_ADVERTISE_ADDR": "192.0.2.8", "WESHER_JION": "x"}
     for typed, address in (((), "192.0.2.7"), (("--advertise-addr", "192.0.2.9"), "192.0.2.9")):
-        ((_, text),) = get_findings("address", "--unit", "wesher-launcher", *typed, env=shell)
+        ((_, text),) = get_findings("address", "--unit", "my-mesh", *typed, env=shell)
         assert f" {address} is announced" in text
-    assert get_findings("environment", "--unit=wesher-launcher", env=shell) == []
+    assert get_findings("environment", "--unit=my-mesh", env=shell) == []
 
 
 # --- what systemd does before the start
 
 
-def findings(service: Service, hosts_file: object = "/etc/hosts", kind: str = "kernel") -> list[tuple[Level, str]]:
+def findings(service: Service, hosts_file: object = "/etc/hosts") -> list[tuple[Level, str]]:
     """Return the findings about a service with these options."""
-    return list(check_service(service, {"hosts-file": str(hosts_file), "wireguard": kind}))
+    return list(check_service(service, {"hosts-file": str(hosts_file)}))
 
 
 def test_a_hosts_file_that_systemd_cannot_open_for_the_helper_is_an_error(systemd: Systemd, tmp_path: Path) -> None:
@@ -235,29 +234,3 @@ def test_a_service_that_has_changed_since_systemd_loaded_it_is_a_warning(
     ((level, text),) = findings(read_service("wesher@lab"), tmp_path / "hosts")
     assert level == Level.WARNING
     assert text.startswith(f"{name}.service has changed since systemd loaded it, ")
-
-
-@pytest.mark.parametrize(
-    ("is_private", "kind", "has_kernel", "is_error"),
-    [
-        (True, "auto", False, True),
-        (True, "auto", True, False),
-        (True, "auto", None, False),
-        (False, "auto", False, False),
-        (True, "userspace", True, True),
-        (True, "kernel", False, False),
-    ],
-)
-def test_a_launcher_that_needs_a_device_must_see_it(
-    systemd: Systemd,
-    monkeypatch: pytest.MonkeyPatch,
-    is_private: bool,
-    kind: str,
-    has_kernel: bool | None,
-    is_error: bool,
-) -> None:
-    """Outside the service, the device can be opened."""
-    monkeypatch.setattr(unit, "predict_kernel_wireguard", lambda: has_kernel)
-    systemd.services["wesher-launcher"]["PrivateDevices"] = is_private
-    texts = [text for _, text in findings(read_service("wesher-launcher"), kind=kind)]
-    assert ["launcher-userspace.conf" in text for text in texts] == [True] * is_error

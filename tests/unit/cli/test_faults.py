@@ -50,7 +50,7 @@ def test_an_empty_text_is_no_fault() -> None:
 @pytest.mark.parametrize(
     ("service", "file", "restarted"),
     [
-        ("wesher-launcher", "wesher", "wesher-launcher"),
+        ("wesher", "wesher", "wesher"),
         ("wesher-privhelper@a", "wesher-a", "wesher-privhelper@a wesher@a"),
     ],
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wesher.check.stopped_service import choose_service
+from wesher.check.stopped_service import describe_service
 
 
 def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_state: str = "loaded") -> str:
@@ -13,43 +13,39 @@ def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_
 
 
 @pytest.mark.parametrize(
-    ("units", "text"),
+    ("properties", "text"),
     [
         (
-            (unit("wesher", file_state="enabled"), unit("wesher-launcher")),
+            unit("wesher", file_state="enabled"),
             "the service wesher is inactive; start it with: sudo systemctl start wesher",
         ),
         (
-            (unit("wesher"), unit("wesher-launcher", file_state="enabled")),
-            "the service wesher-launcher is inactive; start it with: sudo systemctl start wesher-launcher",
-        ),
-        (
-            (unit("wesher", "failed", "enabled"), unit("wesher-launcher")),
+            unit("wesher", "failed", "enabled"),
             "the service wesher is failed; see sudo journalctl -u wesher, "
             "and start it with: sudo systemctl start wesher",
         ),
         (
-            (unit("wesher", "activating", "enabled"), unit("wesher-launcher")),
+            unit("wesher", "activating", "enabled"),
             "the service wesher is activating; try again in a few seconds, or see: sudo journalctl -u wesher",
         ),
         (
-            (unit("wesher"), unit("wesher-launcher")),
+            unit("wesher"),
             "the service wesher is inactive; to join a mesh, run: sudo wesher join; "
             "otherwise: sudo systemctl start wesher",
         ),
-        ((unit("wesher", "active", "enabled"), unit("wesher-launcher")), ""),
-        ((unit("wesher", load_state="not-found", file_state=""), unit("wesher-launcher", load_state="masked")), ""),
-        (("",), ""),
+        (unit("wesher", "active", "enabled"), ""),
+        (unit("wesher", load_state="not-found", file_state=""), ""),
+        (unit("wesher", load_state="masked"), ""),
+        ("", ""),
     ],
 )
-def test_an_enabled_service_is_named_with_its_state_and_a_remedy(units: tuple[str, ...], text: str) -> None:
+def test_a_stopped_service_is_named_with_its_state_and_a_remedy(properties: str, text: str) -> None:
     """If the service runs, its daemon is for another interface."""
-    assert choose_service("\n".join(units), is_instance=False) == text
+    assert describe_service(properties) == text
 
 
 def test_an_instance_is_named_only_if_somebody_has_set_it_up() -> None:
     """systemd can load each instance, also `wesher@typo`."""
-    assert choose_service("\n".join((unit("wesher@lab"), unit("wesher-launcher@lab"))), is_instance=True) == ""
+    assert describe_service(unit("wesher@lab")) == ""
     for lab in (unit("wesher@lab", file_state="enabled"), unit("wesher@lab", "failed")):
-        text = choose_service("\n".join((lab, unit("wesher-launcher@lab"))), is_instance=True)
-        assert text.endswith("start it with: sudo systemctl start wesher@lab")
+        assert describe_service(lab).endswith("start it with: sudo systemctl start wesher@lab")
