@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from pathlib import Path
 
-
 ROOT = Path(__file__).parent.parent.parent
 
 Graph = Mapping[str, Set[str]]
