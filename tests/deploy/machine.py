@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from tests.deploy.cgroup import Cgroup
 from tests.lab import until
 from tests.lab.locks import open_lock
 
@@ -31,9 +32,11 @@ TOOLS: Final = {"systemd-nspawn": "systemd-container", "mmdebstrap": "mmdebstrap
 SUITES: Final = ("bookworm", "trixie")
 
 # The namespaces of mounts and processes end with the machine. $1 is the directory of the machine, $2 has the layers, $3
-# becomes /srv, and the rest are options. An older systemd-nspawn does not know landlock's system calls, and its filter
-# would refuse them. Like udev on a Debian, this makes a TUN device that all users can open. The host may have none.
+# becomes /srv, $4 is its cgroup, and the rest are options. An older systemd-nspawn does not know landlock's system
+# calls, and its filter would refuse them. Like udev on a Debian, this makes a TUN device that all users can open. The
+# host may have none.
 _ENTER: Final = """
+echo 0 >"$4/cgroup.procs"
 mkdir -p "$1/upper" "$1/work" "$1/merged"
 mount -t proc proc /proc
 mount -t overlay -o "lowerdir=$2,upperdir=$1/upper,workdir=$1/work" overlay "$1/merged"
@@ -45,7 +48,7 @@ export SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1
 exec systemd-nspawn --quiet --register=no --keep-unit --private-network --capability=CAP_NET_ADMIN --machine=node1 \
   --system-call-filter="landlock_create_ruleset landlock_add_rule landlock_restrict_self" --hostname=node1 \
   --resolv-conf=off --timezone=off --link-journal=no --bind="$1/tun:/dev/net/tun" \
-  "${@:4}" --directory "$1/merged" --boot
+  "${@:5}" --directory "$1/merged" --boot
 """
 
 # Print each path with its properties. The output is JSON, because a name can have any bytes.
@@ -99,10 +102,12 @@ class Machine:
     def __init__(self, directory: Path, layers: tuple[Path, ...], srv: Path, options: Sequence[str] = ()) -> None:
         self._directory, self.layers, self.srv = directory, layers, srv
         self._log = (directory / "console").open("w")
+        self._cgroup = Cgroup()
         self._outer = subprocess.Popen(
             ["setpriv", "--pdeathsig=KILL",  # the machine ends with the test process, however that ends
              "unshare", "--mount", "--pid", "--propagation", "private", "--fork", "--kill-child=KILL", "--",
-             "bash", "-euc", _ENTER, "machine", directory, ":".join(map(str, layers)), srv, *options],
+             "bash", "-euc", _ENTER, "machine", directory, ":".join(map(str, layers)), srv, self._cgroup.path,
+             *options],
             stdin=subprocess.DEVNULL, stdout=self._log, stderr=self._log,
         )  # fmt: skip
         self._first = 0
@@ -177,6 +182,7 @@ class Machine:
         """Kill all processes. The files that the machine has written stay in its layer."""
         self._outer.kill()
         self._outer.wait()
+        self._cgroup.remove()
         self._log.close()
 
     def layer(self) -> tuple[Path, ...]:
