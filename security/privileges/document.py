@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from security.privileges import REWRITE, calls
-from security.privileges.facts import COLUMNS, Table
+from security.privileges.facts import COLUMNS, SPLIT, Table
+from security.privileges.questions import NO, ONLY_SECCOMP
 
 _HEAD: Final = f"""\
 # Privileges of each process
@@ -35,7 +36,7 @@ _WORDS: Final = {
   With no_new_privs, the bounding set gives it nothing.""",
     "Files": """\
 In this table and the next ones, each process tried the action, and `yes` or `no` is the result. `seccomp` means that
-only the filter prevents the action.
+the filter prevents the action, and that on some kernels nothing else does.
 
 Landlock allows these actions, if uid and mode of the file allow them too:
 
@@ -95,18 +96,25 @@ def cells(text: str) -> dict[str, Table]:
     return found
 
 
-def filled(tables: dict[str, Table], known: dict[str, Table]) -> dict[str, Table]:
-    """`tables`, and from `known` what they lack."""
+def reconcile(seen: dict[str, Table], documented: dict[str, Table]) -> dict[str, Table]:
+    """Return `seen` without what is particular to this kernel, so that one page is true for all of them."""
     return {
         title: {
             row: {
-                name: known.get(title, {}).get(row, {}).get(name, "?") if cell is None else cell
+                name: _reconcile_cell(cell, documented.get(title, {}).get(row, {}).get(name))
                 for name, cell in said.items()
             }
             for row, said in table.items()
         }
-        for title, table in tables.items()
+        for title, table in seen.items()
     }
+
+
+def _reconcile_cell(seen: str | None, documented: str | None) -> str | None:
+    """Keep the documented value if this kernel can't show the fact, or denies what others leave to the filter."""
+    if seen is None or (documented == ONLY_SECCOMP and set(seen.split(SPLIT)) <= {NO, ONLY_SECCOMP}):
+        return documented
+    return seen
 
 
 def _markdown(table: Table) -> str:

@@ -35,6 +35,7 @@ from wesher.launcher.processes.log_process import COMMAND
 
 COLUMNS: Final = ("agent", "helper", "log process", "wireguard-go")
 NOT_THERE: Final = "not there"
+SPLIT: Final = "; split: "
 Table = dict[str, dict[str, str | None]]
 """The facts by row and by process. None means that this machine cannot show the fact."""
 
@@ -92,7 +93,7 @@ def _merged(launched: dict[str, str | None], split: dict[str, str | None]) -> di
         one, other = launched[name], split.get(name, launched[name])
         if other == NOT_THERE:
             other = one
-        cells[name] = None if one is None or other is None else one if one == other else f"{one}; split: {other}"
+        cells[name] = None if one is None or other is None else one if one == other else one + SPLIT + other
     return cells
 
 

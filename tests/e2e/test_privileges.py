@@ -5,7 +5,7 @@ import pytest
 
 from security.privileges import FILE, REWRITE, facts
 from security.privileges.asked import cannot_ask
-from security.privileges.document import cells, filled, render, unseen
+from security.privileges.document import cells, reconcile, render, unseen
 from security.privileges.facts import Table
 from tests.lab.ci import skip_but_in_ci
 
@@ -20,9 +20,9 @@ def seen() -> dict[str, Table]:
 
 @pytest.mark.guards("T-27", "T-28", "T-29")
 def test_the_document_of_privileges_is_true_for_running_processes(seen: dict[str, Table]) -> None:
-    """Rows that this kernel cannot show are not compared."""
+    """This kernel may be stricter than the document, and rows that it cannot show are not compared."""
     text = FILE.read_text(encoding="utf-8")
-    assert text == render(filled(seen, cells(text))), f"{FILE.name} is not true; if the change is meant: {REWRITE}"
+    assert text == render(reconcile(seen, cells(text))), f"{FILE.name} is not true; if the change is meant: {REWRITE}"
 
 
 def test_this_machine_can_show_every_row_of_the_document(seen: dict[str, Table]) -> None:

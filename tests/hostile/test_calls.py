@@ -35,8 +35,9 @@ NOT_ALLOWED = {"HELPER": KILLED, "AGENT": KILLED, "LOG": "ENOSYS", "WIREGUARD_GO
 CARRIED_OUT = "carried out"
 """`done`, or an error from the kernel itself."""
 
-UNFILTERED = {335: {"SIGILL"}, 336: {"ENXIO", "SIGILL"}}
-"""uretprobe and uprobe of x86-64. Since Linux 6.11, no filter sees them. They fail in a process without such probes."""
+UNFILTERED = (335, 336) if platform.machine() == "x86_64" else ()
+"""uretprobe and uprobe, which newer kernels exempt from every filter. Outside a probe they fail, in a way that depends
+on the kernel."""
 
 Call = Sequence[int | str]
 
@@ -74,8 +75,8 @@ def test_a_system_call_without_a_rule_is_never_executed(profile: str) -> None:
     calls = [(number, *[0] * 6) for number in NUMBERS if number not in numbers_with_a_row(profile)]
     assert len(calls) > 500
     left = find_other_results(NOT_ALLOWED[profile], profile, calls)
-    unfiltered = UNFILTERED if platform.machine() == "x86_64" else {}
-    assert {} == {number: result for number, result in left.items() if result not in unfiltered.get(int(number), ())}
+    exempt = [call for call in calls if call[0] in UNFILTERED and call[0] in left]
+    assert left == find_other_results(DONE, "none", exempt), "only these may get through, and only to fail"
 
 
 @pytest.mark.guards("T-26")

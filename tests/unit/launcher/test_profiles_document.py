@@ -6,6 +6,8 @@ import pytest
 
 from security.privileges import FILE, REWRITE, calls
 from security.privileges.calls import CARRIED_OUT, KILLED, NOT_DONE, PROFILES, condition, lines, table
+from security.privileges.document import reconcile
+from security.privileges.facts import Table
 from wesher.launcher.privileges.seccomp_profiles import ANY_OTHER, SyscallRule
 
 RANGE_ERRORS = {"mmap": "EACCES", "socket": "EAFNOSUPPORT"}
@@ -68,3 +70,23 @@ def test_a_number_without_a_name_is_an_error() -> None:
     """The table has no bare numbers, because no reader would understand them."""
     with pytest.raises(LookupError, match="request 21522 of ioctl has no name"):
         condition(SyscallRule("ioctl", ((1, "==", 21522),)))
+
+
+@pytest.mark.parametrize(
+    ("documented", "seen", "is_true"),
+    [
+        ("seccomp", "no", True),
+        ("seccomp", "no; split: seccomp", True),
+        ("no", None, True),
+        ("seccomp", "yes", False),
+        ("seccomp", "no; split: yes", False),
+        ("no", "seccomp", False),
+        ("no", "yes", False),
+        ("yes", "no", False),
+    ],
+)
+def test_a_kernel_may_deny_more_than_the_document_says_but_never_less(
+    documented: str, seen: str | None, is_true: bool
+) -> None:
+    page: dict[str, Table] = {"Network": {"connect": {"helper": documented}}}
+    assert (reconcile({"Network": {"connect": {"helper": seen}}}, page) == page) is is_true

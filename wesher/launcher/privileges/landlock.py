@@ -1,8 +1,8 @@
 """The files that a process may open, and the TCP ports to which it may connect: a landlock ruleset.
 
-Open descriptors stay usable. Landlock does not restrict stat(2), UDP, or connections to unix sockets with a path. An
-older kernel cannot restrict everything, and `list_missing_features` returns what is missing. ABI 1 is Linux 5.13, 2 is
-5.19, 3 is 6.2 (truncate), 4 is 6.7 (TCP), 5 is 6.10 (device ioctl), and 6 is 6.12 (scopes).
+Open descriptors stay usable. The ruleset does not restrict stat(2) or UDP, and restricts connections to unix sockets
+with a path only from ABI 9 on. `list_missing_features` returns what else an older kernel cannot restrict. ABI 1 is
+Linux 5.13, 2 is 5.19, 3 is 6.2 (truncate), 4 is 6.7 (TCP), 5 is 6.10 (device ioctl), and 6 is 6.12 (scopes).
 """
 
 from __future__ import annotations
