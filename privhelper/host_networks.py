@@ -29,10 +29,12 @@ ROUTE: Final = struct.Struct("=8BI")  # family, prefix length, source's, TOS, ta
 IFLA_NAME, IFLA_MTU, IFLA_LINKINFO, IFLA_ALIAS, IFLA_INFO_KIND = 3, 4, 18, 20, 1
 IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS = 1, 2, 8
 RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_METRICS, RTA_MULTIPATH, RTA_TABLE, RTA_VIA = 1, 4, 5, 6, 8, 9, 15, 18
+RTA_PREFSRC: Final = 7
 SSTHRESH: Final = 6  # RTAX_SSTHRESH, among a route's metrics
 
 MAIN, _LOCAL = 254, 255  # routing tables
 UNICAST, UNREACHABLE = 1, 7  # route types
+TO_ATTACHED: Final = 4240  # the metric of a direct route to an accepted network (link.py)
 OF_THIS_HOST: Final = (2, 3, 4)  # local, broadcast, anycast
 PROTOCOL_KERNEL, PROTOCOL_STATIC = 2, 4
 _PERMANENT: Final = 0x80  # IFA_F_PERMANENT
@@ -77,7 +79,7 @@ class HostRoute:
     protocol: int
     links: frozenset[int]
     gateways: tuple[Address, ...]
-    closed_by: int  # not 0: it is a closing route (link.py) of the instance with this number
+    closed_by: int  # not 0: it is a closing or direct route (link.py) of the instance with this number
     metric: int = 0
 
     @property
@@ -142,13 +144,14 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
         return None
     destination = found.get(RTA_DST, bytes(4 if _VERSIONS[family] == 4 else 16))
     links, gateways = ways(found)
-    matters = _is_inside(destination, length, overlay) or kind in OF_THIS_HOST or own_link in links
+    metric = number_in(found.get(RTA_PRIORITY, b""))
+    is_ours = own_link in links or metric == TO_ATTACHED
+    matters = _is_inside(destination, length, overlay) or kind in OF_THIS_HOST or is_ours
     if not matters and not any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways):
         return None
     instance = number_in(attributes(found.get(RTA_METRICS, b"")).get(SSTHRESH, b""))
     instance = instance if instance & ~0xFFFF == _INSTANCES else 0
     network = ip_network((ip_in(destination), length))
-    metric = number_in(found.get(RTA_PRIORITY, b""))
     return HostRoute(network, kind, protocol, frozenset(links), tuple(map(ip_in, gateways)), instance, metric)
 
 
@@ -202,6 +205,19 @@ def surroundings(
         doubtful=tuple(sorted(found["lans"].difference(near), key=str)),
         addresses=frozenset(own.difference(given)),
     )
+
+
+def attachments(host: HostNetworks, networks: Iterable[Network]) -> dict[tuple[Network, int], Address]:
+    """Return which of `networks` are part of a wider subnet that this host is attached to. Each comes with the index of
+    the link, and maps to this host's address there. Tunnels of wesher do not count."""
+    links = {link.index for link in host.links if link.is_up and link.alias != ALIAS}
+    return {
+        (network, address.index): address.local
+        for network in networks
+        for address in host.addresses
+        if address.index in links and address.prefix < network.prefixlen
+        if network.overlaps(ip_network((address.other_end, address.prefix), strict=False))
+    }
 
 
 def _in_use(host: HostNetworks, overlay: Network, own_link: int) -> Iterator[tuple[str, Network]]:

@@ -14,7 +14,9 @@ the tunnel ends, packets for the address are dropped, and do not leave in clear.
     ssthresh    shows which instance of wesher made the route. No packet uses the route, so it has no other effect
 
 An accepted network has two such routes, too. Theirs never change, because WireGuard knows which peer leads there. Both
-have higher metrics than other routes, so a network of this host with the same numbers wins.
+have higher metrics than other routes, so a network of this host with the same numbers wins. A wider
+one would lose against the longer prefix. So while the host is attached to one, a third route leads there directly. The
+other two stay behind it, and apply again as soon as the kernel removes it together with its link or its address.
 
 Another VPN can have its routes in a table of its own, which the kernel asks before the main table. So a *routing rule*
 comes before that: for overlay addresses, the main table's routes to single addresses decide first. The other VPN keeps
@@ -104,6 +106,7 @@ class Link:
         """Open all closed addresses and networks, and remove the routing rule."""
         self.open(list(self._closed))
         self._do(host.DELETE_ROUTE, self.pinned.accepted_networks, self._closing_route)
+        self._route_directly(self.changes.networks(fresh=True), ())
         self._do(DELETE_RULE, [self.pinned.overlay_net], self._rule)
 
     def _close(self, addresses: Collection[Address]) -> None:
@@ -146,7 +149,7 @@ class Link:
             return []
         networks = self.changes.networks(fresh=True)
         own = {address.local for address in networks.addresses if address.index == self.index}
-        routes = [route for route in networks.routes if route.is_to_host and route.metric < TO_NETWORK]
+        routes = [route for route in networks.routes if route.is_to_host and route.metric < host.TO_ATTACHED]
         to_hosts = [(route, route.destination.network_address) for route in routes]
         instance, before = host.instance_number(self.pinned.interface), self._closed
         # SIOCADDRT, which ConnMan uses, puts an IPv4 route in front of ours. Ours are deleted, and come back in front.
@@ -169,8 +172,19 @@ class Link:
         except OSError:
             self._closed = before  # so the next check tries it again
             raise
+        self._route_directly(networks, self.pinned.accepted_networks)
         self._compared = count
         return ["address"] * is_address_lost + ["routes"] * are_routes_lost
+
+    def _route_directly(self, networks: host.HostNetworks, accepted: Collection[Network]) -> None:
+        """Give a direct route to those of `accepted` that this host is attached to, and remove the outdated ones."""
+        instance, wanted = host.instance_number(self.pinned.interface), host.attachments(networks, accepted)
+        own = [route for route in networks.routes if (route.closed_by, route.metric) == (instance, host.TO_ATTACHED)]
+        present = {(route.destination, link) for route in own for link in route.links}
+        self._do(host.DELETE_ROUTE, present - wanted.keys(), lambda key: self._direct_route(*key))
+        # Errors are ignored: the link or the address may be gone already, and its next change brings another attempt.
+        missing = [self._direct_route(*key, source) for key, source in wanted.items() if key not in present]
+        self.routing.attempt(host.NEW_ROUTE, missing, CREATE)
 
     # --- this host
 
@@ -237,8 +251,17 @@ class Link:
 
     def _closing_route(self, to: Address | Network) -> bytes:
         metric = attribute(host.RTA_PRIORITY, u32(_metrics(to)[1]))
-        instance = nested(host.RTA_METRICS, attribute(host.SSTHRESH, u32(host.instance_number(self.pinned.interface))))
-        return _route_message(to, host.PROTOCOL_KERNEL, _GLOBAL, host.UNREACHABLE) + metric + instance
+        return _route_message(to, host.PROTOCOL_KERNEL, _GLOBAL, host.UNREACHABLE) + metric + self._instance()
+
+    def _direct_route(self, to: Network, link: int, source: Address | None = None) -> bytes:
+        message = _route_message(to, host.PROTOCOL_KERNEL, _ON_LINK if to.version == 4 else _GLOBAL, host.UNICAST)
+        message += attribute(host.RTA_OIF, u32(link)) + attribute(host.RTA_PRIORITY, u32(host.TO_ATTACHED))
+        if source is not None and source.version == 4:  # IPv4 then removes the route along with this address
+            message += attribute(host.RTA_PREFSRC, source.packed)
+        return message + self._instance()
+
+    def _instance(self) -> bytes:
+        return nested(host.RTA_METRICS, attribute(host.SSTHRESH, u32(host.instance_number(self.pinned.interface))))
 
     def _rule(self, overlay: Network) -> bytes:
         rule = _route_message(overlay, 0, 0, host.UNICAST)  # action: ask the table

@@ -852,6 +852,31 @@ def test_a_local_network_with_the_same_numbers_wins(
     assert "lan" == get_outgoing_link(ip_network(text)[5])
 
 
+@pytest.mark.parametrize("number", [0, 2], ids=["subnet", "single address"])
+def test_an_accepted_network_is_reached_directly_only_while_the_host_is_attached_to_it(
+    accepting: Link, overlay: tuple[Network, list[Address]], machine: Machine, number: int
+) -> None:
+    """The host's own subnet is wider, so the accepted prefix would win."""
+    networks = ACCEPTED[overlay[0].version]
+    accepted = ip_network(networks[number])
+    subnet, neighbour = accepted.supernet(4), accepted[-1]
+    address = f"{subnet[-2]}/{subnet.prefixlen} dev lan"
+    machine.ip(*LAN)
+    for leave in (f"address del {address}", "link set lan down"):
+        machine.ip(f"address add {address}")
+        assert [] == accepting.check()
+        assert "lan" == get_outgoing_link(neighbour)
+        machine.ip(leave)
+        assert [] == accepting.check()
+        assert NAME == get_outgoing_link(neighbour)
+        assert expected_routes(networks) == network_routes()
+    machine.ip("link set lan up", f"address replace {address}")
+    accepting.check()
+    accepting.delete()
+    accepting.open_all()
+    assert set() == network_routes()
+
+
 def test_no_member_gets_an_address_in_an_accepted_network(
     accepting: Link, overlay: tuple[Network, list[Address]]
 ) -> None:

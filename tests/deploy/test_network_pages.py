@@ -73,9 +73,9 @@ def test_the_page_about_a_nas_leads_a_laptop_there_and_back(make_mesh: Callable[
         (nas,) = lab.nodes
         home, away = Router(lab), Router(lab)
         home.plug_in(nas, NAS, 24)
-        away.router.ip("address replace 192.168.1.1/24 dev inside")
+        away.router.ip("address replace 192.168.2.1/24 dev inside")
         _, gateway, laptop = make_mesh(
-            lab, ("gateway", "net1", "192.168.1.10/24"), ("laptop", "net2", "192.168.1.10/24")
+            lab, ("gateway", "net1", "192.168.1.10/24"), ("laptop", "net2", "192.168.2.10/24")
         )
         assert not reaches(laptop, NAS)
 

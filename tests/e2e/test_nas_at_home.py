@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.mesh import start, status
-from tests.lab import Lab, Node, Router, make_public, until
+from tests.lab import Kind, Lab, Node, Router, make_public, until
 from tests.lab.namespaces import inside
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -29,28 +29,25 @@ def who_answers(node: Node, address: str) -> str:
         return connection.makefile().read()
 
 
-def test_a_laptop_reaches_the_nas_at_home_from_a_network_with_the_same_numbers(make_lab: Callable[[int], Lab]) -> None:
-    """Next to the laptop, a printer has the address of the NAS. The route to one address wins."""
+def test_a_laptop_reaches_the_nas_through_a_relay_when_away_and_directly_at_home(
+    make_lab: Callable[[int], Lab],
+) -> None:
     lab = make_lab(5)
-    server, neighbour, nas, laptop, printer = lab.nodes
+    server, neighbour, nas, away, at_home = lab.nodes
     make_public(server)
-    Router(lab, [neighbour, nas])
-    Router(lab, [laptop, printer])
-    assert nas.address == printer.address
-    for name, node in (("NAS", nas), ("printer", printer)):
-        node.start_program("python3", "-c", DEVICE, name)
-    until(lambda: who_answers(laptop, nas.address) == "printer", 10, "the laptop has a printer")
+    Router(lab, [neighbour, nas, at_home])
+    Router(lab, [away], Kind.FIREWALL)
+    nas.start_program("python3", "-c", DEVICE, "NAS")
     only_nas = f"{nas.address}/32"
     neighbour.wesher("gateway", "--routes", only_nas)
     start(server)
-    until(lambda: status(server), 10, "the server is up")
+    start(at_home, "--join", server.address, "--accept-routes", only_nas)
+    until(lambda: status(server)["peers"], 10, "the laptop at home is in the mesh")
+    until(lambda: who_answers(at_home, nas.address) == "NAS", 10, "it reaches the NAS without a gateway")
 
     start(neighbour, "--join", server.address, "--routes", f"{only_nas}={nas.address}")
-    daemon = start(laptop, "--join", server.address, "--accept-routes", only_nas)
+    start(away, "--join", server.address, "--accept-routes", only_nas)
 
-    until(lambda: who_answers(laptop, nas.address) == "NAS", 20, "the laptop reaches the NAS")
-    (way,) = [peer["relay"] for peer in status(laptop)["peers"] if peer["name"] == neighbour.name]
+    until(lambda: who_answers(away, nas.address) == "NAS", 20, "the other laptop reaches the NAS")
+    (way,) = [peer["relay"] for peer in status(away)["peers"] if peer["name"] == neighbour.name]
     assert way == server.name
-    daemon.signal(15)
-    assert daemon.wait(10) == 0
-    assert who_answers(laptop, nas.address) == "printer", "the laptop has its own network again"
