@@ -29,7 +29,7 @@ BOTH = frozenset(("interface", "log-level", "log-format", "owner", "sandbox"))
 PREPARE = f"""
 set -e
 if [ ! -e /run/tun ]; then mknod -m 666 /run/tun c 10 200; mount --bind /run/tun /dev/net/tun; fi
-install -d -o {HELPER_UID} -g {HELPER_UID} -m 755 /run/wireguard /run/wesher-priv
+install -d -o {HELPER_UID} -g {HELPER_UID} -m 755 /run/wireguard /run/wesher-priv /run/wesher-priv/settings
 install -d -o {AGENT_UID} -g {AGENT_UID} -m 755 /run/wesher
 install -d -o {AGENT_UID} -g {AGENT_UID} -m 700 /var/lib/wesher
 """

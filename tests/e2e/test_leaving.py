@@ -167,8 +167,7 @@ def has_helper(decoy: Daemon) -> bool:
 
 
 def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[[int], Lab]) -> None:
-    """The command looks for the helper in /proc, where each user can show any command line. Another instance runs on
-    the same machine."""
+    """Any user can start a process that looks like the helper. Another instance runs on the same machine."""
     first, second = nodes = make_lab(2).nodes
     start_mesh(nodes)
     other = start(first, "--interface", "wgother", "--cluster-port=7947", "--wireguard-port=51821", "--no-etc-hosts")

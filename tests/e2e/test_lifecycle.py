@@ -373,6 +373,7 @@ def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[
     until(lambda: status(second), 10, "the other one is up")
     first.run("sh", "-c", PREPARE.partition("install")[0])
     first.run("install", "-d", "-o", str(ORDINARY_UID), "/var/lib/mine", "/run/mine", "/run/wireguard")
+    first.run("install", "-d", "-o", str(ORDINARY_UID), "/run/wesher-priv")
     first.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
     first.run("chown", str(ORDINARY_UID), KEY_FILE)
     before = first.hosts()

@@ -49,7 +49,13 @@ def check_key(node: Node) -> str:
     """Return the line that `status --check` prints if it does not see the helper, as in a container. Do what it says:
     compare the key with that of the interface."""
     until(lambda: status(node), 10, f"{node.name} is up")
-    hidden = ("unshare", "--pid", "--fork", "--mount-proc", wesher_command(), "status", "--check")
+    hidden = (
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        f"mount -t tmpfs none /run/wesher-priv && {wesher_command()} status --check",
+    )
     line = node.run(*hidden, check=False).stdout.rstrip()
     compared = re.search(r"`sudo (wg show \S+ public-key)`", line)
     assert compared is not None, line

@@ -32,12 +32,14 @@ from tests.e2e.split import as_user, helper_socket, start_helper, start_wireguar
 from tests.lab import Lab, Node, children, until
 from tests.lab.lab import wesher_command
 from wesher.launcher.processes.log_process import COMMAND
+from wesher.launcher.processes.running_helper import SETTINGS_DIRECTORY
 
 pytestmark = pytest.mark.root
 
 NET_ADMIN = 1 << 12
 CLEAN_ENVIRONMENT = {"PATH", "LANG"}
 
+HELPER_DESCRIPTORS = {"/etc/hosts": 1, "settings file": 1, "unix": 3, "netlink": 2}
 AGENT_DESCRIPTORS = {"seqpacket": 1, "unix": 3, "udp": 1, "tcp": 1, "epoll": 1, "/proc/self/net/if_inet6": 1}
 
 # The descriptors of each idle process, counted by kind. docs/internals/processes.md explains them. In the lab, the
@@ -46,11 +48,11 @@ AGENT_DESCRIPTORS = {"seqpacket": 1, "unix": 3, "udp": 1, "tcp": 1, "epoll": 1, 
 DESCRIPTORS = {
     "launched": {
         "log process": Counter({"output": 2, "pipe": 2}),
-        "helper": Counter({"/dev/null": 2, "pipe": 2, "seqpacket": 1, "/etc/hosts": 1, "unix": 3, "netlink": 2}),
+        "helper": Counter({"/dev/null": 2, "pipe": 2, "seqpacket": 1, **HELPER_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "pipe": 2, **AGENT_DESCRIPTORS}),
     },
     "split": {
-        "helper": Counter({"/dev/null": 2, "output": 1, "seqpacket": 2, "/etc/hosts": 1, "unix": 3, "netlink": 2}),
+        "helper": Counter({"/dev/null": 2, "output": 1, "seqpacket": 2, **HELPER_DESCRIPTORS}),
         "agent": Counter({"/dev/null": 1, "output": 2, **AGENT_DESCRIPTORS}),
     },
 }
@@ -93,6 +95,7 @@ def descriptors(pid: int) -> Counter[str]:
             found["output" if target.startswith("/memfd") else "pipe"] += 1
         else:
             target = re.sub(r"^/proc/\d+/", "/proc/self/", target)
+            target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
             found["epoll" if target == "anon_inode:[eventpoll]" else target] += 1
     return found
 

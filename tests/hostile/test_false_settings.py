@@ -32,7 +32,7 @@ while True:
     connection.close()
 """
 
-DISGUISE: Final = """
+SETUID_DISGUISE: Final = """
 import fcntl, os, sys
 reader, full = os.pipe()
 fcntl.fcntl(full, fcntl.F_SETPIPE_SZ, 4096)
@@ -42,6 +42,18 @@ os.dup2(full, 2)
 os.execv("/usr/bin/su", ["su", "-I", "-m", "privhelper", *sys.argv[1:]])
 """
 """Starts a setuid program with the command line of a helper. It wants to write an error message, and waits for ever."""
+
+NAME_DISGUISE: Final = r"""
+import ctypes, signal, sys
+libc = ctypes.CDLL(None)
+libc.prctl(15, b"\rCapEff:1000\r", 0, 0, 0)  # PR_SET_NAME
+libc.prctl(38, 1, 0, 0, 0)  # PR_SET_NO_NEW_PRIVS
+start, end = map(int, open("/proc/self/stat").read().rpartition(")")[2].split()[45:47])
+argv = "\0".join(["su", "-I", "-m", "privhelper", *sys.argv[1:]]).encode()
+ctypes.memmove(start, argv.ljust(end - start, b"\0"), end - start)
+signal.pause()
+"""
+"""Takes the command line of a helper, and a name that reads like a line about capabilities in /proc/PID/status."""
 
 ANSWER: Final = {
     "cluster_key": CLUSTER_KEY_TEXT,
@@ -72,14 +84,15 @@ def test_a_token_never_has_a_net_that_the_administrator_has_not_set() -> None:
         assert f"the daemon reports another --overlay-net than {NET}" in done.stderr
 
 
-@pytest.mark.guards("F-107")
-def test_a_user_cannot_pose_as_the_helper_with_a_setuid_program() -> None:
-    """This program has all capabilities. Its number is lower than that of the helper, so it would be found first."""
+@pytest.mark.guards("F-107", "F-110")
+@pytest.mark.parametrize("disguise", [SETUID_DISGUISE, NAME_DISGUISE], ids=["setuid", "name"])
+def test_a_user_cannot_pose_as_the_helper(disguise: str) -> None:
+    """The impostor's pid is lower than the helper's, so a search of /proc would find it first."""
     with Lab(1) as lab:
         (node,) = lab.nodes
         user = ("setpriv", "--reuid", "61009", "--regid", "61009", "--clear-groups")
         settings = ("--interface=wgoverlay", f"--overlay-net={FOREIGN_NET}")
-        liar = node.start_program(*user, "python3", "-c", DISGUISE, *settings)
+        liar = node.start_program(*user, "python3", "-c", disguise, *settings)
         until(lambda: Path(f"/proc/{liar.pid}/cmdline").read_bytes().startswith(b"su\0"), 10, "the program waits")
         start(node, "--overlay-net", NET)
         until(lambda: status(node), 20, "up")

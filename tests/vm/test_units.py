@@ -221,7 +221,7 @@ def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> No
             with stopped(pid) as process:
                 assert process.call("openat", -100, b"/usr/bin/env\0", os.O_RDONLY, 0) == -13  # landlock: EACCES
     assert descriptors(main_pid(HELPER)) == Counter(
-        {"/dev/null": 2, "seqpacket": 2, "/etc/hosts": 1, "unix": 4, "netlink": 3}
+        {"/dev/null": 2, "seqpacket": 2, "/etc/hosts": 1, "settings file": 1, "unix": 4, "netlink": 3}
     )
 
 

@@ -1,7 +1,7 @@
 """The settings that the administrator has given to the running daemon.
 
 An attacker may control the agent. So a command that passes a setting on, or makes a firewall command with it, does not
-take it from the agent's answer. The launcher starts the helper with these settings as arguments.
+take it from the agent's answer. It reads the helper's settings file (running_helper.py).
 """
 
 from __future__ import annotations
@@ -10,20 +10,21 @@ import os
 from typing import Any
 
 from wesher.cli.control_client import CommandError
-from wesher.launcher.processes.running_helper import find_helpers
+from wesher.launcher.processes.running_helper import find_helper
 from wesher.options import OPTIONS_BY_NAME
 
 
 class ConfiguredSettings:
-    """The settings of the daemon for `interface`. If its helper is not visible, for example because it runs in another
-    container, they are those in the environment."""
+    """The settings of the daemon for `interface`. If its helper is not visible, for example because this container
+    lacks its volume, they are those in the environment."""
 
     def __init__(self, interface: str) -> None:
-        self._words = next(iter(find_helpers(interface).values()), [])
+        helper = find_helper(interface)
+        self._settings = {} if helper is None else helper.settings
 
     def find(self, name: str) -> str | None:
         """Return the text of a setting with which the helper was started, or None if the helper is not visible."""
-        return next((word.partition("=")[2] for word in self._words if word.startswith(f"--{name}=")), None)
+        return self._settings.get(name)
 
     def get_text(self, name: str) -> str:
         """Return the text of an option. If the helper was not started with it, this is the one in the environment."""

@@ -1,7 +1,7 @@
 """The exact remedies if this node is not signed, or was evicted.
 
 The agent reports only the fault. An attacker who controls it could otherwise have another key signed, or another file
-removed. So name, key and file come from the helper's arguments, which the launcher has written (running_helper.py).
+removed. So name, key and file come from the helper's settings file (running_helper.py).
 
 If the helper is not visible, for example because it runs in another container, the command has the agent's values. Then
 the user must compare the key with that of the interface.
@@ -9,6 +9,7 @@ the user must compare the key with that of the interface.
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 
 from privhelper.addressing import Address, Network, is_derived
@@ -31,7 +32,7 @@ def _complete(problem: Diagnosis, status: NodeStatus, interface: str) -> Diagnos
     settings = ConfiguredSettings(interface)
     if problem.fault is Fault.EVICTED_HERE:
         file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), interface)
-        return Fault.EVICTED_WITH_KEY(file=file)
+        return Fault.EVICTED_WITH_KEY(file=shlex.quote(file))
     if problem.fault is not Fault.NOT_SIGNED_HERE:
         return problem
     name, key = settings.find("node-name"), settings.find("public-key")

@@ -16,7 +16,6 @@ import pytest
 from tests.unit.launcher.test_options import DEFAULTS
 from wesher.launcher import preflight
 from wesher.launcher.preflight import Preflight, make_no_wireguard_error
-from wesher.launcher.processes import running_helper
 from wesher.launcher.processes.spawn import LaunchError
 
 USE_PORT = "import socket, sys; s = socket.socket(2, 2); s.bind(('', 0)); print(s.getsockname()[1]); sys.stdin.read()"
@@ -65,19 +64,3 @@ def test_after_an_upgrade_of_the_kernel_the_remedy_is_a_reboot(
     for release in installed:
         (tmp_path / release).mkdir()
     assert remedy in str(make_no_wireguard_error("auto", "wgoverlay"))
-
-
-@pytest.mark.parametrize(
-    ("cgroup", "service"),
-    [
-        ("0::/system.slice/wesher-privhelper.service\n", "wesher-privhelper"),
-        ("0::/system.slice/system-wesher.slice/wesher-privhelper@lab.service\n", "wesher-privhelper@lab"),
-        ("0::/user.slice/user-0.slice/session-3.scope\n", ""),
-        ("0::/system.slice/ssh.service\n", ""),
-    ],
-)
-def test_the_service_of_the_helper_is_found(monkeypatch: pytest.MonkeyPatch, cgroup: str, service: str) -> None:
-    """Without a service, remedies name no command of systemd."""
-    monkeypatch.setattr(running_helper, "find_helpers", lambda _: {7: []})
-    monkeypatch.setattr(running_helper, "_read", lambda _pid, _name: cgroup)
-    assert running_helper.find_helper_service("wgoverlay") == service

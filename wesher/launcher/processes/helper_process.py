@@ -26,7 +26,7 @@ from wesher.launcher.privileges.credentials import Credentials, set_resource_lim
 from wesher.launcher.privileges.landlock import Grants
 from wesher.launcher.privileges.seccomp_profiles import HELPER_PROFILE
 from wesher.launcher.processes import signals
-from wesher.launcher.processes.running_helper import HELPER_MODULE
+from wesher.launcher.processes.running_helper import publish_settings
 from wesher.launcher.processes.spawn import BASE_ENVIRONMENT, install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
 from wesher.launcher.wireguard.wireguard_link import (
@@ -37,6 +37,8 @@ from wesher.launcher.wireguard.wireguard_link import (
     read_host_resolvers,
 )
 from wesher.options import SANDBOX_OFF, describe_value
+
+HELPER_MODULE: Final = "privhelper"
 
 MAX_OPEN_FDS: Final = 64  # the helper needs about twelve
 
@@ -141,17 +143,18 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
             *config.kept_open_fds,
         ]
     )
+    hosts_file = config.pinned.hosts_file if "hosts" in given_fds else None
+    publish_settings(config.pinned.interface, _collect_settings(config), hosts_file)
     signals.block_signals()
     config.user.assume([NET_ADMIN])
     if config.sandbox != SANDBOX_OFF:
         set_resource_limits(MAX_OPEN_FDS)
-    exec_python_module(HELPER_MODULE, environment, *_list_shared_settings(config))
+    exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
 
 
-def _list_shared_settings(config: HelperConfig) -> list[str]:
-    """Return the settings that are the same on all nodes, the interface, and the accepted networks. In a mesh with an
-    owner, also return what the owner signs, and the place of the node key. The helper ignores these arguments. They are
-    for commands of root, which must not trust the agent (running_helper.py)."""
+def _collect_settings(config: HelperConfig) -> dict[str, str]:
+    """Return what root's commands must not learn from the agent: the settings that all nodes share, the accepted
+    networks and, in a mesh with an owner, what the owner signs and where the node key is."""
     pinned = config.pinned
     settings: dict[str, object] = {
         "interface": pinned.interface,
@@ -169,10 +172,9 @@ def _list_shared_settings(config: HelperConfig) -> list[str]:
             "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
             "key-file": config.node_keys.path,
         }
-    return [
-        *(f"--{name}={value}" for name, value in settings.items()),
-        *([f"--cluster-port={config.cluster_port}"] if config.cluster_port else []),
-    ]
+    if config.cluster_port:
+        settings["cluster-port"] = config.cluster_port
+    return {name: str(value) for name, value in settings.items()}
 
 
 def as_json(start: Configuration) -> bytes:

@@ -1,60 +1,193 @@
-"""Find the running helper of an interface in /proc, with the settings that it was started with (helper_process.py).
+"""The settings file, from which root's commands learn about a helper without asking the agent.
 
-Commands of root use this, because an attacker may control the agent. Any user can start a process with the same command
-line, so only one with CAP_NET_ADMIN counts. Setuid programs have it, too, but not together with no_new_privs. Another
-network namespace has another helper.
+Just before it becomes the helper, the launcher writes its settings to a directory that only root and the helper's user
+can write. The helper then holds a write lock on the file for as long as it lives. Only a process that can write the
+file can take such a lock, and the kernel tells a reader who has it. So a file that outlives its helper is recognised,
+and nobody has to search /proc, where every user chooses what their processes look like.
+
+Network namespaces may share /run and have interfaces of the same name, so the file's name includes the namespace.
 """
 
 from __future__ import annotations
 
+import fcntl
+import json
 import os
 import re
+import stat
+import struct
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from typing import Final
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Annotated, Final
 
-from privhelper.sandbox import NET_ADMIN
+from wesher import user_messages
+from wesher.bounded_json import parse_json
+from wesher.launcher.processes.spawn import umask
 
-HELPER_MODULE: Final = "privhelper"
+SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
+
+_MAX_FILE_BYTES: Final = 1 << 20
+_FLOCK: Final = struct.Struct("@hhqqi4x")  # struct flock: type, whence, start, length, pid
+
+_SERVICE: Final = r"wesher[\w@-]*"
+_PASTED: Final = {"service": _SERVICE, "public-key": r"[\w+/=]+", "address": r"[0-9a-f.:]+"}
+"""The form of the settings that end up unquoted in commands for the user to paste."""
 
 
-def find_helpers(interface: str) -> Mapping[int, Sequence[str]]:
-    """Return the arguments of each helper of `interface` by pid. There is one, or none."""
-    found = {}
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        try:
-            _, *words = _read(name, "cmdline").split("\0")
-            is_ours = words[:3] == ["-I", "-m", HELPER_MODULE] and f"--interface={interface}" in words
-            if is_ours and _is_privileged(name):
-                found[int(name)] = words[3:]
-        except OSError:  # the process has ended
-            continue
-    return found
+def _require_printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("unprintable text")
+    return text
+
+
+_Text = Annotated[str, _require_printable]
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    settings: tuple[tuple[_Text, _Text], ...] = ()
+    hosts_files: tuple[_Text, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name, value in self.settings:
+            if name in _PASTED and value and not re.fullmatch(_PASTED[name], value, re.ASCII):
+                raise ValueError(f"invalid {name}")
+
+
+@dataclass(frozen=True, slots=True)
+class RunningHelper:
+    """`settings` are by option name. `pid` is 0 if the helper is in another PID namespace, such as a container's."""
+
+    pid: int
+    settings: Mapping[str, str]
+
+
+def find_helper(interface: str) -> RunningHelper | None:
+    """Return the helper of `interface`, or None if none is running or its settings file can't be trusted."""
+    content, pid = _read(_locate(interface))
+    return None if pid is None else RunningHelper(pid, dict(content.settings))
 
 
 def find_helper_service(interface: str) -> str:
-    """Return the service of systemd that runs the helper of `interface`, such as wesher-privhelper@lab. It is empty if
-    no service runs it, or if the helper is not visible, as from another container."""
-    for pid in find_helpers(interface):
-        with suppress(OSError):
-            found = re.search(r"/(wesher[\w@-]*)\.service$", _read(str(pid), "cgroup"), re.MULTILINE)
-            return "" if found is None else found[1]
+    """Return the systemd service that runs the helper of `interface`, such as wesher-privhelper@lab, or ""."""
+    helper = find_helper(interface)
+    return "" if helper is None else helper.settings.get("service", "")
+
+
+def list_hosts_files(interface: str) -> Sequence[str]:
+    """Return the hosts files that helpers of `interface` have managed since boot, even if none is running now."""
+    content, _ = _read(_locate(interface))
+    return content.hosts_files
+
+
+def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: str | None) -> None:
+    """Announce this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
+
+    This leaves an inheritable descriptor open. The lock survives exec, but not the closing of any descriptor of the
+    file, so call this after `install_fds`.
+    """
+    path = _locate(interface)
+    content = {
+        "settings": [*settings.items(), ("service", parse_service(_read_own_cgroup()))],
+        "hosts_files": sorted({*list_hosts_files(interface), *([hosts_file] if hosts_file else [])}),
+    }
+    try:
+        with umask(0o022):
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+        _remove_files_of_former_namespaces(os.path.dirname(path))
+        _write_locked(path, json.dumps(content).encode("ascii"))
+    except OSError as error:
+        user_messages.warn(
+            f"cannot write to {os.path.dirname(path)}: {error.strerror}; commands such as `wesher invite` will take "
+            "the helper's settings from their own environment"
+        )
+
+
+def parse_service(cgroup: str) -> str:
+    """Return the wesher service that the text of /proc/self/cgroup names, or ""."""
+    found = re.search(rf"/({_SERVICE})\.service$", cgroup, re.MULTILINE | re.ASCII)
+    return "" if found is None else found[1]
+
+
+def _read_own_cgroup() -> str:
+    with suppress(OSError), open("/proc/self/cgroup", encoding="utf-8", errors="replace") as file:
+        return file.read()
     return ""
 
 
-def _is_privileged(pid: str) -> bool:
-    """Return whether the process may change the network that this process uses."""
-    capabilities = re.search(r"^CapEff:\s*(\w+)$.*^NoNewPrivs:\s*1$", _read(pid, "status"), re.MULTILINE | re.DOTALL)
-    return (
-        capabilities is not None
-        and int(capabilities[1], 16) >> NET_ADMIN & 1 == 1
-        # In a user namespace of its own, any user has all capabilities. They are not valid here.
-        and _read(pid, "uid_map") == _read("self", "uid_map")
-        # This file has another inode in each namespace. The links in /proc/PID/ns need CAP_SYS_PTRACE.
-        and os.stat(f"/proc/{pid}/net/dev").st_ino == os.stat("/proc/self/net/dev").st_ino
-    )
+def _locate(interface: str) -> str:
+    """The helper of wesher@NAME has its own user, and so its own directory, which no other helper can write."""
+    own = f"{SETTINGS_DIRECTORY}@{interface}"
+    return f"{own if os.path.isdir(own) else SETTINGS_DIRECTORY}/{_get_namespace_prefix()}{interface}.json"
 
 
-def _read(pid: str, name: str) -> str:
-    with open(f"/proc/{pid}/{name}", encoding="utf-8", errors="replace") as file:
-        return file.read()
+def _get_namespace_prefix() -> str:
+    return f"net{os.stat('/proc/self/ns/net').st_ino}-"
+
+
+def _write_locked(path: str, content: bytes) -> None:
+    """Replace `path` by a file that this process has locked. Raises OSError."""
+    temporary = f"{path}.new"
+    with suppress(FileNotFoundError):
+        os.unlink(temporary)  # left by a start that was killed
+    with ExitStack() as on_error:
+        # The file is private until it is locked, because any reader's lock would keep ours out.
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        on_error.callback(os.close, fd)
+        on_error.callback(os.unlink, temporary)
+        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with open(fd, "wb", closefd=False) as file:
+            file.write(content)
+        os.fchmod(fd, 0o644)
+        os.set_inheritable(fd, True)
+        os.rename(temporary, path)
+        on_error.pop_all()
+
+
+def _remove_files_of_former_namespaces(directory: str) -> None:
+    """A container may get a new network namespace at each start, but keeps its volume."""
+    for name in os.listdir(directory):
+        path = f"{directory}/{name}"
+        if name.endswith(".json") and not name.startswith(_get_namespace_prefix()) and _read(path)[1] is None:
+            with suppress(FileNotFoundError):
+                os.unlink(path)
+
+
+def _read(path: str) -> tuple[_Content, int | None]:
+    """Return the content and its helper's pid, which is None once the helper has exited. A file that is missing or
+    malformed, or that someone else could have written, counts as empty and stale."""
+    try:
+        with open(_open_trusted(path), "rb") as file:
+            return parse_json(file.read(_MAX_FILE_BYTES), _Content), _find_lock_holder(file.fileno())
+    except (OSError, ValueError):
+        return _Content(), None
+
+
+def _open_trusted(path: str) -> int:
+    """Return a descriptor of the file. Raises OSError, also if its directory isn't reserved for root or a helper.
+
+    Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
+    a container's volume, which everyone can write.
+    """
+    directory, name = os.path.split(path)
+    is_shared = _can_others_write(os.stat(os.path.dirname(directory)))
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        info = os.fstat(directory_fd)
+        if _can_others_write(info) or (is_shared and info.st_uid not in (0, os.geteuid())):
+            raise PermissionError(directory)
+        return os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
+    finally:
+        os.close(directory_fd)
+
+
+def _can_others_write(info: os.stat_result) -> bool:
+    return bool(info.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
+def _find_lock_holder(fd: int) -> int | None:
+    """Return the pid that holds a write lock. Read locks, which every user can take, don't conflict with this query."""
+    answer = fcntl.fcntl(fd, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
+    kind, *_, pid = _FLOCK.unpack(answer)
+    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)

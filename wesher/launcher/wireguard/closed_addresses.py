@@ -38,7 +38,7 @@ from privhelper.sandbox import NET_ADMIN
 from wesher.launcher.files.hosts_file import HostsFileUnavailable, open_hosts_file
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.launcher.privileges.credentials import has_capability
-from wesher.launcher.processes.running_helper import find_helpers
+from wesher.launcher.processes.running_helper import find_helper
 from wesher.launcher.wireguard.wireguard_link import find_link, open_rtnetlink
 from wesher.user_messages import UserError
 
@@ -60,7 +60,7 @@ def open_as_root(interface: str) -> bool:
     no address is closed. Raises NotOpened."""
     routes, rules = _read_traces(interface)
     # If the helper is process 1, this is its container, and this command would end with it.
-    if not (routes or rules) or not has_capability(NET_ADMIN) or 1 in find_helpers(interface):
+    if not (routes or rules) or not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
         return False
     try:
         _end_and_open(interface)
@@ -73,13 +73,13 @@ def _end_and_open(interface: str) -> None:
     deadline = time.monotonic() + _LINK_TIMEOUT_S
     with closing(open_rtnetlink()) as routing:
         while True:
-            _end_helpers(interface)
+            _end_helper(interface)
             link = find_link(routing, interface)
             if link is None or link.alias != ALIAS:
                 _clear_names(interface)
                 open_addresses(routing, interface)
                 # A new helper closes them again if it has read them before. If it begins later, it finds none.
-                if not find_helpers(interface):
+                if not _find_helper_pid(interface):
                     return
             elif time.monotonic() > deadline:
                 raise NotOpened(
@@ -180,21 +180,25 @@ def _read_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[b
 # --- the process -----------------------------------------------------------------------------------------------------
 
 
-def _end_helpers(interface: str) -> None:
-    """Send SIGTERM to each helper of `interface`, and wait for its end. Raises NotOpened, OSError."""
-    for pid in find_helpers(interface):
+def _find_helper_pid(interface: str) -> int:
+    """Return 0 if no helper runs where this process could signal it."""
+    helper = find_helper(interface)
+    return 0 if helper is None else helper.pid
+
+
+def _end_helper(interface: str) -> None:
+    """Send SIGTERM to the helper of `interface`, and wait until it has exited. Raises NotOpened, OSError."""
+    pid = _find_helper_pid(interface)
+    if not pid:
+        return
+    with suppress(ProcessLookupError):  # it has exited by itself
+        process = os.pidfd_open(pid)
         try:
-            process = os.pidfd_open(pid)
-        except ProcessLookupError:
-            continue
-        try:
-            if pid in find_helpers(interface):  # again, because `process` may be a new one with the same pid
+            if pid == _find_helper_pid(interface):  # again, because `process` may be a new one with the same pid
                 signal.pidfd_send_signal(process, signal.SIGTERM)
                 if not select.select([process], [], [], _STOP_TIMEOUT_S)[0]:
                     raise NotOpened(
                         f"the helper of {interface} did not stop within {_STOP_TIMEOUT_S:.0f} s; see its log"
                     )
-        except ProcessLookupError:  # it has ended by itself
-            continue
         finally:
             os.close(process)
