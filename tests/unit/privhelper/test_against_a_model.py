@@ -227,7 +227,7 @@ class AgainstAModel(RuleBasedStateMachine):
         assert isinstance(reply, Verdicts)
         verdicts = [PeerVerdict(verdict) for verdict, _ in reply.verdicts]
         if self.active is None:  # the peers that were active and keep their places are unknown
-            self.active = [p for p, verdict in zip(wanted, verdicts, strict=True) if verdict is PeerVerdict.ACCEPTED]
+            self.active = [p for p, v in zip(wanted, verdicts, strict=True) if v is not PeerVerdict.TOO_MANY]
         assert self._expected(wanted, self.active) == verdicts
         self.active = [p for p, verdict in zip(wanted, verdicts, strict=True) if verdict is PeerVerdict.ACCEPTED]
         names = [self._name(p, verdict) for p, verdict in zip(wanted, verdicts, strict=True)]
