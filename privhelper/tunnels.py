@@ -250,10 +250,12 @@ class Tunnels:
         """Make `accepted` the only peers, with their routes."""
         peers = self._in_force = {peer.public_key: peer for peer in accepted}
         ips = {key: self.pinned.allowed_ips(peer) for key, peer in peers.items()}
-        if self._held is None or any(ips.get(key) != held for key, held in self._held.items()):
+        is_any_relayed_anew = any(peer.relay_port and self._moved(peer) for peer in accepted)
+        if self._held is None or is_any_relayed_anew or any(ips.get(key) != held for key, held in self._held.items()):
             self._check_device()  # with a peer, WireGuard forgets its numbers
-        current = self._held or {}
-        gone = [key for key in current if key not in peers]
+        held = self._held or {}
+        gone = [key for key in held if key not in peers or self._needs_new_session(peers[key])]
+        current = {key: held[key] for key in held.keys() - gone}
         changed = [p for k, p in peers.items() if current.get(k) != ips[k] or self._moved(p)]
         placed = [p.public_key for p in changed if p.public_key in current and not self._moved(p)]
         for peer in changed:
@@ -277,6 +279,11 @@ class Tunnels:
         """Return whether the device must be given the peer's endpoint, because it is new or has changed."""
         given = self.placed.get(peer.public_key, ())
         return peer.endpoint != LEARNED and given not in (None, (peer.endpoint, peer.relay_port))
+
+    def _needs_new_session(self, peer: Peer) -> bool:
+        """Return whether the peer moves to a relay that WireGuard does not use for it yet. A relay can only forward
+        sessions whose handshake it has seen, and the only way to end a session is to remove the peer and add it."""
+        return bool(peer.relay_port) and self._moved(peer) and self._readings[peer.public_key].endpoint != peer.endpoint
 
     def _addresses(self) -> set[Address]:
         return {peer.overlay_addr for peer in self._in_force.values()}

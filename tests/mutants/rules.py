@@ -98,6 +98,7 @@ SETS: Final = {
             "_SharedLimit.take: * >= *": "at the threshold, both are right",
             "_SharedLimit.take: * <= *": "at the threshold, both are right",
             "PacketRelay._add_index: * < now": "a moment later, the index is old",
+            "PacketRelay._admit_handshake: * <= *": "at the threshold, both are right",
             "RateLimit.__init__: 0.0 -> *": "each call of `count` follows one of `is_allowed`, which sets the time",
             "suspicion_timeout: 1.0 -> 2.0": "the logarithm of 2 is below the minimum of 1 too",
             "push_pull_interval: * <= * -> * < *": "at the threshold, the formula gives the same interval",

@@ -39,9 +39,11 @@ from wesher.agent.member_log import MemberLog
 from wesher.agent.network_probe import NetworkProbe
 from wesher.agent.network_report import NetworkReport
 from wesher.agent.outer_address import OuterAddress
+from wesher.agent.packet_relay import PacketRelay
 from wesher.agent.reachability import ReachabilityMonitor, find_missing_public_peer, find_missing_relay
 from wesher.agent.shutdown import StopRequest
 from wesher.agent.state.file import StateFile
+from wesher.agent.state.relay_indexes import RelayIndexFile
 from wesher.agent.statement_exchange import StatementExchange
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
@@ -165,8 +167,7 @@ class Agent:
             is_hidden=is_hidden,
         )
         self._gossip = gossip = GossipTransport(node, *sockets, self._on_event)
-        if config.is_relay:
-            gossip.start_relay(session.pinned.wireguard_port, read_index(session.pinned.interface))
+        self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
         self._local_node = local_node = LocalNode(
             node, gossip, file, known_nodes, session, keys, meta_format, ownership
         )
@@ -277,6 +278,8 @@ class Agent:
         return 0
 
     async def _run_node(self) -> None:
+        if self._config.is_relay:
+            self._start_relay()
         if not self._is_claim_saved:
             await self._local_node.save()
         await self._network_probe.ask_all()  # so the first message has the networks
@@ -298,6 +301,7 @@ class Agent:
                     self._statement_exchange.run(),
                     self._key_exchange.run(),
                     self._local_node.keep_saving(),
+                    self._relay_indexes.keep_saving(),
                     self._discovery.run(),
                     self._address_announcer.run(),
                     self._outer_address.run(),
@@ -326,6 +330,13 @@ class Agent:
         else:
             self._leave_command.detach()
         self._helper.close()
+
+    def _start_relay(self) -> None:
+        """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
+        session, indexes = self._local_node.session, self._relay_indexes
+        relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
+        self._gossip.start_relay(relay, read_index(session.pinned.interface))
+        self._gossip.set_relay_clients(session.active_peers.values())
 
     async def _run_until_stopped(self, work: list[Coroutine[Any, Any, None]]) -> None:
         """Run the coroutines `work` at the same time until a stop is requested. Raise HelperGone if the helper ends, or
@@ -423,7 +434,7 @@ class Agent:
                 self._discovery.on_members_changed()
             case MemberSuspected(member):
                 log.debug("member %s does not answer", ascii(member.name))
-                self._peer_sync.on_member_suspected()
+                self._peer_sync.on_member_suspected(member)
             case NameConflictDetected(member, rival) if self._allow_log(("conflict", member.name)):
                 log.warning(
                     "two nodes have the name %s, at %s and at %s; rename one of them",

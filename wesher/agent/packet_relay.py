@@ -1,23 +1,26 @@
-"""The relay: it forwards WireGuard's packets between hidden members. It cannot decrypt them.
+"""The relay, which forwards WireGuard packets between nodes that have no direct path. It cannot decrypt them.
 
-A hidden member sends these packets through its tunnel to gossip's socket. WireGuard has checked its overlay address, so
-nobody can send them in the name of another member. The receiver follows from the packet:
+A client sends these packets through its own tunnel to the relay's gossip port, so WireGuard has authenticated their
+source address. Each packet goes to one other client or is dropped:
 
-    1 initiation    148 bytes    the hidden member whose public key fits mac1
-    2 response       92 bytes    the member that has chosen the index in bytes 8 to 11
-    3 cookie         64 bytes    the member that has chosen the index in bytes 4 to 7
-    4 data          32 or more   the same
+    1 initiation    148 bytes    to the client whose public key matches mac1
+    2 response       92 bytes    to the client that chose the index in bytes 8 to 11
+    3 cookie         64 bytes    to the client that chose the index in bytes 4 to 7
+    4 data          32 or more   likewise
 
-The sender of an initiation or a response chooses a new index, which is in bytes 4 to 7.
+The sender of an initiation or a response chooses a new index and puts it in bytes 4 to 7. A relay can therefore only
+carry sessions whose handshake it has seen. Two things ensure that it has: a peer that moves to a relay starts a new
+session (privhelper/tunnels.py), and the indexes outlive the relay's agent (state/relay_indexes.py).
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections import Counter, OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from math import inf
+from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from wesher.swim.io import Endpoint
@@ -33,120 +36,149 @@ _BYTES: Final = {_INITIATION: 148, _RESPONSE: 92, _COOKIE: 64}
 _MAX_PACKETS_PER_SECOND: Final = 5000  # gossip shares the process
 _PACKET_BURST: Final = 1000  # a busy machine reads the packets of a tenth of a second at once
 
-_MAX_NEW_INDEXES_PER_SECOND: Final = 200
-"""Each one costs memory, and that of an initiation a hash for every hidden member."""
+_MAX_NEW_INDEXES_PER_SECOND: Final = 200  # each one takes memory
+_INDEX_BURST: Final = 20_000  # half of it takes over every pair of 100 clients from another relay
 
-_INDEX_LIFETIME_S: Final = 190.0
+_MAX_HASHES_PER_SECOND: Final = 200_000  # an initiation costs up to one hash per client
+
+INDEX_LIFETIME_S: Final = 190.0
 """WireGuard waits for a response for 5 s, and then uses the new keys for 180 s."""
 
-_MAX_RECEIVERS: Final = 8
-"""The highest number of members that get a packet with an unknown index. Their WireGuard drops foreign packets."""
+_CROSSING_S: Final = 0.25
+"""For how long an unanswered initiation is assumed to be still on its way to the receiver."""
+
+
+class Index(NamedTuple):
+    """A session index, the public key of the client that chose it, and the monotonic time at which it expires."""
+
+    value: bytes
+    public_key: bytes
+    expires_at: float
 
 
 class PacketRelay:
-    """Chooses the receivers of each packet. The transport sends the packets."""
+    """Chooses the receiver of each packet. It starts with the indexes in `known`, oldest first, and reports every
+    further one to `on_new_index`."""
 
-    def __init__(self, wireguard_port: int) -> None:
+    def __init__(
+        self, wireguard_port: int, known: Iterable[Index] = (), on_new_index: Callable[[Index], None] = lambda _: None
+    ) -> None:
         self._port = wireguard_port
-        self._members: dict[Address, _HiddenMember] = {}
-        self._indexes: OrderedDict[bytes, tuple[_HiddenMember | None, float]] = OrderedDict()
-        """For each index, the member that has chosen it, and the end of its life. The oldest one is the first. None is
-        for an index that was chosen before this agent relayed, so that no member can take it over."""
+        self._on_new_index = on_new_index
+        self._by_address: dict[Address, _Client] = {}
+        self._by_key: dict[bytes, _Client] = {}
+        self._indexes = OrderedDict((index.value, index) for index in known)
         self._packet_limit = _SharedLimit(_MAX_PACKETS_PER_SECOND, _PACKET_BURST)
-        self._index_limit = _SharedLimit(_MAX_NEW_INDEXES_PER_SECOND, _MAX_NEW_INDEXES_PER_SECOND)
+        self._index_limit = _SharedLimit(_MAX_NEW_INDEXES_PER_SECOND, _INDEX_BURST)
+        self._hash_limit = _SharedLimit(_MAX_HASHES_PER_SECOND, _MAX_HASHES_PER_SECOND)
         self.packets = 0
         """The number of forwarded packets."""
         self.bytes = 0
 
-    def set_hidden_members(self, keys: Mapping[Address, bytes]) -> None:
-        """Relay for these members only. `keys` has their public keys by overlay address."""
-        known = {(address, member.key): member for address, member in self._members.items()}
-        self._members = {
-            address: known.get((address, key)) or _HiddenMember(Endpoint(address, self._port), key)
+    def set_clients(self, keys: Mapping[Address, bytes]) -> None:
+        """Relay only between these nodes. `keys` has their public keys by overlay address."""
+        known = {(address, client.key): client for address, client in self._by_address.items()}
+        self._by_address = {
+            address: known.get((address, key)) or _Client(Endpoint(address, self._port), key)
             for address, key in keys.items()
         }
-        remaining = {None, *self._members.values()}
-        for index in [index for index, (holder, _) in self._indexes.items() if holder not in remaining]:
-            del self._indexes[index]
+        self._by_key = {client.key: client for client in self._by_address.values()}
 
     def forward(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
-        """Return the endpoints to which the datagram must be sent, or None if it is not for the relay."""
-        if source.port != self._port or (sender := self._members.get(source.ip)) is None:
+        """Return the datagram's one receiver, nothing if it must be dropped, or None if it is not for the relay."""
+        if source.port != self._port or (sender := self._by_address.get(source.ip)) is None:
             return None
         kind = data[:4]
         if len(data) != _BYTES.get(kind) and (kind != _DATA or len(data) < _MIN_DATA_BYTES):
             return ()
-        if kind in (_INITIATION, _RESPONSE) and not self._add_index(data[4:8], sender, sender, now):
-            return ()
         if kind == _INITIATION:
-            receivers = self._find_by_mac1(data)
+            receiver = self._find_by_mac1(data, sender, now)
         else:
-            receivers = self._find_by_index(data[8:12] if kind == _RESPONSE else data[4:8], sender, now)
-        if not receivers or sender in receivers or not self._packet_limit.take(sender, len(receivers), now):
+            receiver = self._find_by_index(data[8:12] if kind == _RESPONSE else data[4:8])
+        if receiver is None or receiver is sender or not self._packet_limit.take(sender, 1, now):
+            return ()
+        if kind in (_INITIATION, _RESPONSE) and not self._admit_handshake(data, sender, receiver, now):
             return ()
         self.packets += 1
         self.bytes += len(data)
-        return [receiver.endpoint for receiver in receivers]
+        return [receiver.endpoint]
 
-    def _add_index(self, index: bytes, holder: _HiddenMember | None, sender: _HiddenMember, now: float) -> bool:
-        """Return whether the index is new, and within the limit for `sender`. Forget the indexes without a use."""
-        while self._indexes and next(iter(self._indexes.values()))[1] <= now:
-            self._indexes.popitem(last=False)
-        if index in self._indexes or not self._index_limit.take(sender, 1, now):
+    def _admit_handshake(self, data: bytes, sender: _Client, receiver: _Client, now: float) -> bool:
+        """Record an initiation or a response, and return whether to forward it.
+
+        If two initiations cross, each end answers the other's and abandons its own, and WireGuard only retries after
+        5 s. That is likely when both ends move to this relay at once, so the second one is dropped."""
+        is_initiation = data[:4] == _INITIATION
+        if is_initiation and now < sender.called_at.get(receiver.key, -inf) + _CROSSING_S:
             return False
-        self._indexes[index] = holder, now + _INDEX_LIFETIME_S
+        if not self._add_index(data[4:8], sender, now):
+            return False
+        if is_initiation:
+            receiver.called_at = {key: at for key, at in receiver.called_at.items() if now < at + _CROSSING_S}
+            receiver.called_at[sender.key] = now
+        else:
+            sender.called_at.pop(receiver.key, None)
         return True
 
-    def _find_by_mac1(self, data: bytes) -> Sequence[_HiddenMember]:
+    def _add_index(self, value: bytes, sender: _Client, now: float) -> bool:
+        """Record the index if it is free and `sender` is within its limit, and return whether that was so."""
+        while self._indexes and next(iter(self._indexes.values())).expires_at <= now:
+            self._indexes.popitem(last=False)
+        if value in self._indexes or not self._index_limit.take(sender, 1, now):
+            return False
+        self._indexes[value] = index = Index(value, sender.key, now + INDEX_LIFETIME_S)
+        self._on_new_index(index)
+        return True
+
+    def _find_by_mac1(self, data: bytes, sender: _Client, now: float) -> _Client | None:
+        if not self._hash_limit.take(sender, len(self._by_key), now):
+            return None
         signed, mac1 = data[:116], data[116:132]
-        for member in self._members.values():
-            mac = member.mac1.copy()
+        for client in self._by_key.values():
+            mac = client.mac1.copy()
             mac.update(signed)
             if mac.digest() == mac1:
-                return [member]
-        return ()
+                return client
+        return None
 
-    def _find_by_index(self, index: bytes, sender: _HiddenMember, now: float) -> Sequence[_HiddenMember]:
-        entry = self._indexes.get(index)
-        if entry is not None and entry[0] is not None:
-            return [entry[0]]
-        if len(self._members) > _MAX_RECEIVERS + 1 or not (entry or self._add_index(index, None, sender, now)):
-            return ()
-        return [member for member in self._members.values() if member is not sender]
+    def _find_by_index(self, value: bytes) -> _Client | None:
+        index = self._indexes.get(value)
+        return None if index is None else self._by_key.get(index.public_key)
 
 
 @dataclass(eq=False, slots=True)
-class _HiddenMember:
+class _Client:
     endpoint: Endpoint  # of WireGuard, in the overlay
     key: bytes
     mac1: hashlib.blake2s = field(init=False)
+    called_at: dict[bytes, float] = field(default_factory=dict)  # unanswered initiations to it, by the sender's key
 
     def __post_init__(self) -> None:
         self.mac1 = hashlib.blake2s(digest_size=16, key=hashlib.blake2s(b"mac1----" + self.key).digest())
 
 
 class _SharedLimit:
-    """A limit for all hidden members together. A member that uses more than a third of it leaves half of each burst to
-    the others. So a flood from one member does not stop them."""
+    """A limit for all clients together. A client that uses more than a third of it leaves half of each burst to
+    the others. So a flood from one client does not stop them."""
 
     def __init__(self, per_second: int, burst: int) -> None:
         self._per_second = per_second
         self._burst = burst
         self._left = float(burst)
         self._updated_at = 0.0
-        self._used: Counter[_HiddenMember] = Counter()  # in this second
-        self._used_before: Counter[_HiddenMember] = Counter()  # in the second before
+        self._used: Counter[_Client] = Counter()  # in this second
+        self._used_before: Counter[_Client] = Counter()  # in the second before
 
-    def take(self, member: _HiddenMember, number: int, now: float) -> bool:
-        """Return whether `member` may use the limit so many times now. If so, count it."""
+    def take(self, client: _Client, number: int, now: float) -> bool:
+        """Return whether `client` may use the limit so many times now. If so, count it."""
         if int(now) != int(self._updated_at):
             self._used, self._used_before = Counter(), self._used
         self._left = min(self._burst, self._left + (now - self._updated_at) * self._per_second)
         self._updated_at = now
-        used = self._used[member]
-        is_greedy = max(used, self._used_before[member]) > self._per_second / 3
+        used = self._used[client]
+        is_greedy = max(used, self._used_before[client]) > self._per_second / 3
         if self._left < (number + self._burst / 2 if is_greedy else number):
             return False
         self._left -= number
-        self._used[member] = used + number
+        self._used[client] = used + number
         return True

@@ -12,10 +12,11 @@ import socket
 import struct
 import sys
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
+from privhelper.protocol import Peer
 from wesher.agent.clock import monotonic, seconds_since_2020
 from wesher.agent.packet_relay import PacketRelay
 from wesher.agent.source_addr import IP_PKTINFO
@@ -85,17 +86,20 @@ class GossipTransport:
         self.ignored_ip: Address | None = None  # datagrams that arrive at this address of the host are not read
         self.link_index = 0  # the number of the interface that has this host's own address, if that is an IPv6 address
 
-    def start_relay(self, wireguard_port: int, interface: int) -> None:
-        """Relay packets of hidden members. They come only from WireGuard's interface, which has this number. On others,
+    def start_relay(self, relay: PacketRelay, interface: int) -> None:
+        """Offer `relay` the datagrams from WireGuard's interface, which has this number. On any other interface,
         anybody could send packets with the address of a member."""
-        self.relay, self._relay_interface = PacketRelay(wireguard_port), interface
+        self.relay, self._relay_interface = relay, interface
 
     def set_hidden_members(self, keys: Mapping[Address, bytes], own_addr: Address) -> None:
         """Set the public keys of the hidden members by their overlay addresses, and this node's own overlay address.
         Tunnels accept packets only from there, even if gossip is bound to another address."""
         self._hidden_members, self._overlay_addr = keys, own_addr
+
+    def set_relay_clients(self, active_peers: Iterable[Peer]) -> None:
+        """If this node relays, let it serve every peer that it reaches without a relay of its own."""
         if self.relay is not None:
-            self.relay.set_hidden_members(keys)
+            self.relay.set_clients({peer.overlay_addr: peer.public_key for peer in active_peers if not peer.relay_port})
 
     async def start(self) -> None:
         """Begin to receive, and to send what the node has prepared."""

@@ -14,6 +14,8 @@ opens the tunnel. It first waits for a moment, because the other one must know i
 the local address of the peer, before that one has answered there. If the two are neighbours, and each has a firewall of
 its own, both must send, because a firewall lets in only answers. If the peer is elsewhere, WireGuard learns its way.
 One way is enough, because WireGuard answers on the way on which a packet came.
+
+Once a tunnel runs through a relay, both ends keep that relay, whoever chose it, and both replace it when it fails.
 """
 
 from __future__ import annotations
@@ -49,12 +51,14 @@ class Reach:
     candidates    the local addresses of members that may be neighbours, by name
     is_hidden     whether this node is hidden
     relays        the relays, the nearest first
+    in_use        the relay, working or not, to which WireGuard sends each relayed peer's packets, by public key
     """
 
     neighbours: Mapping[str, Address] = field(default_factory=dict)
     candidates: Mapping[str, Address] = field(default_factory=dict)
     is_hidden: bool = False
     relays: Sequence[Way] = ()
+    in_use: Mapping[bytes, Address] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -115,9 +119,10 @@ class Ways:
             return [*near, Way(peer.endpoint)]
         if not reach.is_hidden:
             return near or [Way(LEARNED)]
-        if not near and not self._opens(peer):
+        in_use = reach.in_use.get(peer.public_key)
+        if not near and not self._opens(peer) and in_use is None:
             near = [Way(reach.candidates.get(peer.name, LEARNED))]
-        return [*near, *reach.relays] or [Way(LEARNED)]
+        return [*near, *sorted(reach.relays, key=lambda relay: relay.endpoint != in_use)] or [Way(LEARNED)]
 
     def _choose_way(self, peer: Peer, ways: Sequence[Way], reach: Reach, now: float) -> Way:
         if len(ways) == 1:

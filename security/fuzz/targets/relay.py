@@ -3,8 +3,8 @@
 Each index on the tape is one of a few, so that members choose the same ones. Promises:
 
 - The relay raises nothing, and decides about every packet of a hidden member.
-- Only other hidden members get a packet, and each one gets it once.
-- While a member is there, no other member gets the packets for an index that it has chosen.
+- A packet goes to at most one other hidden member.
+- No other member gets the packets for an index that a member has chosen.
 """
 
 from __future__ import annotations
@@ -40,8 +40,7 @@ def check(data: bytes) -> None:
         if kind == MEMBERS:
             bits = tape.number(2)
             hidden = {node for number, node in enumerate(NODES) if bits >> number & 1}
-            relay.set_hidden_members({node.ip: KEYS[node.ip] for node in hidden})
-            chosen = {index: entry for index, entry in chosen.items() if entry[0] in hidden}
+            relay.set_clients({node.ip: KEYS[node.ip] for node in hidden})
             continue
         if kind == WAIT:
             now += tape.number()
@@ -53,10 +52,10 @@ def check(data: bytes) -> None:
         if not receivers:
             continue
         assert set(receivers) <= hidden - {source}
-        assert len(receivers) == len(set(receivers))
+        assert len(receivers) == 1
         held = {index: holder for index, (holder, end) in chosen.items() if now < end}
         index = packet[8:12] if packet[0] == RESPONSE - 1 else packet[4:8]
-        assert packet[0] == INITIATION - 1 or index not in held or receivers == [held[index]]
+        assert packet[0] == INITIATION - 1 or receivers == [chosen[index][0]]
         if packet[0] in (INITIATION - 1, RESPONSE - 1):
             assert packet[4:8] not in held
             chosen[packet[4:8]] = source, now + _LIFETIME_S

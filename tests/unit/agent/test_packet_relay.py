@@ -1,11 +1,11 @@
-"""The relay for hidden members: where each packet goes, and the limits. The packets have the form of WireGuard's."""
+"""The relay: where each packet goes, and the limits. The packets have the form of WireGuard's."""
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
 from ipaddress import ip_address
-from itertools import count
+from itertools import combinations, count
 
 import pytest
 
@@ -25,13 +25,13 @@ _numbers = count(1)
 
 
 class Fixture:
-    """A relay for `number` hidden members, at a virtual time."""
+    """A relay for `number` clients, at a virtual time."""
 
-    def __init__(self, number: int = 4) -> None:
+    def __init__(self, number: int = 4, prefix: str = "10.0.0.") -> None:
         self.relay = PacketRelay(PORT)
-        self.members = [Endpoint(ip_address(f"10.0.0.{last}"), PORT) for last in range(1, number + 1)]
-        self.keys = {member.ip: bytes([member.ip.packed[3]]) * 32 for member in self.members}
-        self.relay.set_hidden_members(self.keys)
+        self.members = [Endpoint(ip_address(f"{prefix}{last}"), PORT) for last in range(1, number + 1)]
+        self.keys = {member.ip: member.ip.packed[-2:] * 16 for member in self.members}
+        self.relay.set_clients(self.keys)
         self.now = 1000.0
 
     def send(self, data: bytes, source: Endpoint) -> Sequence[Endpoint] | None:
@@ -76,13 +76,14 @@ def make_data(to: bytes, size: int = 32) -> bytes:
 def test_an_initiation_of_wireguard_goes_to_the_member_with_its_key() -> None:
     mesh = Fixture()
     a, b, *_ = mesh.members
-    mesh.relay.set_hidden_members(mesh.keys | {b.ip: KEY})
+    mesh.relay.set_clients(mesh.keys | {b.ip: KEY})
     assert mesh.send(REAL_INITIATION, a) == [b]
 
 
-def test_two_members_talk_through_the_relay() -> None:
+@pytest.mark.parametrize("prefix", ["10.0.0.", "fd00::"])
+def test_two_members_talk_through_the_relay(prefix: str) -> None:
     """Each message after the first one finds its receiver by the index that the receiver has chosen."""
-    mesh = Fixture()
+    mesh = Fixture(prefix=prefix)
     a, b, *_ = mesh.members
     of_a, _ = mesh.initiate(a, b)
     assert mesh.send(make_cookie(of_a), b) == [a]
@@ -151,65 +152,84 @@ def test_no_member_can_take_over_the_index_of_another_one() -> None:
     assert mesh.send(make_data(index), b) == [a]
 
 
-def test_a_packet_with_an_unknown_index_goes_to_all_other_hidden_members() -> None:
-    """After a restart of the relay's agent, the tunnels then work at once."""
-    mesh = Fixture(9)
-    sender, *others = mesh.members
+@pytest.mark.parametrize("clients", [2, 3, 9, 10])
+def test_a_packet_with_an_unknown_index_goes_to_nobody(clients: int) -> None:
+    mesh = Fixture(clients)
     for message in (make_data(b"aaaa"), make_cookie(b"bbbb"), make_response(new_index(), b"cccc")):
-        assert mesh.send(message, sender) == others
+        assert mesh.send(message, mesh.members[0]) == ()
 
 
-def test_among_more_than_nine_hidden_members_a_packet_with_an_unknown_index_is_dropped() -> None:
-    """Each packet would cost too many copies."""
-    mesh = Fixture(10)
-    assert mesh.send(make_data(b"aaaa"), mesh.members[0]) == ()
-
-
-def test_no_member_can_take_over_an_index_that_the_relay_does_not_know() -> None:
-    """All hidden members get such packets, so a hostile one learns the index."""
+def test_of_two_initiations_that_cross_only_the_first_is_forwarded() -> None:
+    """Otherwise each end would abandon its own handshake, and the tunnel would pause for 5 s."""
     mesh = Fixture()
-    a, b, thief, d = mesh.members
-    mesh.send(make_data(b"aaaa"), a)
-    assert mesh.initiate(thief, b, b"aaaa")[1] is False
-    assert mesh.send(make_data(b"aaaa"), a) == [b, thief, d]
+    a, b, c, _ = mesh.members
+    assert mesh.initiate(a, b)[1]
+    mesh.now += 0.2
+    assert mesh.initiate(c, b)[1]
+    assert not mesh.initiate(b, a)[1]
+    assert mesh.initiate(a, c)[1]
+    mesh.now += 0.1
+    assert mesh.initiate(b, a)[1], "the first one must have been lost"
+    assert not mesh.initiate(b, c)[1]
+
+
+def test_an_end_that_has_answered_can_start_a_new_handshake_at_once() -> None:
+    """It does so if it moves to the relay just after the other end."""
+    mesh = Fixture()
+    a, b, *_ = mesh.members
+    index, _ = mesh.initiate(a, b)
+    mesh.send(make_response(new_index(), index), b)
+    assert mesh.initiate(b, a)[1]
+
+
+def test_a_relay_takes_over_every_pair_of_a_hundred_clients_in_four_seconds() -> None:
+    """The clients of a failed relay spread their handshakes over that time."""
+    mesh = Fixture(100)
+    pairs = list(combinations(mesh.members, 2))
+    for a, b in pairs:
+        mesh.now += 4 / len(pairs)
+        of_a, of_b = mesh.initiate(a, b)[0], new_index()
+        assert mesh.send(make_response(of_b, of_a), b) == [a]
+        assert mesh.send(make_data(of_b), a) == [b]
 
 
 def test_an_index_is_forgotten_when_its_keys_have_no_use_any_more() -> None:
     """WireGuard uses keys for 180 s, which begin up to 5 s after the index was chosen."""
     mesh = Fixture()
-    a, b, *others = mesh.members
+    a, b, *_ = mesh.members
     index, _ = mesh.initiate(a, b)
     mesh.now += 186
     later, _ = mesh.initiate(a, b)
     assert mesh.send(make_data(index), b) == [a]
     mesh.now += 10
     mesh.initiate(a, b)
-    assert mesh.send(make_data(index), b) == [a, *others]
+    assert mesh.send(make_data(index), b) == ()
     assert mesh.send(make_data(later), b) == [a]
 
 
-def test_a_member_that_is_gone_gets_no_packets_and_its_indexes_are_free() -> None:
-    """Members with the same key keep theirs."""
+def test_a_member_that_is_gone_gets_no_packets_until_it_is_back() -> None:
     mesh = Fixture()
-    a, b, c, d = mesh.members
+    a, b, c, _ = mesh.members
     of_a, _ = mesh.initiate(a, b)
-    of_b, _ = mesh.initiate(b, a)
-    mesh.relay.set_hidden_members({address: key for address, key in mesh.keys.items() if address != a.ip})
+    of_b, _ = mesh.initiate(b, c)
+    mesh.relay.set_clients({address: key for address, key in mesh.keys.items() if address != a.ip})
     assert mesh.send(make_data(of_b), a) is None
     assert mesh.send(make_data(of_b), c) == [b]
-    assert mesh.send(make_data(of_a), b) == [c, d]
+    assert mesh.send(make_data(of_a), b) == ()
+    mesh.relay.set_clients(mesh.keys)
+    assert mesh.send(make_data(of_a), b) == [a]
 
 
 def test_another_node_at_the_same_address_gets_no_packets_of_the_former_one() -> None:
     mesh = Fixture()
-    a, b, c, d = mesh.members
+    a, b, *_ = mesh.members
     index, _ = mesh.initiate(a, b)
-    mesh.relay.set_hidden_members(mesh.keys | {a.ip: KEY})
-    assert mesh.send(make_data(index), b) == [a, c, d]  # as for each unknown index
+    mesh.relay.set_clients(mesh.keys | {a.ip: KEY})
+    assert mesh.send(make_data(index), b) == ()
 
 
 def flood(mesh: Fixture, source: Endpoint, data: bytes, seconds: int) -> int:
-    """Send 20,000 packets per second. Return how many were forwarded, with all copies."""
+    """Send 20,000 packets per second. Return how many were forwarded."""
     forwarded = 0
     for _ in range(seconds * 20_000):
         mesh.now += 1 / 20_000
@@ -218,12 +238,11 @@ def flood(mesh: Fixture, source: Endpoint, data: bytes, seconds: int) -> int:
 
 
 def test_the_relay_forwards_5000_packets_per_second() -> None:
-    """A short burst can have 1000 more. Each copy counts."""
+    """A short burst can have 1000 more."""
     mesh = Fixture()
     a, b, *_ = mesh.members
     index, _ = mesh.initiate(a, b)
     assert 10_000 <= flood(mesh, b, make_data(index), seconds=2) <= 11_000
-    assert 9_900 <= flood(mesh, b, make_data(b"none"), seconds=2) <= 11_000
 
 
 def test_a_flood_from_one_member_leaves_room_for_the_others() -> None:
@@ -238,13 +257,20 @@ def test_a_flood_from_one_member_leaves_room_for_the_others() -> None:
 
 
 def test_a_flood_of_handshakes_needs_little_memory_and_leaves_room_for_the_others() -> None:
-    """Each index is remembered for some minutes, and each initiation costs a hash for each hidden member."""
+    """Each index is remembered for some minutes."""
     mesh = Fixture()
     a, b, attacker, _ = mesh.members
     accepted = 0
     for second in range(250):
         mesh.now += 1
-        accepted += sum(mesh.initiate(attacker, b)[1] for _ in range(150))
+        accepted += sum(mesh.initiate(attacker, b)[1] for _ in range(300))
         assert all(mesh.initiate(a, b)[1] for _ in range(20)), f"after {second} s"
-    assert 250 * 100 <= accepted < 250 * 150
-    assert len(mesh.relay._indexes) <= 191 * 200
+    assert 250 * 180 <= accepted <= 250 * 180 + 10_000
+    assert len(mesh.relay._indexes) <= 191 * 200 + 10_000
+
+
+def test_a_flood_of_initiations_costs_a_large_relay_no_more_hashes_than_a_small_one() -> None:
+    mesh = Fixture(250)
+    attacker, *_, a, b = mesh.members
+    assert sum(mesh.initiate(attacker, b)[1] for _ in range(450)) * 250 == 100_000
+    assert mesh.initiate(a, b)[1]

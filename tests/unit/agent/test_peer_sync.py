@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from ipaddress import ip_address
 from types import SimpleNamespace
 
 import pytest
 
 from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
-from privhelper.protocol import Backend, HostsResult, Op
+from privhelper.protocol import Backend, HostsResult, Op, Peer
+from tests.unit.agent.test_packet_relay import make_initiation, new_index
 from tests.unit.mesh.members import POLICY, hide, member
 from wesher.agent.packet_relay import PacketRelay
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels import peer_sync
 from wesher.agent.tunnels.helper_protocol import (
     HostsWritten,
     OperationFailure,
@@ -66,9 +72,8 @@ def make_peer_sync(
         SimpleNamespace(revoked=frozenset(), is_evicted=False),
     )
     local_node = SimpleNamespace(session=session, ownership=ownership)
-    gossip = SimpleNamespace(
-        set_hidden_members=lambda keys, _: relay and relay.set_hidden_members(keys), process_output=lambda: None
-    )
+    gossip = SimpleNamespace(relay=relay, set_hidden_members=lambda *_: None, process_output=lambda: None)
+    gossip.set_relay_clients = partial(GossipTransport.set_relay_clients, gossip)
     known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
     return PeerSync(helper, node, local_node, retained, gossip, NetworkGateways(node, known_nodes))
 
@@ -95,14 +100,32 @@ def test_the_refusal_of_a_remembered_member_is_reported_when_the_member_is_alive
 
 
 @pytest.mark.guards("F-92")
-def test_the_relay_sends_nothing_to_an_address_without_a_tunnel() -> None:
+def test_the_relay_serves_public_and_hidden_peers_but_no_address_without_a_tunnel() -> None:
     """A member can choose a name whose overlay address belongs to a machine in this host's network."""
-    sender, liar = (hide(member(name)) for name in ("sender", "liar"))
+    members = [hide(member("sender")), member("public"), hide(member("liar"))]
     relay = PacketRelay(51820)
-    peers = make_peer_sync(RefusingHelper("sender"), [sender, liar], RetainedPeers(300.0, lambda _: False), relay)
+    peers = make_peer_sync(RefusingHelper("sender", "public"), members, RetainedPeers(300.0, lambda _: False), relay)
     asyncio.run(peers._sync())
-    unknown_index = b"\x04\0\0\0" + bytes(28)
-    assert relay.forward(unknown_index, Endpoint(sender.endpoint.ip, 51820), 1000.0) == ()
+    wanted = {peer.name: peer for peer in select_peers(members, POLICY, {}).peers}
+
+    def initiate(name: str) -> Sequence[Endpoint] | None:
+        packet = make_initiation(wanted[name].public_key, new_index())
+        return relay.forward(packet, Endpoint(wanted["sender"].overlay_addr, 51820), 1000.0)
+
+    assert initiate("public") == [Endpoint(wanted["public"].overlay_addr, 51820)]
+    assert initiate("liar") == ()
+
+
+def test_a_peer_that_moves_to_a_relay_gets_a_first_packet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The helper has ended its session. Until there is a new one, this node drops whatever the peer sends."""
+    moved: list[Peer] = []
+    monkeypatch.setattr(peer_sync, "send_first_packets", lambda _node, _new, _count, peers: moved.extend(peers))
+    peers = make_peer_sync(RefusingHelper(), [], RetainedPeers(300.0, lambda _: False))
+    (direct,) = select_peers([member("a")], POLICY, {}).peers
+    first, second = (replace(direct, endpoint=ip_address(f"10.0.0.{last}"), relay_port=7946) for last in (1, 2))
+    for peer in (direct, first, first, second, direct):
+        peers._process_verdicts([peer], [(PeerVerdict.ACCEPTED, HostsVerdict.DISABLED)])
+    assert moved == [first, second]
 
 
 def test_each_fault_of_the_helper_has_a_code() -> None:

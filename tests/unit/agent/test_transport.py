@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import count
+from math import inf
 from random import Random
 
 import pytest
@@ -15,6 +16,7 @@ import pytest
 from tests.lab import bound
 from tests.lab.ci import needs
 from wesher.agent.clock import monotonic
+from wesher.agent.packet_relay import Index, PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.launcher.sockets.gossip_sockets import bind
 from wesher.swim.config import SwimConfig
@@ -151,15 +153,14 @@ def test_the_packets_of_hidden_members_go_to_the_relay_and_their_gossip_to_the_n
             port = a.getsockname()[1]
             b.bind(("127.0.0.3", port))
             b.setblocking(False)
-            hidden = {ip_address(f"127.0.0.{last}"): bytes([last] * 32) for last in (2, 3)}
-            node.gossip.start_relay(port, interface=0)
-            node.gossip.set_hidden_members(hidden, node.endpoint.ip)
+            relay = PacketRelay(port, [Index(bytes(4), bytes([3] * 32), inf)])
+            relay.set_clients({ip_address(f"127.0.0.{last}"): bytes([last] * 32) for last in (2, 3)})
+            node.gossip.start_relay(relay, interface=0)
             packet = b"\x04" + bytes(1451)
             a.sendto(packet, (str(node.endpoint.ip), node.endpoint.port))
             await wait_until(lambda: bool(node.node.counters))  # it came from another interface than WireGuard's
             node.node.counters.clear()
-            node.gossip.start_relay(port, socket.if_nametoindex("lo"))
-            node.gossip.set_hidden_members(hidden, node.endpoint.ip)
+            node.gossip.start_relay(relay, socket.if_nametoindex("lo"))
             a.sendto(packet, (str(node.endpoint.ip), node.endpoint.port))
             assert await asyncio.get_running_loop().sock_recv(b, 2000) == packet
             assert not node.node.counters

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import Peer
+from privhelper.protocol import Peer, PeerStatus
 from tests.unit.mesh.members import POLICY, hide, member, metadata
 from tests.unit.swim.single_node import make_node_with, sealed
 from tests.unit.swim.virtual_network import START, endpoint
-from wesher.agent.tunnels.tunnel_ways import TunnelWays
+from wesher.agent.tunnels import tunnel_ways
+from wesher.agent.tunnels.tunnel_ways import SUSPECT_RELAY_S, TunnelWays
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim, read_overlay_addr
 from wesher.mesh.peer_selection import select_peers
 from wesher.swim.member import Member
+from wesher.wire.messages import Suspect
 
 
 def make_relay(name: str) -> Member:
@@ -38,3 +41,57 @@ def test_a_hidden_member_is_no_relay() -> None:
     chosen: dict[str, Peer] = {peer.name: peer for peer in ways.choose(peers, {peer.name: peer for peer in peers})}
     assert chosen[other.name].endpoint == read_overlay_addr(relay.meta)
     assert chosen[liar.name].endpoint == read_overlay_addr(relay.meta)
+
+
+class Client:
+    """A hidden node that knows two relays, and a hidden peer to which WireGuard sends through `in_use`."""
+
+    def __init__(self, own_key: bytes, in_use: str) -> None:
+        self.node = make_node_with()
+        self.node.identity.is_hidden = True
+        self.members = {one.name: one for one in (make_relay("r1"), make_relay("r2"), hide(member("peer")))}
+        for one in self.members.values():
+            self.node.receive_datagram(sealed(one.as_alive()), endpoint(2), START)
+        self.peers = {peer.name: peer for peer in select_peers(list(self.members.values()), POLICY, {}).peers}
+        status = PeerStatus(self.peers["peer"].public_key, self.peers[in_use].overlay_addr, 0, 0, 0)
+        helper = SimpleNamespace(read_status=lambda: asyncio.sleep(0, [status]))
+        session = SimpleNamespace(pinned=SimpleNamespace(public_key=own_key, accepted_networks=[]))
+        gossip = SimpleNamespace(process_output=lambda: None)
+        self.ways = TunnelWays(self.node, SimpleNamespace(session=session), helper, gossip, lambda: None)
+
+    def suspect(self, name: str) -> None:
+        """Let gossip report at START that the member does not answer."""
+        message = Suspect(self.members[name].incarnation, name, "peer")
+        self.node.receive_datagram(sealed(message), endpoint(2), START)
+
+    def choose_relay(self) -> str | None:
+        """Return the name of the relay that the node chooses for the peer."""
+        peers = list(self.peers.values())
+        asyncio.run(self.ways.locate_tunnels(peers, ()))
+        (chosen,) = (peer for peer in self.ways.choose(peers, self.peers) if peer.name == "peer")
+        return next((peer.name for peer in peers if peer.overlay_addr == chosen.endpoint), None)
+
+
+EITHER_END = pytest.mark.parametrize("own_key", [bytes(32), b"\xff" * 32], ids=["lower", "higher"])
+
+
+@EITHER_END
+@pytest.mark.parametrize("in_use", ["r1", "r2"])
+def test_a_restarted_agent_keeps_the_relay_that_a_tunnel_uses(own_key: bytes, in_use: str) -> None:
+    """Another relay would need a new session."""
+    assert Client(own_key, in_use).choose_relay() == in_use
+
+
+@EITHER_END
+def test_both_ends_leave_a_silent_relay_before_gossip_declares_it_dead(
+    own_key: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So the time does not grow with the mesh, and it does not matter which end has something to send."""
+    client = Client(own_key, "r1")
+    client.suspect("r1")
+    monkeypatch.setattr(tunnel_ways, "monotonic", lambda: START + SUSPECT_RELAY_S - 0.1)
+    assert client.choose_relay() == "r1"
+    monkeypatch.setattr(tunnel_ways, "monotonic", lambda: START + SUSPECT_RELAY_S)
+    assert client.choose_relay() == "r2"
+    client.suspect("r2")
+    assert client.choose_relay() is not None, "a suspect relay is better than none"

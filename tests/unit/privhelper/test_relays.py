@@ -64,6 +64,24 @@ def test_each_new_endpoint_gets_to_the_device(first: Peer, last: Peer) -> None:
         assert way_of(helper)[0] == ip_address("203.0.113.5") or is_new
 
 
+@pytest.mark.parametrize("actual", [A.endpoint, B.overlay_addr, C.overlay_addr])
+@pytest.mark.parametrize("last", WAYS)
+@pytest.mark.parametrize("first", WAYS)
+def test_a_session_ends_only_when_it_moves_to_a_relay_that_has_not_carried_it(
+    first: Peer, last: Peer, actual: Address
+) -> None:
+    """WireGuard may have followed the peer to the `actual` endpoint. The peer keeps its route and its name."""
+    helper = Helper().configured(first, B, C)
+    helper.device.peers[A.public_key] = actual
+    helper.pop_steps()
+    helper.send(SetPeers((last, B, C)))
+    steps = helper.pop_steps()
+    if last.relay_port and last != first and last.endpoint != actual:
+        assert steps == [("remove", A.public_key), ("set", last)]
+    else:
+        assert ("remove", A.public_key) not in steps
+
+
 @pytest.mark.parametrize("works", [A.endpoint, C.overlay_addr])
 def test_a_peer_behind_a_relay_keeps_another_way_that_works(works: Address) -> None:
     """The peer chooses its way alone. For example, it has just started, and is in the same network."""

@@ -30,14 +30,29 @@ HIGHER_KEY_DELAY_S: Final = 0.9
 MAX_JITTER_PER_PEER_S: Final = 0.005
 """Seconds that each peer adds to the longest random delay. So a thousand handshakes are spread over 5 s."""
 
+MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
+"""The same for peers that have moved to a relay. When a relay fails, the next one gets the handshakes of all pairs.
+Busy tunnels start theirs at once, so only idle ones wait."""
 
-def send_first_packets(local_node: LocalNode, new_peers: Collection[Peer], peer_count: int) -> None:
-    """Schedule a packet to each of `new_peers`. `peer_count` is the number of all peers, and lengthens the delays."""
+MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/ways.py)
+
+
+def send_first_packets(
+    local_node: LocalNode, new_peers: Collection[Peer], peer_count: int, moved_peers: Collection[Peer] = ()
+) -> None:
+    """Schedule a packet to each of `new_peers`, and to each of `moved_peers`, whose sessions ended when they moved to a
+    relay. `peer_count` is the number of all peers, and lengthens the delays."""
     for peer in new_peers:
-        is_lower = local_node.session.pinned.public_key < peer.public_key
-        delay = LOWER_KEY_DELAY_S if is_lower else HIGHER_KEY_DELAY_S
-        delay += random.uniform(0, MAX_JITTER_PER_PEER_S * peer_count)  # noqa: S311 - a delay is no secret
-        asyncio.get_running_loop().call_later(delay, _send, local_node, peer.overlay_addr)
+        _schedule(local_node, peer, MAX_JITTER_PER_PEER_S * peer_count)
+    for peer in moved_peers:
+        _schedule(local_node, peer, min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S))
+
+
+def _schedule(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:
+    is_lower = local_node.session.pinned.public_key < peer.public_key
+    delay = LOWER_KEY_DELAY_S if is_lower else HIGHER_KEY_DELAY_S
+    delay += random.uniform(0, max_jitter_s)  # noqa: S311 - a delay is no secret
+    asyncio.get_running_loop().call_later(delay, _send, local_node, peer.overlay_addr)
 
 
 def _send(local_node: LocalNode, to: Address) -> None:

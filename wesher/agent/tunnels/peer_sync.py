@@ -28,6 +28,7 @@ from wesher.faults import Fault, read_fault
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
+from wesher.swim.member import Member
 from wesher.swim.node import Node
 
 RETRY_INTERVAL_S: Final = 5.0  # seconds until a set is sent again after the kernel refused a part of it
@@ -113,8 +114,9 @@ class PeerSync:
             self._resend_count += 1
         self._changed.set()
 
-    def on_member_suspected(self) -> None:
-        """If this node accepts networks, wake up the task, because the member may lead to one."""
+    def on_member_suspected(self, member: Member) -> None:
+        """Choose again if the member may be a relay or a gateway of this node."""
+        self.ways.on_member_suspected(member)
         if self.gateways.accepted:
             self.request_sync()
 
@@ -136,6 +138,7 @@ class PeerSync:
     async def _sync(self) -> None:
         selection = await self._choose_peers()
         pinned = self._local_node.session.pinned
+        await self.ways.locate_tunnels(selection.peers, self._rejected_names)
         peers = self.ways.choose(selection.peers, self.active_peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
         requests = build_set_requests(
@@ -150,7 +153,7 @@ class PeerSync:
                     self._last_applied = peers
             else:
                 asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self.request_sync)
-        self.ways.report_hidden_members(self.active_peers.values())
+        self.ways.report_active_peers(self.active_peers.values())
         # Refusals of retained peers are not reported, but kept, so that the helper is not asked again.
         kept = {peer.name for peer in self._retained_peers}
         self._log_refusals(
@@ -201,10 +204,17 @@ class PeerSync:
 
     def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[tuple[int, int]]) -> None:
         judged = list(zip(peers, verdicts, strict=True))
-        before = {(peer.public_key, peer.overlay_addr) for peer in self.active_peers.values()}
+        before = {(peer.public_key, peer.overlay_addr): peer.endpoint for peer in self.active_peers.values()}
         self.active_peers = {peer.name: peer for peer, (verdict, _) in judged if verdict == PeerVerdict.ACCEPTED}
-        new = [peer for peer in self.active_peers.values() if (peer.public_key, peer.overlay_addr) not in before]
-        send_first_packets(self._local_node, new, len(self.active_peers))
+        new: list[Peer] = []
+        moved: list[Peer] = []
+        for peer in self.active_peers.values():
+            endpoint = before.get((peer.public_key, peer.overlay_addr))
+            if endpoint is None:
+                new.append(peer)
+            elif peer.relay_port and peer.endpoint != endpoint:
+                moved.append(peer)
+        send_first_packets(self._local_node, new, len(self.active_peers), moved)
         acceptable = (PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY)
         rejected_names = {p.name for p, (v, _) in judged if v not in acceptable}
         is_replaceable = self._is_over_capacity or self.gateways.accepted or self._node.identity.is_hidden

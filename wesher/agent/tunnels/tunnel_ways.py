@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import Final
 
@@ -19,16 +19,22 @@ from wesher.agent.clock import monotonic, wait_for_event
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.metadata import decode_or_none, read_overlay_addr
 from wesher.mesh.ways import Reach, Way, Ways
 from wesher.options import DISCARD_PORT
 from wesher.swim.io import Endpoint
+from wesher.swim.member import Member
 from wesher.swim.node import Node
+from wesher.wire.messages import NodeState
 
 OPEN_INTERVAL_S: Final = 25.0
 """Seconds between two packets to a member. Most routers forget a UDP connection after 30 s."""
 
 MIN_CHECK_INTERVAL_S: Final = 1.0  # seconds between two looks at the handshakes
+
+SUSPECT_RELAY_S: Final = 3.0
+"""A relay that has been suspect for this long is replaced if there is another one. Waiting until gossip declares it
+dead would take longer the larger the mesh is."""
 
 
 class TunnelWays:
@@ -49,8 +55,25 @@ class TunnelWays:
         self._request_sync = request_sync
         self._ways = Ways(local_node.session.pinned.public_key)
         self._public_peers: Sequence[Peer] = ()
+        self._relays: set[Address] = set()  # as of the last call of `locate_tunnels`
+        self._relays_in_use: dict[bytes, Address] = {}
         self._changed = asyncio.Event()
         self._opened_at = -inf
+
+    async def locate_tunnels(self, peers: Sequence[Peer], rejected_names: Collection[str]) -> None:
+        """If relays have come or gone, ask WireGuard which one each tunnel uses. The peer or an earlier agent may have
+        chosen it. Call this before `choose`. Raise HelperGone."""
+        relays = {way.endpoint for way in self._list_relays(peers, rejected_names)}
+        if relays != self._relays:
+            known = {*relays, *self._relays, *self._relays_in_use.values()}
+            tunnels = await self._helper.read_status()
+            self._relays = relays
+            self._relays_in_use = {t.public_key: t.endpoint for t in tunnels if t.endpoint and t.endpoint in known}
+
+    def on_member_suspected(self, member: Member) -> None:
+        """If the member is a relay that this node could use, choose again once it has had time to refute."""
+        if read_overlay_addr(member.meta) in self._relays:
+            asyncio.get_running_loop().call_later(SUSPECT_RELAY_S, self._request_sync)
 
     def choose(
         self, peers: Sequence[Peer], active_peers: Mapping[str, Peer], rejected_names: Collection[str] = ()
@@ -58,10 +81,9 @@ class TunnelWays:
         """Return `peers` with their endpoints. If some must wait, order another choice. Those in `rejected_names` are
         no relays, because the helper has refused them, for example by --peers."""
         identity, now = self._node.identity, monotonic()
-        public = {peer.name for peer in peers if peer.endpoint != LEARNED}.difference(rejected_names)
-        relays = self._list_relays(public) if identity.is_hidden else ()
+        relays = self._list_relays(peers, rejected_names)
         candidates = self._find_neighbours()
-        reach = Reach(self._node.neighbours, candidates, identity.is_hidden, relays)
+        reach = Reach(self._node.neighbours, candidates, identity.is_hidden, relays, self._relays_in_use)
         chosen = self._ways.choose(peers, {peer.public_key for peer in active_peers.values()}, reach, now)
         opening = self._ways.get_next_opening(now)
         if opening < inf:
@@ -70,12 +92,13 @@ class TunnelWays:
         self._changed.set()
         return tuple(chosen)
 
-    def report_hidden_members(self, active_peers: Iterable[Peer]) -> None:
-        """Report the hidden ones of the `active_peers` to gossip and its relay. Without a tunnel, packets to an overlay
-        address could reach a machine in this host's network, and a member can choose its address."""
+    def report_active_peers(self, active_peers: Collection[Peer]) -> None:
+        """Tell gossip and the relay which peers have a tunnel. Without one, packets to an overlay address could reach a
+        machine in this host's network, and a member can choose its address."""
         hidden = {peer.overlay_addr: peer.public_key for peer in active_peers if peer.endpoint == LEARNED}
         is_hidden = self._node.identity.is_hidden
         self._gossip.set_hidden_members({} if is_hidden else hidden, self._local_node.session.address)
+        self._gossip.set_relay_clients(() if is_hidden else active_peers)
 
     def open_now(self) -> None:
         """Send a packet to each public member soon, because a router may not let theirs in any more."""
@@ -121,11 +144,19 @@ class TunnelWays:
         due = min(self._ways.check_at, self._opened_at + OPEN_INTERVAL_S if self._node.identity.is_hidden else inf)
         return None if due == inf else max(0.0, due - monotonic())
 
-    def _list_relays(self, names: Collection[str]) -> list[Way]:
-        """Return the relays among the peers with these names, the nearest first."""
+    def _list_relays(self, peers: Sequence[Peer], rejected_names: Collection[str]) -> list[Way]:
+        """Return the relays that this node can use, the nearest first."""
+        if not self._node.identity.is_hidden:
+            return []
+        names = {peer.name for peer in peers if peer.endpoint != LEARNED}.difference(rejected_names)
         found = [(member, decode_or_none(member.meta)) for member in self._node.get_live_others()]
         relays = [
             (member, meta) for member, meta in found if member.name in names and meta is not None and meta.is_relay
         ]
+        relays = [(member, meta) for member, meta in relays if not _is_silent(member)] or relays
         relays.sort(key=lambda relay: (self._node.round_trips.get(relay[0].name, inf), relay[0].name))
         return [Way(meta.overlay_addr, member.port) for member, meta in relays]
+
+
+def _is_silent(relay: Member) -> bool:
+    return relay.state is NodeState.SUSPECT and monotonic() >= relay.state_changed_at + SUSPECT_RELAY_S
