@@ -116,6 +116,7 @@ FILES: Final = """\
 | `/etc/default/wesher` | variables for the services |
 | `/etc/credstore/wesher.cluster-key` | the cluster key for the services; root's, mode 600 |
 | `/var/lib/wesher/wgoverlay.json` | the state: cluster keys and known members; the agent's, mode 600 |
+| `/var/lib/wesher/wgoverlay.json.relay` | on a relay, which node each relayed session belongs to; it holds no secret and needs no backup |
 | `/var/lib/wesher-priv/wgoverlay.key` | with `--owner`, the private WireGuard key; the helper's, mode 600 |
 | `/run/wesher/wgoverlay.sock` | the [control socket](commands.md#the-control-socket); for root and the agent's group |
 

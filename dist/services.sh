@@ -58,7 +58,8 @@ follow_installed() {
   systemctl daemon-reload
   for unit in $(active 'wesher*.service'); do
     [[ $unit == wesher-wireguard-go* ]] || is_not_ours "$unit" || units+=("$unit")
-    [[ $unit != wesher-privhelper* ]] || say "$unit is restarted: tunnels stay up"
+    [[ $unit != wesher-privhelper* ]] ||
+      say "$unit is restarted: this node's own tunnels stay up; any traffic that it relays for others pauses briefly"
   done
   ((!${#units[@]})) || restart "${units[@]}"
 }

@@ -106,7 +106,7 @@ def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way)
         installed.run_ok("pkill", "-INT", "-x", "ping")
         output = ping.communicate(timeout=10)[0]
         assert done.status == 0, done
-        assert "tunnels stay up" in done.err
+        assert "own tunnels stay up; any traffic that it relays for others pauses" in done.err
         assert 0 == count_lost_packets(output)
         assert key == public_key(installed)
         assert not {agent, helper} & {main_pid(installed, unit) for unit in PAIR}
