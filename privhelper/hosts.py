@@ -27,11 +27,11 @@ from privhelper.addressing import Address
 from privhelper.policy import Pinned
 from privhelper.protocol import HostsResult
 
-_BANNER: Final = b"# ! managed automatically by wesher interface "
+BANNER: Final = b"# ! managed automatically by wesher interface "
 _OLD_BANNER: Final = b"# ! MANAGED AUTOMATICALLY !"
 """The banner of Go wesher 0.2.x. It names no interface, so such a line may belong to any instance."""
 
-_MANAGED: Final = rb".*(?:%s[^\0- ]+|%s)[^\S\n]*$" % (_BANNER, _OLD_BANNER)
+_MANAGED: Final = rb".*(?:%s[^\0- ]+|%s)[^\S\n]*$" % (BANNER, _OLD_BANNER)
 _OPERATORS_LINE: Final = re.compile(rb"(?m)^(?!%s)(?:.*\n|.+)" % _MANAGED)
 """A line that no instance manages. Only LF ends a line, as for resolvers, and a single CR is white space."""
 
@@ -64,7 +64,7 @@ class HostsFile:
 
     def __init__(self, fd: int, pinned: Pinned, *, alone: bool = True, host_name: str = "") -> None:
         self._fd, self._path = fd, pinned.hosts_file
-        self._banner = _BANNER + pinned.interface.encode("ascii") + b"\n"
+        self._banner = BANNER + pinned.interface.encode("ascii") + b"\n"
         banners = re.escape(self._banner[:-1]) + (b"|" + _OLD_BANNER if alone else b"")
         ours = rb".*(?:%s)[^\S\n]*$\n?" % banners
         self._on, self._off = re.compile(rb"(?m)^(?!#)" + ours), re.compile(rb"(?m)^(?=#)" + ours)

@@ -203,6 +203,28 @@ def test_leave_as_root_needs_no_agent(make_lab: Callable[[int], Lab]) -> None:
     assert closed_addresses(nodes[0]) == 0
 
 
+def test_leave_succeeds_only_once_a_custom_hosts_file_is_clean(make_lab: Callable[[int], Lab]) -> None:
+    """The helper was killed, and the command's own environment doesn't name the file."""
+    node, other = make_lab(2).nodes
+    path, own_line = "/etc/hosts.mesh", b"192.0.2.9 printer\n"
+    node.write(path, own_line, mode=0o644)
+    start(other)
+    running = start(node, "--hosts-file", path, "--join", other.address)
+    until(lambda: other.name.encode() in node.read(path), 10, "the name is written")
+    running.kill()
+    until(lambda: INTERFACE not in node.links(), 10, "wireguard-go has exited")
+
+    node.run("mount", "--bind", "--read-only", path, path)
+    refused = node.wesher("leave", check=False)
+    assert refused.returncode == 1
+    assert f"cannot remove the nodes' names from {path}" in refused.stderr
+    assert closed_addresses(node) == 1
+
+    node.run("umount", path)
+    node.wesher("leave")
+    assert (node.read(path), closed_addresses(node)) == (own_line, 0)
+
+
 def test_leave_names_the_interface_of_a_killed_helper(make_lab: Callable[[int], Lab]) -> None:
     """The interface still has its tunnels, and the helper could also run in a container. The remedy works."""
     node, _ = nodes = make_lab(2).nodes

@@ -1,10 +1,13 @@
-"""Open the hosts file for the helper, which cannot open any file itself."""
+"""Open the hosts file for the helper, which cannot open any file itself, and clean it after the helper has gone."""
 
 from __future__ import annotations
 
 import os
+import re
 import stat
+from dataclasses import replace
 
+from privhelper.hosts import BANNER, MAX_FILE, HostsFile
 from privhelper.policy import Pinned
 from wesher import user_messages
 
@@ -41,3 +44,17 @@ def open_hosts_file_or_warn(pinned: Pinned) -> int | None:
     except HostsFileUnavailable as error:
         user_messages.warn(str(error))
         return None
+
+
+def remove_names(path: str, pinned: Pinned) -> None:
+    """Remove the lines of `pinned.interface` from the hosts file at `path`, if it has any. Raises OSError.
+
+    Unlike `open_hosts_file`, this accepts a symbolic link and any owner, as systemd does when it opens the file.
+    """
+    if not os.path.isfile(path):
+        return
+    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        if not re.search(re.escape(BANNER + pinned.interface.encode("ascii")) + rb"(?!\S)", file.read(MAX_FILE) or b""):
+            return
+    with open(path, "r+b") as file:
+        HostsFile(file.fileno(), replace(pinned, hosts_file=path), alone=False).clear()

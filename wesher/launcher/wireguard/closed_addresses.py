@@ -30,15 +30,14 @@ from privhelper.host_networks import (
     instance_number,
     ip_in,
 )
-from privhelper.hosts import HostsFile
 from privhelper.link import CLOSING_NETWORK, DELETE_RULE, GET_RULE, SUPPRESS_IFGROUP, TO_NETWORK
 from privhelper.netlink import Netlink, attribute, attributes, complain, number_in, u32
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
-from wesher.launcher.files.hosts_file import HostsFileUnavailable, open_hosts_file
+from wesher.launcher.files.hosts_file import remove_names
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.launcher.privileges.credentials import has_capability
-from wesher.launcher.processes.running_helper import find_helper
+from wesher.launcher.processes.running_helper import find_helper, list_hosts_files
 from wesher.launcher.wireguard.wireguard_link import find_link, open_rtnetlink
 from wesher.user_messages import UserError
 
@@ -90,14 +89,17 @@ def _end_and_open(interface: str) -> None:
 
 
 def _clear_names(interface: str) -> None:
-    """Remove the hosts lines that a killed helper has left. Otherwise programs would still use the open addresses."""
+    """Remove the hosts lines that killed helpers have left, because programs would still use the open addresses.
+    Raises NotOpened."""
     pinned = parse_arguments([f"--interface={interface}"], os.environ).pinned
-    with suppress(HostsFileUnavailable):  # so no helper could write to it either
-        fd = open_hosts_file(pinned.hosts_file)
+    for path in dict.fromkeys((*list_hosts_files(interface), pinned.hosts_file)):
         try:
-            HostsFile(fd, pinned, alone=False).clear()
-        finally:
-            os.close(fd)
+            remove_names(path, pinned)
+        except OSError as error:
+            raise NotOpened(
+                f"cannot remove the nodes' names from {path}: {error.strerror}; their addresses stay blocked until you "
+                f"fix that and run: sudo wesher leave --interface {interface}"
+            ) from None
 
 
 def describe_closed(interface: str) -> list[str]:
