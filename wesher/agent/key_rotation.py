@@ -255,9 +255,16 @@ class KeyRotation:
         await self._save_and_apply(lambda keys: rotation.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
-    async def order_key(self, _: Mapping[str, Any]) -> dict[str, Any]:
+    async def order_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Make a new key, and return what its order needs: the epoch, the digest, and the number of revocations. This
-        node uses the key only when an owner has signed the order. Raise CommandRefused if a member would not get it."""
+        node uses the key only when an owner has signed the order. Raise CommandRefused if a member would not get it.
+
+        `revoking` lists the public keys that the owner revokes along with this order. Each counts once, because no
+        node hands out the key if the order counts more revocations than there are.
+        """
+        revoking = arguments.get("revoking", [])
+        if not isinstance(revoking, list) or not all(isinstance(text, str) for text in revoking):
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
         if not self._ownership.has_owner:
             raise CommandRefused(Fault.NO_OWNER_HERE.encode())
         if unsigned := self._list_unsigned_members():
@@ -265,7 +272,8 @@ class KeyRotation:
         key, today, statements = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020(), self._ownership.statements
         keys = await self._save_and_apply(lambda keys: ordered_keys.add_key(keys, key, statements.order, today))
         epoch = next(held.epoch for held in keys.held if held.key == key)
-        return {"epoch": epoch, "digest": digest_key(key).hex(), "revocations": len(statements.revocations)}
+        revoked = {*revoking, *(base64.b64encode(known).decode("ascii") for known in statements.revocations)}
+        return {"epoch": epoch, "digest": digest_key(key).hex(), "revocations": len(revoked)}
 
     async def replace_keys(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Replace all keys by `cluster_key` from `arguments`, at once and only on this node. Raise CommandRefused if it

@@ -8,7 +8,7 @@ So the agent can hide a signed key, but cannot pretend that a name has another o
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -31,9 +31,9 @@ _PUBLIC_KEY_BYTES: Final = 32
 _MAX_STATEMENTS: Final = 10
 """Statements in a request. The agent reads 4 KiB, and a statement takes 240 bytes at most."""
 
-_MAX_CLOCK_ERROR_S: Final = 86_400
-"""Seconds by which a new cluster key may be ahead of the clock. The key with the highest time counts. So an attacker
-who controls the agent could otherwise let the owner order a key that no later one replaces."""
+_MAX_CLOCK_ERROR_S: Final = 60
+"""How far the time of a new cluster key may be ahead of the clock. The order with the latest time wins, so a
+compromised agent could otherwise have the owner sign one that outranks the orders to come."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,15 +84,15 @@ class OwnedMesh:
             arguments = {"statements": signed[start : start + _MAX_STATEMENTS]}
             send_command(AcceptedStatements, arguments, self.runtime_dir, self.interface)
 
-    def make_key_order(self, new_revocations: int = 0) -> tuple[str, bytes]:
+    def make_key_order(self, revoking: Iterable[str] = ()) -> tuple[str, bytes]:
         """Let the daemon make a new cluster key. Return its fingerprint, and the order to use it, which the owner must
-        sign. `new_revocations` is the number of those that the daemon does not know yet. Raises CommandError."""
-        new = send_command(NewKey, {}, self.runtime_dir, self.interface)
+        sign. `revoking` has the public keys that the owner revokes at the same time. Raises CommandError."""
+        new = send_command(NewKey, {"revoking": list(revoking)}, self.runtime_dir, self.interface)
         if new.epoch > seconds_since_2020() + _MAX_CLOCK_ERROR_S:
             raise CommandError(
                 "the cluster key stays, because the time of the new one is in the future; set the clocks of all members"
             )
-        return new.digest[:8], make_key_order(new.epoch, bytes.fromhex(new.digest), new.revocations + new_revocations)
+        return new.digest[:8], make_key_order(new.epoch, bytes.fromhex(new.digest), new.revocations)
 
 
 def open_mesh(owner_key: str | None, runtime_dir: str, interface: str) -> OwnedMesh:

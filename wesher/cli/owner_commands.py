@@ -186,8 +186,8 @@ def _confirm(question: str, *, yes: bool) -> None:
 def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, runtime_dir: str, interface: str) -> None:
     """Evict a node for good, such as a stolen machine.
 
-    All members close their tunnels to the node at once, and free its name. Then they get a new cluster key, which the
-    node does not get. You can evict several nodes together.
+    Members that are online close their tunnels to the node at once, and free its name. Then they get a new cluster key,
+    which the node does not get. You can evict several nodes together.
 
     This needs a mesh with an owner. The node's public key is never accepted again. To let the machine in later, give it
     a new key, and approve that.
@@ -197,7 +197,7 @@ def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, runtime_di
     evicted = {key: word for word in node for key in _find_evicted_keys(mesh, members, record, word)}
     fingerprint, statements = "", [*map(_make_revocation, evicted)]
     with suppress(UserError):  # the eviction is more urgent than the cluster key
-        fingerprint, order = mesh.make_key_order(len(evicted.keys() - _list_revoked(members, record)))
+        fingerprint, order = mesh.make_key_order(evicted)
         statements.append(order)
     signed = mesh.sign(statements)
     mesh.send(signed[: len(evicted)])

@@ -97,6 +97,8 @@ def find_recipient(
     sender needs a valid certificate whose key is not revoked, and must not have the key already."""
     if request.certificate is None or statements.order is None or request.epoch >= statements.order.epoch:
         return None
+    if len(statements.revocations) < statements.order.revocation_count:
+        return None  # this node has missed a revocation, which may be the sender's
     found = read_statement(request.certificate)
     if not isinstance(found, Certificate) or found.public_key in statements.revocations:
         return None

@@ -40,7 +40,7 @@ class StreamReader:
 
     def __init__(self, keyring: Keyring, *, limit: int = MAX_STREAM_BLOB_BYTES, closed_key_limit: int = 0) -> None:
         """Accept a blob of at most `limit` bytes. Its decompressed message may not be longer either. Closed keys
-        decrypt a blob of at most `closed_key_limit` bytes."""
+        decrypt an uncompressed blob of at most `closed_key_limit` bytes."""
         self.layers: tuple[str, ...] = ()
         self.key: bytes | None = None
         self._keyring = keyring
@@ -107,6 +107,8 @@ class StreamReader:
         plain, self.key = self._keyring.decrypt_and_get_key(blob, header, with_closed=with_closed)
         self.layers = ("encrypt",)
         if plain[:1] == bytes([MessageType.COMPRESS]):
+            if self.is_key_closed:  # or a revoked node could get around `closed_key_limit`
+                raise WireError(Reason.UNDECRYPTABLE, "a closed key decrypts no compressed message")
             plain = decompress_message(plain[1:], self._max_decompressed_bytes)
             self.layers = ("encrypt", "compress")
         return decode_stream_message(plain)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
@@ -237,6 +238,21 @@ def test_a_node_tries_each_of_its_keys_also_the_closed_ones():
 
 
 # --- commands
+
+
+def test_an_order_counts_a_repeated_revocation_only_once():
+    """The owner may repeat it on a member that has forgotten the node. With too high a count, nobody gets the key."""
+    known, new = b"\x51" * 32, b"\x52" * 32
+
+    async def test(parts: Parts) -> None:
+        parts.add(OWNER.revoke(known))
+        made = await parts.rotation.order_key({"revoking": [base64.b64encode(key).decode() for key in (known, new)]})
+        assert made["revocations"] == 2
+        for wrong in ("text", [[]]):
+            with pytest.raises(CommandRefused, match="BAD_REQUEST"):
+                await parts.rotation.order_key({"revoking": wrong})
+
+    run(test)
 
 
 def test_a_new_key_is_used_only_after_the_owner_has_signed_its_order():

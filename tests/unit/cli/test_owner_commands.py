@@ -60,6 +60,13 @@ class OwnersDaemon:
         self.members.append(member | changes)
         return self.members[-1]
 
+    def order(self, arguments: Mapping[str, Any]) -> str:
+        """Refuse, or count three earlier revocations, those that it got since, and those that are about to come."""
+        if self.refusals:
+            return self.refusals.pop()
+        self.new_key["revocations"] = 3 + len({*get_revocations(self), *arguments["revoking"]})
+        return ""
+
     def take(self, arguments: Mapping[str, Any]) -> str:
         """Note the statements of a request, and check their signatures."""
         for text in arguments["statements"]:
@@ -91,7 +98,7 @@ def serve(directory: Path, made: OwnersDaemon) -> Iterator[None]:
         "/invitation": invitation | {"wireguard_port": 51820, "hosts_suffix": ""},
         "/keys": answer(entry(DIGEST[:8], "seals")),
     }
-    commands = {"/statements": made.take, "/key/order": lambda _: made.refusals.pop() if made.refusals else ""}
+    commands = {"/statements": made.take, "/key/order": made.order}
     with serving(directory, answers, commands, {"/key/order": made.new_key}):
         yield
 
@@ -252,15 +259,15 @@ def test_an_unsigned_node_gets_no_new_cluster_key_after_its_eviction(run: Run, d
     revoked, order = daemon.received
     assert revoked == base64.b64decode(KEYS[3])
     assert isinstance(order, KeyOrder)
-    assert order.revocation_count == 3
+    assert order.revocation_count == 4
 
 
 def test_an_eviction_can_be_repeated(run: Run, daemon: OwnersDaemon) -> None:
-    """The user may have interrupted the first one. The daemon knows the revocation, so the order does not count it."""
+    """The user may have interrupted the first one. The daemon knows the revocation, so it counts only once."""
     daemon.add("web3", KEYS[3])
     assert run("revoke", "web3")[0] == run("revoke", "web3")[0] == 0
     assert get_revocations(daemon) == [KEYS[3]] * 2
-    assert [one.revocation_count for one in daemon.received if isinstance(one, KeyOrder)] == [4, 3]
+    assert [one.revocation_count for one in daemon.received if isinstance(one, KeyOrder)] == [4, 4]
 
 
 def test_this_node_cannot_evict_itself(run: Run, daemon: OwnersDaemon) -> None:
@@ -278,6 +285,15 @@ def test_a_key_rotation_needs_only_the_owners_signature(run: Run, daemon: Owners
     (order,) = daemon.received
     assert isinstance(order, KeyOrder)
     assert order.revocation_count == 3
+
+
+@pytest.mark.guards("F-112")
+def test_the_owner_signs_no_order_that_would_outrank_later_ones(run: Run, daemon: OwnersDaemon) -> None:
+    """A compromised agent would withhold it, and hand it in after its own revocation."""
+    daemon.new_key["epoch"] += 3600
+    code, _, err = run("key", "rotate")
+    assert (code, daemon.received) == (1, [])
+    assert "is in the future" in err
 
 
 def test_the_key_of_another_owner_is_refused(run: Run, daemon: OwnersDaemon, monkeypatch: pytest.MonkeyPatch) -> None:

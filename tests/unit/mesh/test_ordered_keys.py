@@ -172,6 +172,15 @@ def test_no_other_node_gets_the_newest_key(certificate, epoch, revoked):
     assert find(certificate, epoch=epoch, revoked=revoked) is None
 
 
+@pytest.mark.guards("F-111")
+@pytest.mark.parametrize(("known", "recipient"), [(0, None), (1, None), (2, WEB), (3, WEB)])
+def test_a_node_that_has_missed_a_revocation_gives_the_key_to_nobody(known, recipient):
+    """A revoked node can pass on the order and a sealed key to a node that was away, and withhold its revocation."""
+    revocations = {key: OWNER.revoke(key) for key in (bytes([100 + number]) * 32 for number in range(known))}
+    statements = Statements(revocations, make_order(SECOND, revocation_count=2))
+    assert find_recipient(KeyRequest(0, OWNER.approve("web", WEB)), statements, lambda _: True) == recipient
+
+
 def test_without_an_order_there_is_no_key_to_send():
     request = KeyRequest(0, OWNER.approve("web", WEB))
     assert find_recipient(request, Statements(), lambda _: True) is None

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.lab.compression import compress_message
 from tests.lab.owner import Owner
 from tests.unit.swim.single_node import STRANGER, discard_output, find_member, make_node_with, stream
 from tests.unit.swim.test_node_streams import entry
@@ -34,7 +35,7 @@ from wesher.wire.keyring import Keyring
 from wesher.wire.limits import MAX_STATEMENTS
 from wesher.wire.messages import ErrorReply, Message, Ping, PushPull, StreamMessage
 from wesher.wire.packet import encrypt_packet
-from wesher.wire.stream import StreamReader
+from wesher.wire.stream import StreamReader, encrypt_stream
 
 CLOSED, OLDER = b"\x21" * 32, b"\x22" * 32
 REVOCATION = Owner().revoke(b"\x05" * 32)
@@ -106,6 +107,17 @@ def test_a_closed_key_decrypts_no_datagram():
     node = make_node_with_closed_key()
     node.receive_datagram(encrypt_packet([encode(Ping(1, "a"))], Keyring([CLOSED]), bytes(12)), STRANGER, START)
     assert (node.drain_actions(), node.counters["undecryptable"]) == ([], 1)
+
+
+@pytest.mark.guards("F-113")
+@pytest.mark.parametrize(("key", "is_accepted"), [(KEY, True), (CLOSED, False)], ids=["current", "closed"])
+def test_a_closed_key_decrypts_nothing_compressed(key, is_accepted):
+    """A few hundred bytes can expand to thousands of records, which the node would parse before it rejects them."""
+    node = make_node_with_closed_key()
+    data = encrypt_stream(compress_message(encode(make_view_query(REQUEST))), Keyring([key]), bytes(12))
+    node.receive_stream(StreamAccepted(1), START)
+    node.receive_stream(StreamData(1, data), START)
+    assert node.drain_events() == ([ReportRequested(REQUEST)] if is_accepted else [])
 
 
 def test_a_closed_key_decrypts_no_long_request():
