@@ -7,16 +7,23 @@ written them: in /etc/default/wesher for the service `wesher`, and in /etc/defau
 from __future__ import annotations
 
 import glob
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from wesher.check.stopped_service import has_systemd
 from wesher.check.unit import read_variables
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.guests import GUESTS_FILE, read_guests, read_port
+from wesher.launcher.processes.running_helper import find_helper
+from wesher.launcher.processes.spawn import run_program
 from wesher.options import OPTIONS_BY_NAME, Route, parse_interface
 from wesher.user_messages import UserError
 
 SETTINGS_FILE: Final = "/etc/default/wesher"
+
+_IN_USE: Final = re.compile(r"^(UnitFileState=enabled|ActiveState=(?!inactive|failed)|Job=[1-9])", re.MULTILINE)
+"""How `systemctl show` describes a service that is enabled, is running, or is waiting to start."""
 
 
 def read_forwarding(interface: str | None, routes: Sequence[Route] | None) -> Forwarding:
@@ -37,19 +44,36 @@ def read_forwarding(interface: str | None, routes: Sequence[Route] | None) -> Fo
 def read_overlays() -> Iterator[Overlay]:
     """Yield the meshes of this host, with the networks behind it. The one of the service `wesher` comes first. Raises
     UserError."""
-    for path in (SETTINGS_FILE, *sorted(glob.glob(f"{SETTINGS_FILE}-*"))):
-        instance = path[len(SETTINGS_FILE) + 1 :]
-        variables = read_variables(_read_file(path))
-        if instance:
-            try:
-                variables["WESHER_INTERFACE"] = parse_interface(instance)  # as the unit of an instance does
-            except ValueError:
-                continue  # a copy of the file, because no service can have this name
-        try:
-            interface, net, routes = (_parse(name, variables) for name in ("interface", "overlay-net", "routes"))
-        except ValueError as error:
-            raise UserError(f"the settings in {path} are wrong: {error}") from None
-        yield Overlay(interface, net, _get_networks(routes or ()))
+    first = _read_overlay(SETTINGS_FILE, {})
+    yield first
+    for path in sorted(glob.glob(f"{SETTINGS_FILE}-*")):
+        name = path.removeprefix(f"{SETTINGS_FILE}-")
+        if name != first.interface and _is_instance(name):
+            yield _read_overlay(path, {"WESHER_INTERFACE": name})  # as the unit of an instance does
+
+
+def _read_overlay(path: str, overrides: Mapping[str, str]) -> Overlay:
+    variables = {**read_variables(_read_file(path)), **overrides}
+    try:
+        interface, net, routes = (_parse(name, variables) for name in ("interface", "overlay-net", "routes"))
+    except ValueError as error:
+        raise UserError(f"the settings in {path} are wrong: {error}") from None
+    return Overlay(interface, net, _get_networks(routes or ()))
+
+
+def _is_instance(name: str) -> bool:
+    """Return whether a mesh of this name runs or is meant to. Otherwise the file is only a backup, like wesher-old."""
+    try:
+        parse_interface(name)
+    except ValueError:
+        return False
+    if find_helper(name) is not None:
+        return True
+    if not has_systemd():
+        return False
+    shown = run_program("systemctl", "show", "--property=UnitFileState,ActiveState,Job", f"wesher@{name}.service")
+    # Without an answer, assume a mesh: the firewall would not restrict the members of one that it doesn't know.
+    return shown.returncode != 0 or _IN_USE.search(shown.stdout) is not None
 
 
 def _parse(name: str, variables: Mapping[str, str]) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_network
 from pathlib import Path
+from subprocess import CompletedProcess
 
 import pytest
 
@@ -16,6 +17,11 @@ def test_each_service_has_its_own_networks_and_a_copy_of_the_settings_none(
 ) -> None:
     """An administrator may keep a copy next to the file."""
     monkeypatch.setattr(settings, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(settings, "has_systemd", lambda: False)
+    monkeypatch.setattr(settings, "find_helper", {"lab": object(), "wgoverlay": object()}.get)
+    for backup in ("old", "wgoverlay"):
+        (tmp_path / f"wesher-{backup}").write_text("WESHER_ROUTES=192.168.9.0/24\n")
+    (tmp_path / "wesher-broken").write_text("WESHER_ROUTES=nonsense\n")
     (tmp_path / "wesher").write_text("WESHER_ROUTES=192.168.7.0/24=192.168.7.1\n")
     (tmp_path / "wesher-lab").write_text("WESHER_OVERLAY_NET=10.88.0.0/16\n")
     (tmp_path / "wesher-before-the-upgrade").write_text("WESHER_ROUTES=192.168.8.0/24\n")
@@ -23,3 +29,25 @@ def test_each_service_has_its_own_networks_and_a_copy_of_the_settings_none(
         Overlay("wgoverlay", ip_network("10.0.0.0/8"), [ip_network("192.168.7.0/24")]),
         Overlay("lab", ip_network("10.88.0.0/16"), []),
     ]
+
+
+@pytest.mark.parametrize(
+    ("status", "shown", "counts"),
+    [
+        (0, "ActiveState=inactive\nUnitFileState=disabled\nJob=\n", False),
+        (0, "ActiveState=failed\nUnitFileState=disabled\nJob=\n", False),
+        (0, "ActiveState=inactive\nUnitFileState=enabled\nJob=\n", True),
+        (0, "ActiveState=inactive\nUnitFileState=disabled\nJob=412\n", True),
+        (0, "ActiveState=activating\nUnitFileState=disabled\nJob=\n", True),
+        (1, "", True),
+    ],
+    ids=["backup", "given up", "enabled", "queued", "starting", "no answer"],
+)
+def test_a_mesh_counts_before_its_helper_runs_if_systemd_will_start_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, status: int, shown: str, counts: bool
+) -> None:
+    monkeypatch.setattr(settings, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(settings, "has_systemd", lambda: True)
+    monkeypatch.setattr(settings, "run_program", lambda *command: CompletedProcess(command, status, shown, ""))
+    (tmp_path / "wesher-lab").write_text("")
+    assert ("lab" in [overlay.interface for overlay in settings.read_overlays()]) is counts
