@@ -485,7 +485,8 @@ class AgainstAModel(RuleBasedStateMachine):
         assert self.helper.link.routes <= self.helper.link.closed_by_kernel.keys()
         if self.active is not None:
             assert self.helper.has(self.active)
-            assert len(self.helper.link.closed_by_kernel) <= 2 * LIMIT
+            relays = {p.endpoint for p in self.ever_wanted if p.relay_port}  # WireGuard may still send to these
+            assert len(self.helper.link.closed_by_kernel.keys() - relays) <= 2 * LIMIT
 
     def teardown(self) -> None:
         """After any history, a working kernel keeps nothing of this instance."""
