@@ -152,7 +152,14 @@ class Tunnels:
             return []
         self._settled = None
         found, failed = _try_each(
-            [self._check_link, self._check_device, self._check_port, self.judge_again, self._check_names]
+            [
+                self._check_link,
+                self._check_device,
+                self._check_loops,
+                self._check_port,
+                self.judge_again,
+                self._check_names,
+            ]
         )
         if failed:
             raise failed[0]
@@ -195,6 +202,21 @@ class Tunnels:
             del self._unused[address]
         before, self._held = self._held, {status.public_key: ips for status, ips in readings.items()}
         return [] if before in (None, self._held) else ["peers"]
+
+    def _check_loops(self) -> list[str]:
+        """Remove the peers whose endpoint leads back into their own tunnel, so that `judge_again` adds them afresh.
+
+        WireGuard roams to the source of any authentic packet, even one that came through a tunnel. Only removing a peer
+        makes it forget the endpoint, and discards the keys of the packets that are circling."""
+        owners = {peer.overlay_addr: key for key, peer in self._in_force.items()}
+        carriers = {key: owners[status.endpoint] for key, status in self._readings.items() if status.endpoint in owners}
+        looping = _find_cycles(carriers)
+        if not looping:
+            return []
+        self._held = None
+        self.placed = {key: endpoint for key, endpoint in self.placed.items() if key not in looping}
+        self.device.apply(list(looping), [])
+        return ["tunnel loop"]
 
     def _check_port(self) -> list[str]:
         if self.device.port == self.pinned.wireguard_port:
@@ -330,6 +352,14 @@ class Tunnels:
         self._in_force, self._is_down = {}, True
         _, failed = _try_each(steps)
         self.failures = [error for error in failed if error.errno != errno.ENODEV]  # a link that is gone has no peers
+
+
+def _find_cycles(successors: Mapping[bytes, bytes]) -> set[bytes]:
+    """Return the keys that lead back to themselves, without those that merely lead into a cycle."""
+    keys = set(successors)
+    while (reached := {successors[key] for key in keys} & keys) != keys:
+        keys = reached
+    return keys
 
 
 def _try_each(steps: Sequence[Callable[[], Sequence[str] | None]]) -> tuple[list[str], list[OSError]]:

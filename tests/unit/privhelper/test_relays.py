@@ -5,9 +5,10 @@ No endpoint that works is overwritten without need, and each new one gets to the
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
+from itertools import product
 
 import pytest
 
@@ -103,6 +104,33 @@ def test_a_peer_does_not_stay_behind_a_relay_that_is_gone(wanted: Peer) -> None:
         helper = helper.restarted().addressed() if is_new_helper else helper
         helper.send(SetPeers((wanted, C)))
         assert way_of(helper) == (wanted.endpoint, wanted.relay_port)
+
+
+def test_a_check_resets_exactly_the_peers_whose_tunnel_leads_into_itself() -> None:
+    """WireGuard may have roamed to any overlay address, for each peer. Peers that only use a looping relay are
+    innocent, and a chain of relays is no loop."""
+    peers = (HIDDEN, B, C)
+    for carriers in product((None, *peers), repeat=len(peers)):
+        helper = Helper().configured(*peers)
+        carrier_of = {one: carrier for one, carrier in zip(peers, carriers, strict=True) if carrier is not None}
+        helper.device.peers |= {one.public_key: carrier.overlay_addr for one, carrier in carrier_of.items()}
+        expected = dict(helper.device.peers)
+        looping = [one for one in peers if one in follow(carrier_of, one)]
+        expected |= {one.public_key: None if one is HIDDEN else one.endpoint for one in looping}
+
+        assert helper.tunnels.check() == (["tunnel loop"] if looping else [])
+        assert helper.device.peers == expected
+        helper.kernel.forget()
+        assert helper.tunnels.check() == []
+        assert helper.pop_steps() == []
+
+
+def follow(carrier_of: Mapping[Peer, Peer], start: Peer) -> list[Peer]:
+    """Return the tunnels that a packet for `start` enters after its own, until one repeats."""
+    path: list[Peer] = []
+    while start in carrier_of and (start := carrier_of[start]) not in path:
+        path.append(start)
+    return path
 
 
 @pytest.mark.guards("F-90")
