@@ -29,6 +29,7 @@ from wesher.launcher.processes import signals
 from wesher.launcher.processes.running_helper import publish_settings
 from wesher.launcher.processes.spawn import BASE_ENVIRONMENT, install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
+from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.wireguard_link import (
     WireGuardLink,
     delete_link,
@@ -95,6 +96,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     # With another --overlay-net or --accept-routes, the helper would not see the closing routes of the former one.
     open_addresses(routing, config.pinned.interface, kept=config.pinned)
     remove_former_networks(routing, config.pinned, config.link.index)
+    attach_loop_filter(routing, config.pinned, config.link.index)
     others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]
     generic = open_generic_netlink() if config.link.uapi is None else None
     opened = {

@@ -1,0 +1,92 @@
+"""An ingress filter that keeps a peer's WireGuard packets from reaching this node through that peer's own tunnel.
+
+The Go wesher uses each member's gossip address as its endpoint, and a node behind NAT advertises its overlay address.
+So a Go node queues its handshake initiations inside the very tunnel that they are meant to open, and delivers them once
+the tunnel is up. WireGuard would roam to their source, the Go node's overlay address, and encrypt its own output from
+then on.
+
+The filter drops UDP from WireGuard's port to WireGuard's port at this node's overlay address. Relayed packets pass,
+because they come from the cluster port, and so does everything that a gateway forwards. It is a classic BPF program for
+tc (see tc-bpf(8)), so it survives a firewall reload and disappears with the interface.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from privhelper.addressing import MAX_ATTEMPT
+from privhelper.netlink import CREATE, REPLACE, Netlink, attribute, nested, u32
+from privhelper.policy import Pinned, own_address
+
+# <linux/rtnetlink.h>, <linux/pkt_sched.h> and <linux/pkt_cls.h>
+_TCMSG: Final = struct.Struct("=4xiIII")  # interface, handle, parent, info
+_RTM_NEWQDISC, _RTM_NEWTFILTER = 36, 44
+_TCA_KIND, _TCA_OPTIONS = 1, 2
+_TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS = 4, 5, 8
+_TCA_BPF_FLAG_ACT_DIRECT: Final = 1
+_CLSACT_HANDLE, _TC_H_CLSACT, _INGRESS_HOOK = 0xFFFF_0000, 0xFFFF_FFF1, 0xFFFF_FFF2
+_TC_ACT_UNSPEC, _TC_ACT_SHOT = 0xFFFF_FFFF, 2
+_ETH_P_ALL: Final = 3
+
+# <linux/filter.h>
+_INSTRUCTION: Final = struct.Struct("=HBBI")  # opcode, jump if true, jump if false, operand
+_LOAD_WORD, _LOAD_BYTE, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x30, 0x15, 0x06
+_SKF_NET_OFF: Final = 0xFFF0_0000  # makes an offset relative to the IP header
+
+_PRIORITY, _HANDLE = 100, 1  # fixed, so that a restart replaces the filter
+
+_OFFSETS: Final = {4: (9, 16, 20), 6: (6, 24, 40)}
+"""Where the protocol, the destination address and the UDP ports are, by IP version. WireGuard sends no IP options."""
+
+
+class _Field(NamedTuple):
+    load: int
+    offset: int
+    value: int
+
+
+def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
+    """Attach the filter to the interface with the index `link`, if the kernel has sch_ingress and cls_bpf. A
+    refusal is no reason to stay out of the mesh: the helper's periodic check also breaks a loop, only later."""
+    program = _compile(pinned)
+    options = nested(
+        _TCA_OPTIONS,
+        attribute(_TCA_BPF_OPS_LEN, struct.pack("=H", len(program))),
+        attribute(_TCA_BPF_OPS, b"".join(program)),
+        attribute(_TCA_BPF_FLAGS, u32(_TCA_BPF_FLAG_ACT_DIRECT)),
+    )
+    qdisc = _TCMSG.pack(link, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + attribute(_TCA_KIND, b"clsact\0")
+    position = _TCMSG.pack(link, _HANDLE, _INGRESS_HOOK, _PRIORITY << 16 | socket.htons(_ETH_P_ALL))
+    routing.attempt(_RTM_NEWQDISC, [qdisc], CREATE)
+    routing.attempt(_RTM_NEWTFILTER, [position + attribute(_TCA_KIND, b"bpf\0") + options], CREATE | REPLACE)
+
+
+def _compile(pinned: Pinned) -> list[bytes]:
+    """Return the program. It covers every address that the node can move to after an address conflict."""
+    protocol_at, destination_at, ports_at = _OFFSETS[pinned.overlay_net.version]
+    drop_if_ours = []
+    for address in {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}:
+        words = struct.iter_unpack("!I", address.packed)
+        is_destination = [_Field(_LOAD_WORD, destination_at + 4 * i, word) for i, (word,) in enumerate(words)]
+        drop_if_ours += _if_all(is_destination, [_return(_TC_ACT_SHOT)])
+    is_wireguard = [
+        _Field(_LOAD_BYTE, protocol_at, socket.IPPROTO_UDP),
+        _Field(_LOAD_WORD, ports_at, pinned.wireguard_port << 16 | pinned.wireguard_port),
+    ]
+    return [*_if_all(is_wireguard, drop_if_ours), _return(_TC_ACT_UNSPEC)]
+
+
+def _if_all(fields: Sequence[_Field], body: list[bytes]) -> list[bytes]:
+    """Return instructions that run `body` if the packet has all `fields`, and skip it otherwise."""
+    for field in reversed(fields):
+        load = _INSTRUCTION.pack(field.load, 0, 0, _SKF_NET_OFF + field.offset)
+        compare = _INSTRUCTION.pack(_JUMP_IF_EQUAL, 0, len(body), field.value)
+        body = [load, compare, *body]
+    return body
+
+
+def _return(action: int) -> bytes:
+    return _INSTRUCTION.pack(_RETURN, 0, 0, action)
