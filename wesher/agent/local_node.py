@@ -225,8 +225,7 @@ class LocalNode:
             view = await self._gossip.query_view(endpoint, request=None)
             if view.failure and not view.is_unreadable:
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
-            entries = (Member(e.name, e.addr, e.port, e.meta, e.incarnation, e.state, 0.0, e.vsn) for e in view.nodes)
-            self._choose_format([self._node.me, *entries])
+            self._choose_format([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
             own = next((entry.meta for entry in view.nodes if entry.name == self._node.me.name), b"")
             self.ownership.recover_certificate(own)
             self.announce()

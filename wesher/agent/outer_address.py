@@ -44,6 +44,7 @@ from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.node import Node
 from wesher.wire.extensions import AddressReport, AddressRequest
+from wesher.wire.messages import PushNodeState
 
 MAX_ASKED: Final = 3  # members that are asked at the same time
 
@@ -92,7 +93,8 @@ class OuterAddress:
         self._changed = asyncio.Event()
 
     async def ask_before_join(self) -> None:
-        """Ask the contacts of --join and some remembered members, unless a member has answered already."""
+        """Ask the contacts of --join and some remembered members, unless a member has answered already. If only Go
+        members respond, ask the members they know, because they may refuse a later change of address for a minute."""
         if not self._is_automatic or self._distance is not None:
             return
         found = [contact.ip for contact in await resolve_contacts(self._config)]
@@ -100,8 +102,10 @@ class OuterAddress:
         known.sort(key=lambda one: one[1].last_state is not LastState.ALIVE)
         found += [ip for ip, node in known if not is_hidden(ip, node.meta)]
         others = [ip for ip in dict.fromkeys(found) if not is_of_this_host(ip)]
-        if others:
-            await self._ask(others[:MAX_ASKED])
+        referrals = await self._ask(others[:MAX_ASKED]) if others else []
+        if referrals and self._distance is None:
+            self._rng.shuffle(referrals)
+            await self._ask(sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)[:MAX_ASKED])
 
     async def run(self) -> None:
         """Ask again when it is necessary. Never return."""
@@ -147,18 +151,21 @@ class OuterAddress:
         found[:0] = [ip for ip in contacts if not (is_private(ip) or is_of_this_host(ip))][:1]
         return sorted(dict.fromkeys(found), key=self._measure_distance, reverse=True)[:MAX_ASKED]
 
-    async def _ask(self, members: Sequence[Address]) -> None:
-        """Ask `members`, and announce the address that follows from their answers."""
+    async def _ask(self, members: Sequence[Address]) -> list[Address]:
+        """Ask `members`, and announce the address that follows from their answers. Go members reply with their member
+        list instead; return the addresses in it that could answer."""
         self._asked_at, name, port = monotonic(), self._node.identity.name, self._config.cluster_port
         if not members:
-            return
+            return []
         farthest = max(map(self._measure_distance, members))
         queries = [self._gossip.query_view(Endpoint(ip, port), AddressRequest(ip, name)) for ip in members]
         answers: list[AddressAnswer] = []
+        referrals: list[Address] = []
         tasks = [asyncio.ensure_future(query) for query in queries]
         try:
             for task in asyncio.as_completed(tasks, timeout=ANSWER_TIMEOUT_S):
                 found = await task
+                referrals += self._list_referrals(found.nodes)
                 if found.address is None or not is_conclusive(found.endpoint.ip, found.address, self._node.identity):
                     continue
                 answers.append(AddressAnswer(found.endpoint.ip, found.address))
@@ -176,6 +183,18 @@ class OuterAddress:
             is_translated = identity.local_ip is not None and not identity.is_hidden
             if self._distance[0] or not is_translated:  # a neighbour does not see the public address
                 self._announce(decisive.report.source, is_reached=decisive.report.is_reached)
+        return referrals
+
+    def _list_referrals(self, entries: Iterable[PushNodeState]) -> list[Address]:
+        """Return the addresses of the live, approved members among `entries` that can answer."""
+        members = (Member.from_push_pull_entry(entry) for entry in entries if entry.name != self._node.identity.name)
+        return [
+            member.endpoint.ip
+            for member in members
+            if member.is_live
+            and self._can_answer(member)
+            and self._local_node.ownership.is_admitted(member.name, member.meta)
+        ]
 
     def _announce(self, seen: Address, *, is_reached: bool) -> None:
         """Announce the address for this answer (see the table in this module's docstring), if that is a change."""

@@ -114,6 +114,11 @@ class Member:
             message.vsn,
         )
 
+    @classmethod
+    def from_push_pull_entry(cls, entry: PushNodeState) -> Member:
+        """Return the member as another node lists it, which doesn't say when its state began."""
+        return cls(entry.name, entry.addr, entry.port, entry.meta, entry.incarnation, entry.state, 0.0, entry.vsn)
+
     @property
     def endpoint(self) -> Endpoint:
         """The endpoint at which gossip reaches this member."""
