@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, managed_names, public_key, start
+from tests.e2e.mesh import INTERFACE, managed_names, public_key, start, status
 from tests.interop.go import GoPeers
-from tests.interop.mixed_cluster import DEVICE_FILE, give_tunnels
-from tests.lab import Lab, Node, until
+from tests.interop.mixed_cluster import DEVICE_FILE, device, give_tunnels, overlay
+from tests.lab import Lab, Node, Router, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
+
+UNREACHABLE_IN_TUNNEL = r"(Failed fallback ping|Push/Pull with node2 failed): |Was able to connect to node2 but other"
+"""What a Go node logs while it has no tunnel to the hidden node."""
 
 
 def has_session(node: Node) -> bool:
@@ -37,3 +42,55 @@ def test_a_member_that_has_lost_its_sessions_begins_new_ones_at_the_next_change(
 
     until(lambda: has_session(theirs), 10, "the member has a new session")
     assert ours.ping(managed_names(ours)[theirs.name])
+
+
+def count_filtered(node: Node) -> int:
+    """Return the number of packets that the node's loop filter has dropped."""
+    qdiscs = json.loads(node.run("tc", "-json", "-statistics", "qdisc", "show", "dev", INTERFACE).stdout)
+    return sum(qdisc["drops"] for qdisc in qdiscs if qdisc["kind"] == "clsact")
+
+
+@pytest.mark.guards("C-95")
+def test_a_hidden_node_reopens_its_tunnel_and_never_roams_into_it(
+    make_lab: Callable[[int], Lab], peers: GoPeers
+) -> None:
+    """The Go node's endpoint for a hidden node is that node's overlay address. So the handshake initiation that its
+    datagram causes waits inside the tunnel, and arrives as soon as our node has reopened it."""
+    public, laptop, theirs = (lab := make_lab(3)).nodes
+    make_public(public)
+    make_public(theirs)
+    Router(lab, [laptop])
+    start(public)
+    start(laptop, "--join", public.address)
+    until(lambda: status(laptop)["node"]["hidden"] and laptop.ping(public.name), 10, "the laptop is in the mesh")
+    meta = give_tunnels(theirs, laptop)
+    theirs.write(DEVICE_FILE, theirs.read(DEVICE_FILE).replace(laptop.address.encode(), overlay(laptop.name).encode()))
+    peers.allow(UNREACHABLE_IN_TUNNEL)
+    go = peers.start(theirs.name, theirs.address, node=theirs, meta=meta, join=[public.address])
+    until(lambda: laptop.ping(theirs.name), 10, "the tunnel works")
+
+    before = count_filtered(laptop)
+    theirs.run("bash", "-ec", f"wg setconf {INTERFACE} {DEVICE_FILE}; echo > /dev/udp/{overlay(laptop.name)}/9")
+    go.announce(replace(meta, shape="v026"))
+
+    until(lambda: count_filtered(laptop) > before, 10, "the initiation arrives through the tunnel")
+    assert f"{theirs.address}:51820" in {peer.endpoint for peer in device(laptop).peers}
+    until(lambda: theirs.ping(overlay(laptop.name)), 5, "the tunnel works again")
+
+
+def test_a_node_that_joins_through_a_go_node_knows_by_then_that_it_is_hidden(
+    make_lab: Callable[[int], Lab], peers: GoPeers
+) -> None:
+    """The Go node would refuse a second address for a minute after the first one has failed."""
+    public, laptop, theirs = (lab := make_lab(3)).nodes
+    make_public(public)
+    make_public(theirs)
+    Router(lab, [laptop])
+    peers.allow(UNREACHABLE_IN_TUNNEL)
+    go = peers.start(theirs.name, theirs.address, node=theirs)
+    start(public, "--join", theirs.address)
+    go.await_event("join", name=public.name)
+
+    start(laptop, "--join", theirs.address)
+
+    assert go.await_event("join", name=laptop.name)["addr"] == overlay(laptop.name)

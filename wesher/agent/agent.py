@@ -201,7 +201,7 @@ class Agent:
             rng,
         )
         self._statement_exchange.on_changed = self._key_exchange.on_statements_changed
-        self._go_session_renewal = GoSessionRenewal(node, gossip, local_node, self._peer_sync)
+        self._go_session_renewal = GoSessionRenewal(node, gossip, local_node, helper, self._peer_sync)
         self._address_conflict_resolver = AddressConflictResolver(
             helper,
             node,
@@ -418,12 +418,12 @@ class Agent:
 
     def _on_event(self, event: SwimEvent) -> None:
         self._member_log.on_event(event)
+        self._go_session_renewal.on_event(event)
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
                 self._peer_sync.request_sync()
                 self._outer_address.on_member_changed(event.member)
                 self._address_conflict_resolver.on_members_changed()
-                self._go_session_renewal.on_members_changed()
                 self._local_node.on_members_changed()
                 self._discovery.on_members_changed()
             case MemberForgotten(name):

@@ -56,6 +56,18 @@ class UnsignedNodeIgnored:
 
 
 @dataclass(frozen=True, slots=True)
+class UnknownNodeGone:
+    """A node that is not in this node's table has left or failed. Go members may have had it in theirs."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class LocalNodeUpdated:
+    """This node advertises new metadata or a new address."""
+
+
+@dataclass(frozen=True, slots=True)
 class LocalNodeSuspected:
     """Other members suspect this node, or consider it failed. This node has refuted that."""
 
@@ -167,6 +179,8 @@ Event = (
     | MemberGone
     | MemberEvicted
     | UnsignedNodeIgnored
+    | UnknownNodeGone
+    | LocalNodeUpdated
     | LocalNodeSuspected
     | MemberForgotten
     | NameConflictDetected

@@ -28,6 +28,7 @@ from wesher.swim.event import (
     MemberSuspected,
     MemberUpdated,
     NameConflictDetected,
+    UnknownNodeGone,
     UnsignedNodeIgnored,
 )
 from wesher.swim.forgetting import ForgetDecision, ForgetStore, decide_forget
@@ -399,6 +400,8 @@ class Membership:
                     self._on_alive(takeover, now)
                 if (forget_message := self._forget_store.find_covering(message.node, message.incarnation)) is not None:
                     self._forget(forget_message)
+            case _ if known is None:
+                self._events.append(UnknownNodeGone(message.node))
             case _:
                 pass
 

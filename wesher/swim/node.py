@@ -26,6 +26,7 @@ from wesher.swim.event import (
     Event,
     KeyRecordReceived,
     LeaveFinished,
+    LocalNodeUpdated,
     NeighboursChanged,
     PingsMissed,
     PushPullFinished,
@@ -310,6 +311,7 @@ class Node:
         """Announce new metadata. While leaving, do nothing, because an alive message would cancel the leave."""
         if not self._leave_broadcast.has_begun:
             self._membership.update_meta(meta)
+            self._events.append(LocalNodeUpdated())
 
     def set_wall_clock(self, seconds_since_2020: int, now: float) -> None:
         """Set the time of day. Call this again whenever the clock may have been set."""
@@ -345,6 +347,7 @@ class Node:
             self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
             self._membership.announce_address(self.me.meta if meta is None else meta, direct_recipients, now)
             self._events.append(NeighboursChanged())
+            self._events.append(LocalNodeUpdated())
 
     def set_local_addresses(self, ips: Mapping[str, IPv4Address | IPv6Address]) -> None:
         """Set the local addresses of other members, by name. Find out which of them answer there."""

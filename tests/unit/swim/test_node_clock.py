@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.swim.single_node import HERE, STRANGER, alive, find_member, make_node_with, sealed
 from tests.unit.swim.virtual_network import START, TODAY, make_node
-from wesher.swim.event import ClockSkewDetected, MemberGone
+from wesher.swim.event import ClockSkewDetected, MemberGone, UnknownNodeGone
 from wesher.wire.messages import Dead, Suspect
 
 
@@ -25,7 +25,7 @@ def test_an_incarnation_far_ahead_of_the_clock_is_ignored(known):
     node.receive_datagram(sealed(*messages), STRANGER, START)
     assert find_member(node, "b") == before
     assert node.me.incarnation == 1
-    assert node.drain_events() == [ClockSkewDetected("b")]
+    assert node.drain_events() == [ClockSkewDetected("b"), *([] if before else [UnknownNodeGone("b")])]
     assert node.counters == {"incarnation ahead of the clock": 1}
 
 

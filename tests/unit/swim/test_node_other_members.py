@@ -22,7 +22,14 @@ from tests.unit.swim.single_node import (
     take_packets,
 )
 from tests.unit.swim.virtual_network import PORT, START, endpoint, make_node
-from wesher.swim.event import MemberGone, MemberJoined, MemberSuspected, MemberUpdated, NameConflictDetected
+from wesher.swim.event import (
+    MemberGone,
+    MemberJoined,
+    MemberSuspected,
+    MemberUpdated,
+    NameConflictDetected,
+    UnknownNodeGone,
+)
 from wesher.swim.member import Member
 from wesher.wire.codec import encode
 from wesher.wire.messages import Alive, Dead, NodeState, Suspect
@@ -242,7 +249,7 @@ def test_accusations_of_unknown_members_are_ignored():
     node = make_node_with("b")
     node.receive_datagram(sealed(Suspect(1, "x", "b"), Dead(1, "y", "b"), Dead(1, "z", "z")), STRANGER, START)
     assert [member.name for member in node.members()] == ["a", "b"]
-    assert node.drain_events() == []
+    assert node.drain_events() == [UnknownNodeGone("y"), UnknownNodeGone("z")]
 
 
 def test_new_members_beyond_the_limit_are_dropped():

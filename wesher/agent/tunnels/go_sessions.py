@@ -1,62 +1,116 @@
-"""New WireGuard sessions with the Go members, soon after each change of the members.
+"""New WireGuard sessions with the Go members, soon after each membership change.
 
-At each change, a Go wesher replaces all its WireGuard peers. So it has no sessions any more, and drops the packets that
-this node sends. WireGuard on this node would begin a new session only after 15 s. But a Go member begins one at once,
-if it has a packet for this node. So this node asks it for one: a ping to this node's overlay address. memberlist has
-this request for relayed pings.
+On every change, a Go wesher replaces all its WireGuard peers. That discards its sessions, so it drops what this node
+sends, and WireGuard here would only start a new handshake after 15 s. There are two ways to get one sooner:
 
-A Go member can learn of a change some seconds later than this node. So the request is repeated until WireGuard would
-notice the loss itself. However many members change, a Go member gets at most two requests a second. A session that
-works stays, and no packet in other tunnels is lost."""
+- A public node asks the Go member to ping its overlay address, with memberlist's indirect ping. The Go member starts a
+  handshake if it needs one, and a working session is left alone.
+- A hidden node has to start the handshake itself, because the Go member has also forgotten its endpoint. It sends a
+  packet through the tunnel, and resets the peer if nothing comes back, not even an ICMP error.
+
+A Go member can hear of a change seconds later than this node, so this is repeated until WireGuard would notice the loss
+by itself. However many members change, it happens at most twice per second."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from typing import Final
 
+from privhelper.protocol import Peer
 from wesher.agent.clock import wait_for_event
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.first_packets import send_into_tunnel
+from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.mesh.metadata import has_claim
 from wesher.options import DISCARD_PORT
+from wesher.swim.event import (
+    Event,
+    LocalNodeSuspected,
+    LocalNodeUpdated,
+    MemberEvicted,
+    MemberGone,
+    MemberJoined,
+    MemberUpdated,
+    UnknownNodeGone,
+    UnsignedNodeIgnored,
+)
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 
-REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # seconds before each request after a change
+REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # seconds before each attempt after a change
+
+REPLY_TIMEOUT_S: Final = 0.5  # a round trip of 300 ms, plus jitter
 
 
 class GoSessionRenewal:
-    """The task that asks the Go members among `peer_sync.active_peers` for a packet."""
+    """The task that renews the sessions with the Go members among `peer_sync.active_peers`."""
 
-    def __init__(self, node: Node, gossip: GossipTransport, local_node: LocalNode, peer_sync: PeerSync) -> None:
+    def __init__(
+        self, node: Node, gossip: GossipTransport, local_node: LocalNode, helper: HelperClient, peer_sync: PeerSync
+    ) -> None:
         self._node = node
         self._gossip = gossip
         self._local_node = local_node
+        self._helper = helper
         self._peer_sync = peer_sync
         self._changed = asyncio.Event()
+        self._unapproved: dict[str, bytes] = {}  # the metadata of nodes that only the Go members accept, by name
 
-    def on_members_changed(self) -> None:
-        """Ask soon, because a member has come, gone or changed its metadata."""
-        self._changed.set()
+    def on_event(self, event: Event) -> None:
+        """Renew soon if the Go members see `event` as a change."""
+        match event:
+            case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
+                self._changed.set()
+            case LocalNodeUpdated() | LocalNodeSuspected():  # a suspected node may have been removed and added again
+                self._changed.set()
+            case UnsignedNodeIgnored(name, meta) if self._unapproved.get(name) != meta:  # each push/pull repeats it
+                if len(self._unapproved) >= self._node.config.max_members:
+                    self._unapproved.clear()
+                self._unapproved[name] = meta
+                self._changed.set()
+            case UnknownNodeGone(name) if name in self._unapproved:
+                del self._unapproved[name]
+                self._changed.set()
+            case _:
+                pass
 
     async def run(self) -> None:
-        """Ask the Go members after each change. Never return."""
+        """Renew the sessions after each change. Never return. Raise HelperGone."""
         first, *others = REQUEST_INTERVALS_S
         while True:
             await self._changed.wait()
             self._changed.clear()
             await asyncio.sleep(first)
-            self._ask()
+            await self._renew()
             for seconds in others:
                 await wait_for_event(self._changed, seconds)
                 if self._changed.is_set():
                     break
-                self._ask()
+                await self._renew()
 
-    def _ask(self) -> None:
-        own = Endpoint(self._local_node.session.address, DISCARD_PORT)
-        for member in self._node.members():
-            if member.is_live and member.name in self._peer_sync.active_peers and not has_claim(member.meta):
-                self._node.request_ping(member, own)
+    async def _renew(self) -> None:
+        peers = self._peer_sync.active_peers
+        members = [one for one in self._node.get_live_others() if one.name in peers and not has_claim(one.meta)]
+        if not members:
+            return
+        if self._node.identity.is_hidden:
+            self._peer_sync.reset_sessions(await self._find_silent([peers[member.name] for member in members]))
+            return
+        for member in members:
+            self._node.request_ping(member, Endpoint(self._local_node.session.address, DISCARD_PORT))
         self._gossip.process_output()
+
+    async def _find_silent(self, peers: Collection[Peer]) -> list[Peer]:
+        """Send a packet to each of `peers`, and return those from which nothing arrives in time."""
+        before = await self._read_received_bytes()
+        for peer in peers:
+            send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+        await asyncio.sleep(REPLY_TIMEOUT_S)
+        after = await self._read_received_bytes()
+        return [peer for peer in peers if after.get(peer.public_key) == before.get(peer.public_key)]
+
+    async def _read_received_bytes(self) -> dict[bytes, int]:
+        return {tunnel.public_key: tunnel.rx_bytes for tunnel in await self._helper.read_status()}

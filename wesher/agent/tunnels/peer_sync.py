@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from math import inf
 from typing import Final
@@ -19,7 +19,7 @@ from wesher.agent.clock import EPOCH_2020, monotonic, seconds_since_2020, wait_f
 from wesher.agent.local_node import LocalNode
 from wesher.agent.log_limit import LogRateLimit
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.first_packets import send_first_packets
+from wesher.agent.tunnels.first_packets import send_first_packets, send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import HostsWritten, OperationFailure, Reply, Verdicts, build_set_requests
 from wesher.agent.tunnels.network_gateways import NetworkGateways
@@ -75,6 +75,7 @@ class PeerSync:
         self._retained_peers: tuple[Peer, ...] = ()
         self._last_applied: tuple[Peer, ...] | None = None
         self._resend_count = 0
+        self._keys_to_reset: set[bytes] = set()
         self._keys_with_handshake: frozenset[bytes] = frozenset()
         self._handshakes_read_at = -inf
         self._is_contested = False
@@ -114,6 +115,12 @@ class PeerSync:
             self._resend_count += 1
         self._changed.set()
 
+    def reset_sessions(self, peers: Iterable[Peer]) -> None:
+        """Start a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
+        self._keys_to_reset.update(peer.public_key for peer in peers)
+        if self._keys_to_reset:
+            self.request_sync()
+
     def on_member_suspected(self, member: Member) -> None:
         """Choose again if the member may be a relay or a gateway of this node."""
         self.ways.on_member_suspected(member)
@@ -141,6 +148,7 @@ class PeerSync:
         await self.ways.locate_tunnels(selection.peers, self._rejected_names)
         peers = self.ways.choose(selection.peers, self.active_peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
+        reset = await self._remove_for_reset(peers)
         requests = build_set_requests(
             self._last_applied, peers, write_hosts=pinned.etc_hosts, has_owner=bool(pinned.owners)
         )
@@ -153,12 +161,26 @@ class PeerSync:
                     self._last_applied = peers
             else:
                 asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self.request_sync)
+        for peer in reset:
+            send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
         self.ways.report_active_peers(self.active_peers.values())
         # Refusals of retained peers are not reported, but kept, so that the helper is not asked again.
         kept = {peer.name for peer in self._retained_peers}
         self._log_refusals(
             (*selection.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
         )
+
+    async def _remove_for_reset(self, peers: Sequence[Peer]) -> list[Peer]:
+        """Apply `peers` without those that are due for a reset, and return these. Removing a peer is the only way to
+        end its session. Its address stays blocked until the next set adds it again."""
+        keys, self._keys_to_reset = self._keys_to_reset, set()
+        removed = [peer for peer in peers if peer.public_key in keys]
+        if removed:
+            self._last_applied = None
+            kept = [peer for peer in peers if peer.public_key not in keys]
+            has_owner = bool(self._local_node.session.pinned.owners)
+            await self._helper.ask_all(build_set_requests(None, kept, write_hosts=False, has_owner=has_owner))
+        return removed
 
     async def _choose_peers(self) -> PeerSelection:
         """Return the wanted peers. Read the handshakes only if they may decide, and not often."""
