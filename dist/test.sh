@@ -85,7 +85,8 @@ else
   {
     run mypy &&
       run mypy tests/lab tests/vm/guest.py tests/vm/marker.py &&
-      run mypy --follow-imports silent -p security.fuzz -p security.privileges -p tests.mutants -p tests.deploy -p tests.soak
+      run mypy --follow-imports silent -p security.fuzz -p security.privileges -p tests.mutants -p tests.deploy -p tests.soak \
+        -p tests.matrix
   } >"$types" 2>&1 &
   # Several processes take the next file from one queue. So those with the longest tests come first, and those with the
   # shortest come last.
@@ -105,6 +106,7 @@ else
   cat "$types"
   rm "$types" "$collected"
   say "NOT RUN: tests/deploy (installing and containers, on real systemds and engines). Run it: sudo dist/test-deploy.sh"
+  say "NOT RUN: tests/matrix (each guide through reboots and other events). Run it: sudo dist/test-matrix.sh"
 fi
 if ((EUID != 0)); then
   say "NOT ROOT: every test marked 'root' or 'vm' was skipped (namespaces, real uids, /dev/net/tun, a guest)." \

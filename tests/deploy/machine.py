@@ -12,6 +12,7 @@ import hashlib
 import json
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.deploy.cgroup import Cgroup
-from tests.lab import until
+from tests.lab import bound, until
 from tests.lab.locks import open_lock
 
 CHECKOUT: Final = Path(__file__).parents[2]
@@ -96,10 +97,18 @@ class Result:
 class Machine:
     """A running machine. `layers` are directories, with the topmost first. The last one is a complete root directory.
 
-    `options` are for systemd-nspawn.
+    `options` are for systemd-nspawn. `on_start` is called with the host pid of the machine's systemd as soon as that
+    exists, so that a test can plug in a cable during the boot.
     """
 
-    def __init__(self, directory: Path, layers: tuple[Path, ...], srv: Path, options: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        layers: tuple[Path, ...],
+        srv: Path,
+        options: Sequence[str] = (),
+        on_start: Callable[[int], None] | None = None,
+    ) -> None:
         self._directory, self.layers, self.srv = directory, layers, srv
         self._log = (directory / "console").open("w")
         self._cgroup = Cgroup()
@@ -112,10 +121,15 @@ class Machine:
         )  # fmt: skip
         self._first = 0
         try:
+            if on_start is not None:
+                until(self._has_started, 60, "the machine has started")
+                on_start(self._first)
             until(self._has_booted, 60, "the machine has booted")
-        except BaseException:
+        except BaseException as error:
             self.kill()
-            raise AssertionError(f"no machine: {(directory / 'console').read_text()[-4000:]}") from None
+            if not isinstance(error, AssertionError):
+                raise
+            raise AssertionError(f"no machine: {(directory / 'console').read_text()[-4000:]}") from error
 
     @property
     def pid(self) -> int:
@@ -127,10 +141,13 @@ class Machine:
         """The directory on the host with all files that the machine has written."""
         return self._directory / "upper"
 
-    def _has_booted(self) -> bool:
+    def _has_started(self) -> bool:
         self._first = self._first or _find_first_process(self._outer.pid)
+        return self._first != 0
+
+    def _has_booted(self) -> bool:
         # "degraded" is fine too, because some units are masked
-        return self._first != 0 and self.run("systemctl", "is-system-running").out.strip() in ("running", "degraded")
+        return self._has_started() and self.run("systemctl", "is-system-running").out.strip() in ("running", "degraded")
 
     def command(self, *words: str, environment: Environment = NOTHING) -> list[str]:
         """Return the command line on the host that runs `words` in the machine, without the host's environment."""
@@ -177,6 +194,11 @@ class Machine:
         found = self.run_ok("python3", "-I", "-", *LEFT_OUT, *left_out, stdin=_SNAPSHOT)
         parsed: Snapshot = json.loads(found)
         return parsed
+
+    def shut_down(self) -> None:
+        """Power the machine off in an orderly way, and wait until it is off."""
+        os.kill(self._first, signal.SIGRTMIN + 4)  # systemd starts poweroff.target
+        self._outer.wait(bound(30))
 
     def kill(self) -> None:
         """Kill all processes. The files that the machine has written stay in its layer."""
@@ -292,6 +314,11 @@ class MachineFactory:
         """The directory with all packages for pip."""
         return self._base / "wheels"
 
+    @property
+    def root(self) -> Path:
+        """The root directory of a new machine, which is the last layer of every machine."""
+        return self._base / "root"
+
     def get_cached_directory(self, name: str, inputs: bytes, make: Callable[[Path], None]) -> Path:
         """Return a directory that `make` has filled. It stays for later runs until `inputs` change."""
         wanted = CACHE / f"{name}-of-{self._base.name}-{hashlib.sha256(inputs).hexdigest()[:16]}"
@@ -318,7 +345,7 @@ class MachineFactory:
         `srv` is the directory on the host that becomes /srv. `options` are for systemd-nspawn.
         """
         self._count += 1
-        made = Machine(self.directory(f"machine-{self._count}"), layers or (self._base / "root",), srv, options)
+        made = Machine(self.directory(f"machine-{self._count}"), layers or (self.root,), srv, options)
         try:
             yield made
         finally:

@@ -22,12 +22,17 @@ HANDED_OVER: Final = ("wesher", "privhelper", "dist", "pyproject.toml", "README.
 
 def make_releases(factory: MachineFactory) -> Path:
     """Return a directory with the sources and packages of all versions, and the wheels. It becomes a machine's /srv."""
-    files = [path for name in HANDED_OVER for path in (CHECKOUT / name, *sorted((CHECKOUT / name).rglob("*")))]
-    inputs = b"\0".join(path.read_bytes() for path in files if path.is_file() and "__pycache__" not in path.parts)
-    return factory.get_cached_directory("releases", inputs, lambda srv: _fill(factory, srv))
+    return factory.get_cached_directory("releases", read_files(*HANDED_OVER), lambda srv: _fill(factory, srv))
 
 
-def _fill(factory: MachineFactory, srv: Path) -> None:
+def read_files(*names: str) -> bytes:
+    """Return the content of these files and directories of the checkout, for a hash."""
+    files = [path for name in names for path in (CHECKOUT / name, *sorted((CHECKOUT / name).rglob("*")))]
+    return b"\0".join(path.read_bytes() for path in files if path.is_file() and "__pycache__" not in path.parts)
+
+
+def copy_sources(factory: MachineFactory, srv: Path) -> None:
+    """Put the sources of both versions into `srv`, along with the wheels that they need."""
     shutil.copytree(factory.wheels, srv / "wheels")
     for version in (NOW, LATER):
         sources = srv / version
@@ -35,6 +40,10 @@ def _fill(factory: MachineFactory, srv: Path) -> None:
         for name in HANDED_OVER:
             copy(CHECKOUT / name, sources / name)
         replace_text(sources / "wesher/version.py", f'\nVERSION = "{NOW}"\n', f'\nVERSION = "{version}"\n')
+
+
+def _fill(factory: MachineFactory, srv: Path) -> None:
+    copy_sources(factory, srv)
     packages = srv / "packages"
     packages.mkdir()
     with factory.machine(srv) as machine:

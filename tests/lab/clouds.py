@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tests.lab.internet import Gateway
 
@@ -49,6 +49,13 @@ table ip cloud {{
 """
 
 
+class Server(Protocol):
+    """A node, or another machine whose public `address` a cloud translates."""
+
+    number: int
+    address: str
+
+
 class TunnelPackets(NamedTuple):
     """WireGuard's packets from server to server inside a cloud."""
 
@@ -65,25 +72,31 @@ class Cloud(Gateway):
     def __init__(self, lab: Lab, nodes: Sequence[Node] = (), *, hairpin: bool = True) -> None:
         super().__init__(lab)
         self._hairpin = hairpin
-        self._servers: list[Node] = []
-        self._tunnels: dict[Node, str] = {}
+        self._servers: list[Server] = []
+        self._tunnels: dict[Server, str] = {}
         for node in nodes:
             self.add(node)
 
     def add(self, node: Node) -> None:
         """Make the node a server of this cloud."""
-        self._servers.append(node)
+        public = self.register(node)
         self.plug_in(node, self.local_address(node), 20)
-        self._give(node, f"52.0.{node.number}.10")
+        node.address = public
 
-    def local_address(self, node: Node) -> str:
+    def register(self, server: Server) -> str:
+        """Translate a public address for a server that plugs itself in, and return that address."""
+        self._servers.append(server)
+        self._give(server, f"52.0.{server.number}.10")
+        return server.address
+
+    def local_address(self, node: Server) -> str:
         """Return the server's private address."""
         return f"172.31.{16 * (1 + self._servers.index(node))}.10"
 
-    def move(self, node: Node) -> None:
-        """Give a server another public address."""
+    def move(self, node: Server, step: int = 1) -> None:
+        """Give a server another public address. A `step` of -1 gives the previous one back."""
         old, (network, _, last) = node.address, node.address.rpartition(".")
-        self._give(node, f"{network}.{int(last) + 1}")
+        self._give(node, f"{network}.{int(last) + step}")
         self.router.ip(f"address delete {old}/32 dev wan")
 
     def move_tunnels(self, node: Node, address: str) -> None:
@@ -99,7 +112,7 @@ class Cloud(Gateway):
             *(int(re.search(rf"counter {way} {{\s+packets (\d+)", text)[1]) for way in TunnelPackets._fields)  # type: ignore[index]
         )
 
-    def _give(self, node: Node, address: str) -> None:
+    def _give(self, node: Server, address: str) -> None:
         node.address = address
         self.router.ip(f"address add {address}/32 dev wan")
         self._translate()

@@ -52,22 +52,27 @@ class Gateway:
         self.router = Namespaces(ROUTER)
         lab.routers.append(self.router)
         self._lan = lab.lan
-        self._bridge = f"net{self.number}"
+        self.bridge = f"net{self.number}"
         lab.lan.ip(
-            f"link add name {self._bridge} type bridge mcast_snooping 0",
-            f"link set dev {self._bridge} up",
+            f"link add name {self.bridge} type bridge mcast_snooping 0",
+            f"link set dev {self.bridge} up",
             f"link add name wan{self.number} type veth peer name wan netns {self.router.pid}",
             f"link set dev wan{self.number} master lan up",
             f"link add name in{self.number} type veth peer name inside netns {self.router.pid}",
-            f"link set dev in{self.number} master {self._bridge} up",
+            f"link set dev in{self.number} master {self.bridge} up",
         )
         self.router.ip("link set dev wan up", "link set dev inside up", "route add default dev wan")
 
+    def add_network(self, address: str, bits: int) -> str:
+        """Give the router the first address in the network of `address`, and return that address."""
+        gateway = str(ip_interface(f"{address}/{bits}").network[1])
+        self.router.ip(f"address replace {gateway}/{bits} dev inside")
+        return gateway
+
     def plug_in(self, node: Node, address: str, bits: int) -> None:
         """Connect a node. Its network's first address is that of the router."""
-        node.address, gateway = address, str(ip_interface(f"{address}/{bits}").network[1])
-        self._lan.ip(f"link set dev {node.port} master {self._bridge}")
-        self.router.ip(f"address replace {gateway}/{bits} dev inside")
+        node.address, gateway = address, self.add_network(address, bits)
+        self._lan.ip(f"link set dev {node.port} master {self.bridge}")
         node.inside.ip(
             "address flush dev eth0 scope global",
             f"address add {address}/{bits} dev eth0",

@@ -99,15 +99,20 @@ class Namespaces:
 def inside(namespaces: Namespaces) -> Iterator[None]:
     """Move this thread into the network of `namespaces` while the block runs. It enters no other namespace of
     theirs."""
+    with open(f"/proc/{namespaces.pid}/ns/net", "rb") as network, inside_network(network.fileno()):
+        yield
+
+
+@contextlib.contextmanager
+def inside_network(descriptor: int) -> Iterator[None]:
+    """Like `inside`, for an open network namespace, which can outlive its processes."""
     home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
-    there = os.open(f"/proc/{namespaces.pid}/ns/net", os.O_RDONLY)
     try:
-        _enter_network(there)
-        assert os.readlink("/proc/thread-self/ns/net") == namespace_of(namespaces.pid, "net") != namespace_of(1, "net")
+        _enter_network(descriptor)
+        assert os.readlink("/proc/thread-self/ns/net") != namespace_of(1, "net")
         yield
     finally:
         _enter_network(home)
-        os.close(there)
         os.close(home)
 
 

@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# sudo dist/test-matrix.sh [--list] [--again] [--jobs N] [ROWS]...: set up each guide as printed, on machines with real
+# systemd, and put every machine through reboots, power cuts and other everyday events (tests/matrix). An interrupted
+# run continues where it stopped. Results and logs stay in /var/cache/wesher/matrix.
+set -euo pipefail
+# shellcheck source=dist/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+
+if ((EUID != 0)); then
+  say "it boots its own machines, so run it as root: sudo dist/test-matrix.sh"
+  exit 1
+fi
+
+packages+=(nftables systemd-container mmdebstrap debian-archive-keyring)
+install_packages
+make_venv dev
+cd "$checkout"
+export PYTHONPYCACHEPREFIX=$cache/tools/pycache
+# A mesh must heal within 30 s. The machine may be busy, so a row only fails after three times as long.
+export WESHER_TEST_PATIENCE=${WESHER_TEST_PATIENCE:-3}
+exec "$venv/bin/python" -m tests.matrix "$@"

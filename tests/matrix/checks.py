@@ -1,0 +1,124 @@
+"""What must hold for every guide, through every event.
+
+1. It heals. Within 30 s of the last fault, any two machines that have a path can talk, and nobody has to log in.
+2. It fails closed. From power-on to power-off, a packet for a node or an accepted subnet goes through a tunnel or
+   nowhere.
+3. It tells the truth. If two nodes can't talk, `status --check` says so on at least one of them. If all can, it says
+   nothing.
+
+The 30 s are a claim about an idle machine, so the checks allow more (`tests.lab.bound`) and report the time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from tests.lab import bound
+from tests.matrix.computer import Computer
+from tests.matrix.traffic import ROUND_S, Flow
+from tests.matrix.world import World
+
+HEAL_S: Final = 30.0
+STEADY_S: Final = 8.0
+"""How long the flows must stay up to count as healed. A node that has just started can work for some seconds, and then
+talk its peers into an address that doesn't."""
+
+
+class Checks:
+    """The checks of one row. `violations` has a line for each broken promise, and `heal_s` the longest recovery."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.violations: list[str] = []
+        self.heal_s = 0.0
+        self.has_healed = True
+        """Whether the mesh became whole and quiet in time, so that the next row can use it."""
+
+    def check_outage(self, *absent: str) -> None:
+        """Check the mesh while the `absent` computers are off, or cannot be found. The others must carry on, and must
+        not pretend that all is well."""
+        self._check_flows(self._world.list_possible_flows(absent), f"without {', '.join(absent)}")
+        self._check_that_outages_are_reported()
+
+    def check_while_muted(self, name: str) -> None:
+        """Check that the others reach a computer that sends no probes itself."""
+        self._check_flows([flow for flow in self._world.traffic.flows if flow.source != name], f"while {name} is idle")
+
+    def check_recovery(self, since: float) -> None:
+        """Check the mesh after its last fault, which ended at `since` by the monotonic clock."""
+        self._await_health(since)
+        self.violations += [f"leaks: {leak}" for leak in self._world.capture.take_leaks()]
+
+    def _await_health(self, since: float) -> None:
+        flows, traffic = self._world.traffic.flows, self._world.traffic
+        while self._await_flows(flows, since):
+            up_since = traffic.get_up_since(flows)
+            faults = [f"raises a false alarm: {name}: {text}" for name, text in self._collect_complaints().items()]
+            faults += filter(None, self._world.on_each(self._check_names).values())
+            has_held = traffic.get_up_since(flows) == up_since
+            if has_held and not faults:
+                return
+            if has_held and time.monotonic() > since + bound(HEAL_S):
+                self._give_up(*faults)
+                return
+        self._report_down(flows, "after the event")
+        self._check_that_outages_are_reported()
+
+    def _check_flows(self, flows: Collection[Flow], when: str) -> None:
+        if not self._await_flows(flows, time.monotonic()):
+            self._report_down(flows, when)
+
+    def _await_flows(self, flows: Collection[Flow], since: float) -> bool:
+        """Return whether the flows come up in time, and stay up."""
+        deadline = since + bound(HEAL_S)
+        while True:
+            now, up_since = time.monotonic(), self._world.traffic.get_up_since(flows)
+            if (up_since or now) > deadline:
+                return False
+            if up_since is not None and now >= max(up_since, since) + STEADY_S:
+                self.heal_s = max(self.heal_s, up_since - since)
+                print(f"{len(flows)} flows are up after {max(0, up_since - since):.1f} s")
+                return True
+            time.sleep(ROUND_S)
+
+    def _report_down(self, flows: Collection[Flow], when: str) -> None:
+        down = _join(self._world.traffic.list_down(flows)) or "flows that came up too late"
+        self._give_up(f"does not heal within {bound(HEAL_S):g} s {when}: no answer on {down}")
+
+    def _give_up(self, *violations: str) -> None:
+        self.violations += violations
+        self.has_healed = False
+
+    def _check_that_outages_are_reported(self) -> None:
+        traffic = self._world.traffic
+        down_before = traffic.list_down(traffic.flows)
+        complaints = self._collect_complaints()
+        unreported = [
+            flow
+            for flow in traffic.list_down(down_before)
+            if not complaints.keys() & {flow.source, flow.target, *flow.via}
+        ]
+        if unreported:
+            self.violations.append(f"hides an outage: `status --check` is silent about {_join(unreported)}")
+
+    def _collect_complaints(self) -> dict[str, str]:
+        """Return what `status --check` says on each computer where it says anything."""
+        results = self._world.on_each_running(lambda computer: computer.machine.run("wesher", "status", "--check"))
+        complaints = {name: (one.out + one.err).strip() for name, one in results.items() if one.status != 0}
+        for name, text in complaints.items():
+            print(f"{name}$ wesher status --check\n{text}")
+        return complaints
+
+    def _check_names(self, computer: Computer) -> str | None:
+        """Return a violation if the computer doesn't resolve the others' names to their overlay addresses."""
+        wanted = {name: address for name, address in self._world.overlay_addresses.items() if name != computer.name}
+        lines = computer.machine.run("getent", "hosts", *wanted).out.splitlines()
+        if [line.split()[0] for line in lines] == list(wanted.values()):
+            return None
+        return f"does not heal: {computer.name} resolves {', '.join(wanted)} to {lines}"
+
+
+def _join(flows: Iterable[Flow]) -> str:
+    return ", ".join(map(str, flows))

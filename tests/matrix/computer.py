@@ -1,0 +1,142 @@
+"""A machine that keeps its disk and its cable from one boot to the next."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.releases import WHEELS
+from tests.lab import Lab
+from tests.matrix.image import Image
+from tests.matrix.resolver import RESOLVER_ADDRESS
+from tests.matrix.traffic import Traffic
+
+NETWORK_FILE: Final = "etc/systemd/network/eth0.network"
+NETWORK: Final = """
+[Match]
+Name=eth0
+[Network]
+Address={address}
+[Route]
+Destination=0.0.0.0/0
+{next_hop}
+"""
+
+
+@dataclass(frozen=True)
+class Uplink:
+    """Where a cable leads, and the address there with its prefix length. Without a router, every address is on-link."""
+
+    bridge: str
+    address: str
+    router: str | None = None
+
+    def describe(self) -> str:
+        """Return the configuration for systemd-networkd."""
+        return NETWORK.format(address=self.address, next_hop=f"Gateway={self.router}" if self.router else "Scope=link")
+
+
+@dataclass(frozen=True)
+class Bench:
+    """What all computers of one world share."""
+
+    factory: MachineFactory
+    image: Image
+    lab: Lab
+    traffic: Traffic
+
+
+class Computer:
+    """A computer with wesher installed. It is off at first.
+
+    Each boot gets a new network namespace, so no route, firewall rule or sysctl survives it.
+    """
+
+    def __init__(self, bench: Bench, name: str, number: int, uplink: Uplink) -> None:
+        self.name, self.port, self.uplink = name, f"port{number}", uplink
+        self.linked_at = 0.0
+        """When its link last came up, by the monotonic clock."""
+        self._bench, self._number, self._boots = bench, number, 0
+        self._machine: Machine | None = None
+        self._layers = (self._write_identity(), *bench.image.layers)
+
+    def _write_identity(self) -> Path:
+        layer = self._bench.factory.directory(self.name)
+        files = {
+            "etc/hostname": f"{self.name}\n",
+            "etc/hosts": f"127.0.0.1 localhost\n127.0.1.1 {self.name}\n",
+            "etc/machine-id": f"{self._number:032}\n",
+            "etc/resolv.conf": f"nameserver {RESOLVER_ADDRESS}\n",
+            NETWORK_FILE: self.uplink.describe(),
+        }
+        for path, text in files.items():
+            (layer / path).parent.mkdir(parents=True, exist_ok=True)
+            (layer / path).write_text(text)
+        return layer
+
+    @property
+    def is_on(self) -> bool:
+        """Whether it has booted, and has not been switched off since."""
+        return self._machine is not None
+
+    @property
+    def machine(self) -> Machine:
+        """The running machine."""
+        assert self._machine is not None, f"{self.name} is off"
+        return self._machine
+
+    def boot(self, link_delay_s: float = 0) -> None:
+        """Switch it on, and wait until it has booted. Its cable has no carrier for the first `link_delay_s`."""
+        self._boots += 1
+        directory = self._bench.factory.directory(f"{self.name}-{self._boots}")
+        options = [f"--hostname={self.name}"]
+        plug_in = partial(self._plug_in, link_delay_s)
+        self._machine = Machine(directory, self._layers, self._bench.image.srv, options, plug_in)
+        self._layers = (self._machine.written_files, *self._layers)
+
+    def _plug_in(self, link_delay_s: float, pid: int) -> None:
+        lan = self._bench.lab.lan
+        self._bench.traffic.attach(self.name, pid)
+        lan.ip(
+            f"link add name {self.port} type veth peer name eth0 address 02:00:00:00:00:{self._number:02x} netns {pid}",
+            f"link set dev {self.port} master {self.uplink.bridge}",
+        )
+        time.sleep(link_delay_s)
+        lan.ip(f"link set dev {self.port} up")
+        self.linked_at = time.monotonic()
+
+    def shut_down(self) -> None:
+        """Switch it off in an orderly way."""
+        self.machine.shut_down()
+        self.cut_power()
+
+    def cut_power(self) -> None:
+        """Kill it. The cable goes first, because the kernel would otherwise reset the machine's connections."""
+        self._bench.lab.lan.ip(f"link delete dev {self.port}")
+        self._bench.traffic.detach(self.name)
+        self.machine.kill()
+        self._machine = None
+
+    def reconfigure(self, uplink: Uplink) -> None:
+        """Replace its address, now and for later boots."""
+        self.uplink = uplink
+        self.machine.write(f"/{NETWORK_FILE}", uplink.describe())
+        self.machine.run_ok("networkctl", "reload")
+
+    def run(self, commands: str, piped: str = "") -> str:
+        """Run shell commands as root, and return their output. Raise AssertionError if one fails."""
+        return self._run(commands, ("sh", "-ec", commands), piped)
+
+    def run_on_terminal(self, commands: str, typed: str) -> str:
+        """Like `run`, for commands that only ask their questions on a terminal. Return all that appeared there."""
+        return self._run(commands, ("script", "--quiet", "--return", "--command", commands, "/dev/null"), typed)
+
+    def _run(self, commands: str, words: tuple[str, ...], stdin: str) -> str:
+        result = self.machine.run(*words, stdin=stdin, environment=WHEELS)
+        print(f"{self.name}$ {commands.strip()}\n{result.out}{result.err}")
+        assert result.status == 0, f"on {self.name}, {commands.strip()!r} exited with {result.status}"
+        return result.out

@@ -1,0 +1,98 @@
+"""The guides, followed as printed. To add one, write a function and give it a row in `GUIDES`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from tests.matrix.computer import Computer
+from tests.matrix.pages import find_commands
+from tests.matrix.sites import Cafe, CloudRegion, DataCenter, Home, HomeWithServer, Office
+from tests.matrix.world import Layout, World
+
+README: Final = "README.md"
+
+
+@dataclass(frozen=True)
+class Guide:
+    """`follow` sets up the machines of `layout`, and tells the world who must reach whom. The first machine is the one
+    that starts the mesh."""
+
+    follow: Callable[[World], None]
+    layout: Layout
+
+    @property
+    def machines(self) -> list[str]:
+        """The names of the machines with wesher."""
+        return [name for names in self.layout for name in names]
+
+
+def follow_quick_start(world: World) -> None:
+    first, *others = world.computers.values()
+    first.run(find_commands(README, "echo WESHER_OVERLAY_NET="))
+    token = _invite(world, first, find_commands(README, "sudo systemctl enable --now wesher"))
+    for computer in others:
+        computer.run(find_commands(README, "sudo wesher join"), piped=token)
+    world.expect_mesh()
+
+
+def follow_office_page(world: World) -> None:
+    _add_subnet(world, "docs/office-network.md", "192.168.7.0/24", "192.168.7.20")
+
+
+def follow_nas_page(world: World) -> None:
+    _add_subnet(world, "docs/nas-at-home.md", "192.168.1.20/32", "192.168.1.20")
+
+
+def follow_phone_page(world: World) -> None:
+    """wg-quick stands in for the app."""
+    page = "docs/phones.md"
+    follow_quick_start(world)
+    server, phone = next(iter(world.computers.values())), world.add_device()
+    server.run(find_commands(page, "sudo wesher guest add laptop"))
+    phone.write("/tmp/laptop.conf", server.machine.run_ok("cat", "laptop.conf").encode())
+    phone.run("sh", "-ec", f"cd /tmp\n{find_commands(page, 'sudo wg-quick up').removeprefix('sudo ')}")
+    world.expect_guest("phone", phone, server)
+
+
+def follow_owner_page(world: World) -> None:
+    """The machines have no sshd, so the owner's key is on the first one, and has no passphrase."""
+    page = "docs/owner.md"
+    first, *others = world.computers.values()
+    first.run(find_commands(README, "echo WESHER_OVERLAY_NET="))
+    first.run(find_commands(page, "ssh-keygen"), piped="\n\n")
+    first.run_on_terminal(find_commands(page, 'echo "WESHER_OWNER='), typed="y\n")
+    token = _invite(world, first, find_commands(page, "sudo wesher invite"))
+    for computer in others:
+        approval = computer.run(find_commands(page, "sudo wesher join"), piped=token).splitlines()[-1]
+        first.run(approval)
+    world.expect_mesh()
+
+
+def _invite(world: World, computer: Computer, commands: str) -> str:
+    """Return the token that the commands print. If they ask for the public address, type it."""
+    output = computer.run_on_terminal(commands, typed=f"{world.get_contact(computer.name)}\n")
+    return f"{max(output.split(), key=len)}\n"
+
+
+def _add_subnet(world: World, page: str, subnet: str, host: str) -> None:
+    """Make a mesh of a server, some gateways and a laptop, and let the laptop reach `host` through the gateways."""
+    follow_quick_start(world)
+    _, *gateways, laptop = world.computers.values()
+    for gateway in gateways:
+        gateway.run(find_commands(page, f"echo WESHER_ROUTES={subnet}"))
+    laptop.run(find_commands(page, f"echo WESHER_ACCEPT_ROUTES={subnet}"))
+    world.expect_subnet(laptop, subnet, host, *gateways)
+
+
+GUIDES: Final = {
+    "office": Guide(follow_office_page, {("server",): DataCenter, ("gw1", "gw2"): Office, ("laptop",): Cafe}),
+    "quick-start": Guide(follow_quick_start, {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home}),
+    "two-clouds": Guide(follow_quick_start, {("aws1", "aws2"): CloudRegion, ("gcp1",): CloudRegion}),
+    "home-server": Guide(follow_quick_start, {("server", "desktop"): HomeWithServer, ("laptop",): Cafe}),
+    "nas": Guide(follow_nas_page, {("server",): DataCenter, ("gateway",): Home, ("laptop",): Cafe}),
+    "owner": Guide(follow_owner_page, {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office}),
+    "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}),
+}
+"""The guides that take longest come first."""

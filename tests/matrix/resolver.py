@@ -1,0 +1,53 @@
+"""The DNS server of the lab's Internet, for a dynamic DNS name that follows a router's address."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from contextlib import suppress
+from typing import Final
+
+from tests.lab import Lab
+from tests.lab.internet import attach
+from tests.lab.namespaces import inside
+
+RESOLVER_ADDRESS: Final = "45.33.53.53"
+
+_HEADER: Final = struct.Struct("!6H")  # id, flags, and the number of records in each section
+_A_RECORD: Final = struct.Struct("!3HIH4s")  # name, type, class, TTL, length, address
+_RESPONSE: Final = 0x8180
+_NXDOMAIN: Final = 3
+_NAME_IN_QUESTION: Final = 0xC000 | _HEADER.size
+_TYPE_A_CLASS_IN: Final = b"\0\1\0\1"
+
+
+class Resolver:
+    """Answers queries for the IPv4 addresses in `records`. Call `serve` whenever `socket` is readable."""
+
+    def __init__(self, lab: Lab) -> None:
+        self.records: dict[str, str] = {}
+        host = lab.add_node().inside
+        host.ip("address flush dev eth0 scope global", *attach("eth0", RESOLVER_ADDRESS))
+        with inside(host):
+            self.socket = socket.socket(type=socket.SOCK_DGRAM)
+        self.socket.bind((RESOLVER_ADDRESS, 53))
+
+    def serve(self) -> None:
+        """Answer one query."""
+        query, client = self.socket.recvfrom(512)
+        with suppress(OSError):
+            self.socket.sendto(self._answer(query), client)
+
+    def _answer(self, query: bytes) -> bytes:
+        labels, at = [], _HEADER.size
+        while length := query[at]:
+            labels.append(query[at + 1 : at + 1 + length].decode())
+            at += 1 + length
+        question = query[_HEADER.size : at + 5]
+        address = self.records.get(".".join(labels).lower())
+        answers = []
+        if address and question.endswith(_TYPE_A_CLASS_IN):
+            answers.append(_A_RECORD.pack(_NAME_IN_QUESTION, 1, 1, 0, 4, socket.inet_aton(address)))
+        flags = _RESPONSE if address else _RESPONSE | _NXDOMAIN
+        header = _HEADER.pack(_HEADER.unpack_from(query)[0], flags, 1, len(answers), 0, 0)
+        return b"".join((header, question, *answers))

@@ -1,0 +1,134 @@
+"""The machines of one guide on the lab's Internet, and which of them should be able to talk."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from itertools import permutations
+from typing import Final, TypeVar
+
+from tests.deploy.machine import MachineFactory
+from tests.lab import Lab, Node, Router
+from tests.matrix.capture import Capture
+from tests.matrix.computer import Bench, Computer
+from tests.matrix.image import SUITE, Image
+from tests.matrix.resolver import Resolver
+from tests.matrix.sites import Home, Site
+from tests.matrix.traffic import Flow, Traffic
+
+Layout = Mapping[tuple[str, ...], Callable[[Lab, Resolver], Site]]
+"""The names of the machines that share a site, and the kind of that site."""
+
+FIRST_NUMBER: Final = 101
+"""The lab numbers its own nodes from 1."""
+
+T = TypeVar("T")
+
+
+@contextmanager
+def make_world(image: Image, layout: Layout) -> Iterator[World]:
+    """Boot the machines of `layout`. They disappear after the block."""
+    with ExitStack() as stack:
+        factory = stack.enter_context(MachineFactory(SUITE))
+        lab = stack.enter_context(Lab(0))
+        # A machine dies with the thread that booted it, so these threads must last as long as the world.
+        threads = stack.enter_context(ThreadPoolExecutor(sum(map(len, layout))))
+        traffic = Traffic()
+        stack.callback(traffic.close)
+        world = World(Bench(factory, image, lab, traffic), threads, layout)
+        stack.callback(world.on_each_running, Computer.cut_power)
+        world.on_each(Computer.boot)
+        yield world
+
+
+class World:
+    """Computers at their sites, with probes between them and a capture on their cables."""
+
+    def __init__(self, bench: Bench, threads: ThreadPoolExecutor, layout: Layout) -> None:
+        self._lab, self._threads, self.traffic = bench.lab, threads, bench.traffic
+        self.capture, resolver = Capture(bench.lab), Resolver(bench.lab)
+        self.traffic.watch(self.capture.socket, self.capture.receive)
+        self.traffic.watch(resolver.socket, resolver.serve)
+        self.computers: dict[str, Computer] = {}
+        self.sites: dict[str, Site] = {}
+        self.overlay_addresses: dict[str, str] = {}
+        for names, make_site in layout.items():
+            site = make_site(bench.lab, resolver)
+            for name in names:
+                number = FIRST_NUMBER + len(self.computers)
+                self.computers[name] = Computer(bench, name, number, site.connect(name, number))
+                self.sites[name] = site
+
+    def on_each(self, action: Callable[[Computer], T]) -> dict[str, T]:
+        """Call `action` with all computers at once, and return the results by name."""
+        return self._call(action, list(self.computers.values()))
+
+    def on_each_running(self, action: Callable[[Computer], T]) -> dict[str, T]:
+        """Like `on_each`, without the computers that are off."""
+        return self._call(action, [computer for computer in self.computers.values() if computer.is_on])
+
+    def _call(self, action: Callable[[Computer], T], computers: list[Computer]) -> dict[str, T]:
+        calls = {computer.name: self._threads.submit(action, computer) for computer in computers}
+        for call in calls.values():
+            call.exception()  # let all of them finish before one raises
+        return {name: call.result() for name, call in calls.items()}
+
+    def get_contact(self, name: str) -> str | None:
+        """Return the address or DNS name at which a computer accepts connections from the Internet, if it does."""
+        return self.sites[name].get_contact(name)
+
+    def expect_mesh(self) -> None:
+        """From now on, every computer must reach every other one, and only through a tunnel."""
+        for name, computer in self.computers.items():
+            status = json.loads(computer.machine.run_ok("wesher", "status", "--json"))
+            self.overlay_addresses[name] = status["node"]["overlay_addr"]
+        for source, target in permutations(self.computers, 2):
+            self.traffic.flows.append(Flow(source, target, self.overlay_addresses[target]))
+            self.capture.protect(source, self.computers[source].port, self.overlay_addresses[target])
+
+    def expect_subnet(self, source: Computer, subnet: str, address: str, *gateways: Computer) -> None:
+        """Put a host with `address` next to the gateways. From now on, `source` must reach it through one of them."""
+        site, host = self.sites[gateways[0].name], self._lab.add_node()
+        assert isinstance(site, Home)
+        site.router.plug_in(host, address, 24)
+        self.traffic.attach(address, host.inside.pid)
+        self.traffic.flows.append(Flow(source.name, address, address, tuple(gateway.name for gateway in gateways)))
+        self.capture.protect(source.name, source.port, subnet)
+
+    def add_device(self) -> Node:
+        """Return a new machine without wesher, behind a router of its own."""
+        device = self._lab.add_node()
+        Router(self._lab, [device])
+        return device
+
+    def expect_guest(self, name: str, device: Node, server: Computer) -> None:
+        """From now on, the device must reach every computer through `server`."""
+        self.traffic.attach(name, device.inside.pid)
+        for target, address in self.overlay_addresses.items():
+            self.traffic.flows.append(Flow(name, target, address, (server.name,)))
+
+    def list_possible_flows(self, absent: Collection[str] = ()) -> list[Flow]:
+        """Return the flows that have a path while the `absent` computers are off or cannot be found."""
+        has_relay = any(self.get_contact(name) for name in self.computers if name not in absent)
+
+        def has_path(*ends: str) -> bool:
+            nodes = [name for name in ends if name in self.computers]
+            is_one_site = len({self.sites[name] for name in nodes}) == 1
+            return not any(name in absent for name in nodes) and (is_one_site or has_relay)
+
+        return [
+            flow
+            for flow in self.traffic.flows
+            if any(has_path(flow.source, hop, flow.target) for hop in flow.via or [flow.target])
+        ]
+
+    def describe(self) -> str:
+        """Return what each running computer says about itself, to explain a failure."""
+        script = (
+            "wesher status; systemctl --failed --plain --no-legend; ip -brief address; ip -4 route show table all; "
+            "journalctl --no-pager --output=short-precise --lines=150 --unit='wesher*' --unit='wg-quick*'"
+        )
+        results = self.on_each_running(lambda computer: computer.machine.run("sh", "-c", f"exec 2>&1; {script}"))
+        return "\n".join(f"===== {name}\n{result.out}" for name, result in results.items())
