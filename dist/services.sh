@@ -75,7 +75,7 @@ end_services() {
   has_systemd || return 0
   mapfile -t helpers < <(active wesher-privhelper.{service,socket} 'wesher-privhelper@*'.{service,socket})
   ((!${#helpers[@]})) || systemctl stop "${helpers[@]}"
-  for unit in $(active wesher.service 'wesher@*.service') $(active 'wesher-wireguard-go*.service' wesher-gateway.service); do
+  for unit in $(active wesher.service 'wesher@*.service') $(active 'wesher-wireguard-go*.service' 'wesher-gateway*.service'); do
     is_not_ours "$unit" || systemctl stop "$unit"
   done
   # otherwise systemd would still list a failed service after its removal

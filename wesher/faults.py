@@ -30,6 +30,7 @@ _TAKE_KEY: Final = (
     "both need the same one: write the output of `sudo wesher key show` on the member into a file FILE on the other "
     "machine, and run there: sudo wesher key rotate --key-file FILE"
 )
+_RUN_GATEWAY: Final = "run `sudo wesher gateway`, with the same --routes if wesher was started by hand"
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
 _COMMAND: Final = "`sudo wesher check[unit]` there has the command"
@@ -115,8 +116,21 @@ class Fault(Enum):
     # networks behind members
     NETWORK_SILENT = ("{address}: no answer from {asked_address}, so members use another gateway if there is one",
         "start that machine, or connect this one to the network again; when it has answered for 30 s, this line ends")
-    NETWORK_SILENT_THERE = ("{address}: {name} leads there, but gets no answer",
+    NETWORK_SILENT_THERE = ("{address}: its gateway {name} reports it as unhealthy",
         "`sudo wesher status --check` on {name} has the reason")
+    GATEWAY_NOT_SET_UP = ("{address} is not forwarded, because `wesher gateway` has failed or has not run for it",
+        _RUN_GATEWAY)
+    GATEWAY_UNWATCHED = ("{address} may not be forwarded, because `wesher gateway --watch` has stopped checking",
+        _RUN_GATEWAY)
+    GATEWAY_UNREADABLE = ("{address} may not be forwarded: the agent cannot read /run/wesher-gateway/verdicts",
+        "if that directory was created after the agent started, [restart]")
+    GATEWAY_BLOCKED = ("{address} is not forwarded, because another firewall on this host drops the packets",
+        f"for the commands that let them pass, {_RUN_GATEWAY}")
+    GATEWAY_NO_ROUTE = ("{address} is not forwarded, because this host has no route there other than a default route",
+        "bring its interface up, or if it is behind a router, add a route to it through that router")
+    GATEWAY_NO_CARRIER = "{address} is not forwarded, because its interface has no carrier", "check the cable"
+    GATEWAY_SYSCTL_OFF = ("{address} is not forwarded, because forwarding is off on its interface or the tunnel's",
+        "find the interface with `grep . /proc/sys/net/ipv4/conf/*/forwarding`, and set it to 1")
     NETWORK_MISSING = ("{address}: no member announces this network",
         "give a member there exactly this network NET: on it, [--routes NET]")
     NETWORK_DIFFERS = "{address}: {name} announces {other_address} instead", "give both exactly the same network"

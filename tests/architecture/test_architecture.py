@@ -41,6 +41,8 @@ PURE = (
     "wesher.options",
     "wesher.agent_config",
     "wesher.gateway.rules",
+    "wesher.gateway.ruleset",
+    "wesher.gateway_verdicts",
     "wesher.cli.health",
     "wesher.cli.graph",
     "wesher.cli.answers",
@@ -63,7 +65,8 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.guests": {"addressing"},
     "wesher.agent": {"addressing", "log", "netlink", "policy", "protocol", "sandbox", "service_manager"},
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
-    "wesher.gateway": {"addressing"},
+    "wesher.gateway": {"addressing", "host_networks", "netlink"},
+    "wesher.gateway_verdicts": {"addressing"},
     "wesher.cli.health": {"policy"},
     "wesher.cli": {"addressing", "policy", "protocol", "sandbox", "signatures"},
     "wesher.user_messages": {"log"},
@@ -274,6 +277,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.check.unit": "systemd",
         "wesher.cli.installed_service": "root's own `wesher check`",
         "wesher.gateway.blockers": "nft",
+        "wesher.gateway.state": "root's own `wesher gateway`",
         "wesher.mesh.saved_state": "the state file, which has a reader of its own",
     }
     readers = {

@@ -21,7 +21,8 @@ MAX_EXPOSURE = {
     "wesher": 1.1,
     "wesher-privhelper": 1.3,
     "wesher-wireguard-go": 1.9,
-    "wesher-gateway": 1.7,
+    "wesher-gateway": 1.9,
+    "wesher-gateway-watch": 1.9,
 }
 """The highest exposure level of each unit, as systemd computes it. 10 means no restriction at all."""
 

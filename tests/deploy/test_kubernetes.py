@@ -36,7 +36,8 @@ def test_members_reach_services_also_after_the_machine_of_the_api_server_has_fai
         services = [cluster.serve(lab, f"on-{node.name}", node) for node in (server, worker)]
         for gateway in (server, other):
             gateway.write("/etc/default/wesher", f"WESHER_ROUTES={ROUTES}\n".encode())
-            gateway.wesher("gateway")
+            gateway.run("mkdir", "-p", "/var/lib/kubelet")
+            assert gateway.wesher("gateway").stderr == ""
         start(server, "--routes", ROUTES)
         until(lambda: status(server), 10, "the first gateway is up")
         start(member, "--join", server.address, "--accept-routes", f"{PODS},{SERVICES}")

@@ -83,6 +83,8 @@ def test_the_page_about_a_nas_leads_a_laptop_there_and_back(make_mesh: Callable[
         run(laptop, accept)
         until(partial(reaches, laptop, NAS), 30, "the laptop reaches the NAS")
         assert "No step is broken" in run(laptop, look)
+        gateway.run_ok("sh", "-ec", "nft flush ruleset; echo 0 >/proc/sys/net/ipv4/ip_forward")
+        until(partial(reaches, laptop, NAS), 30, "the gateway has restored its rules")
 
         run(laptop, end_laptop)
         run(gateway, end_home)

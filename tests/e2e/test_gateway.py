@@ -245,19 +245,37 @@ def test_a_guest_cannot_reach_wireguard_through_its_own_tunnel(machines: Machine
             wireguard.recv(100)
 
 
-def test_a_member_can_use_nfs_of_a_nas_behind_the_gateway(machines: Machines) -> None:
-    """A NAS accepts only connections from a low port."""
+@pytest.mark.parametrize(("port", "is_kept"), [(2049, True), (40000, False)])
+def test_a_privileged_source_port_is_kept_only_for_nfs(machines: Machines, port: int, is_kept: bool) -> None:
+    """A NAS accepts only connections from a low port. Towards a port that clients use, the sender would get their
+    connections to that low port of the gateway."""
     own = managed_names(machines.gateway)[machines.member.name]
     with (
         changed_tunnel(machines, OFFICE),
-        open_port(machines.desk, "172.20.7.50", socket.SOCK_STREAM) as nas,
-        open_port(machines.member, own, socket.SOCK_STREAM) as client,
+        open_port(machines.desk, "172.20.7.50", socket.SOCK_STREAM, port) as nas,
+        open_port(machines.member, own, socket.SOCK_STREAM, 873 + is_kept) as client,
     ):
         nas.listen()
-        client.connect(("172.20.7.50", 700))
+        client.connect(("172.20.7.50", port))
         connection, source = nas.accept()
         connection.close()
-        assert source == ("172.20.7.1", 700)
+        assert source[0] == "172.20.7.1"
+        assert source[1] == 874 if is_kept else source[1] >= 61000
+
+
+@pytest.mark.parametrize("victim", ["member", "guest"])
+def test_nobody_in_the_office_can_use_the_address_of_a_member_or_guest(machines: Machines, victim: str) -> None:
+    """The first datagram to arrive is the honest one, which is sent second."""
+    gateway, desk = machines.gateway, machines.desk
+    forged = managed_names(gateway)[machines.member.name] if victim == "member" else str(PHONE.address)
+    gateway.run("sysctl", "-w", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.office.rp_filter=0")
+    desk.run("ip", "address", "add", f"{forged}/32", "dev", "lo")
+    with open_port(gateway, "172.20.7.1") as service:
+        for source in (forged, "172.20.7.50"):
+            with open_port(desk, source) as sender:
+                sender.sendto(b"hello", ("172.20.7.1", 700))
+        desk.run("ip", "address", "del", f"{forged}/32", "dev", "lo")
+        assert service.recvfrom(100)[1][0] == "172.20.7.50"
 
 
 def test_no_machine_around_can_use_the_gateway_as_its_router(machines: Machines) -> None:
@@ -406,33 +424,117 @@ iptables -A DOCKER-USER -j RETURN
 """The rules of Docker 20.10, if it has switched forwarding on itself."""
 
 
-@pytest.mark.parametrize(
-    "rules",
-    [
-        DOCKER_FORWARD,
-        "iptables -P FORWARD DROP",
-        "nft 'table inet filter { chain forward { type filter hook forward priority filter; policy drop; }; }'",
-    ],
-    ids=["docker", "iptables", "nftables"],
-)
-def test_the_remedy_for_another_firewall_lets_the_packets_pass(router: Router, rules: str) -> None:
-    """The command names the table until its rules mention the members."""
+def make_chain(rules: str) -> str:
+    """Return the command that adds a firewall table with these forwarding rules."""
+    return f"nft 'table inet filter {{ chain forward {{ type filter hook forward priority filter; {rules}; }}; }}'"
+
+
+REPLIES: Final = "iptables -A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
+FIREWALLS: Final = {
+    "docker": DOCKER_FORWARD,
+    "policy": "iptables -P FORWARD DROP",
+    "last rule rejects": "iptables -A FORWARD -j REJECT --reject-with icmp-host-prohibited",
+    "accept after reject": "iptables -A FORWARD -j REJECT; iptables -A FORWARD -i wgoverlay -j ACCEPT",
+    "tunnel dropped": "iptables -A FORWARD -i wg+ -m comment --comment 'no -j ACCEPT' -j DROP",
+    "replies dropped": "iptables -P FORWARD DROP; iptables -A FORWARD -i wgoverlay -j ACCEPT",
+    "reject in a chain": "iptables -N last; iptables -A last -j REJECT; iptables -A FORWARD -j last",
+    "subnet accepted": f"{REPLIES}; iptables -A FORWARD -d 172.20.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT",
+    "others dropped": "iptables -A FORWARD ! -i office ! -o office -j DROP; iptables -A FORWARD -p udp -j DROP",
+    "returns early": "iptables -N x; iptables -A x -j RETURN; iptables -A x -j DROP; iptables -A FORWARD -j x",
+}
+FIREWALLS_OF_ALL_KINDS: Final = {
+    **FIREWALLS,
+    **{f"legacy, {name}": rules.replace("iptables", "iptables-legacy") for name, rules in FIREWALLS.items()},
+    "nft policy": make_chain("policy drop"),
+    "nft map": make_chain("ct state vmap { established : accept, invalid : drop }; counter reject"),
+    "nft set": make_chain('policy drop; ct state established accept; oifname { "lan", "office" } accept'),
+    "nft for IPv6": make_chain("ip6 saddr != fd00::/8 drop"),
+}
+
+
+def test_a_firewall_is_reported_exactly_if_it_drops_the_packets_and_the_fix_lets_them_pass(router: Router) -> None:
     gateway, *_, member = router
-    gateway.run("sh", "-euc", rules)
     gateway.write("/etc/default/wesher", f"WESHER_ROUTES={OFFICE}\n".encode())
-    warning = gateway.wesher("gateway").stderr
+    for name, rules in FIREWALLS_OF_ALL_KINDS.items():
+        gateway.run("sh", "-euc", rules)
+        warning = gateway.wesher("gateway").stderr
+        assert member.ping("172.20.7.50") is not ("drops forwarded packets" in warning), name
+        if warning:
+            gateway.run("sh", "-euc", warning.partition("; run: ")[2].replace("sudo ", ""))
+            assert member.ping("172.20.7.50"), name
+            assert gateway.wesher("gateway").stderr == "", name
+        gateway.run("sh", "-euc", "nft flush ruleset; for x in -F -X '-P FORWARD ACCEPT'; do iptables-legacy $x; done")
+
+
+@pytest.mark.parametrize("loss", ["link set office down", "address flush dev office"])
+def test_packets_for_a_subnet_never_follow_the_default_route(router: Router, loss: str) -> None:
+    """The provider has the desk's address, too. A subnet that really is behind it needs a route of its own."""
+    gateway, _, provider, member = router
+    provider.run("ip", "address", "add", "172.20.7.50/32", "dev", "lo")
+    gateway.run("ip", "route", "add", "default", "via", "172.20.8.50")
+    configure(gateway, routes=OFFICE)
+    gateway.inside.ip(loss)
+    assert gateway.ping("172.20.7.50")
     assert not member.ping("172.20.7.50")
-    assert "drops forwarded packets" in warning
-    gateway.run("sh", "-euc", warning.partition("; run: ")[2].replace("sudo ", ""))
-    assert member.ping("172.20.7.50")
+    assert "no route there other than a default route" in gateway.wesher("gateway").stderr
+    assert not member.ping("172.20.7.50")
+    gateway.run("ip", "route", "add", OFFICE, "via", "172.20.8.50")
     assert gateway.wesher("gateway").stderr == ""
+    assert member.ping("172.20.7.50")
+
+
+def test_both_ends_of_a_connection_learn_the_segment_size_that_fits_the_tunnel(router: Router) -> None:
+    gateway, desk, _, member = router
+    gateway.inside.ip("link set wgoverlay mtu 1420")
+    configure(gateway, routes=OFFICE)
+    with (
+        open_port(desk, "172.20.7.50", socket.SOCK_STREAM) as server,
+        open_port(member, "10.1.2.3", socket.SOCK_STREAM) as client,
+    ):
+        server.listen()
+        client.connect(("172.20.7.50", 700))
+        with server.accept()[0] as accepted:
+            assert max(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) for end in (client, accepted)) <= 1380
+
+
+def test_the_watcher_restores_forwarding_for_members_and_guests_and_keeps_strangers_out(
+    make_lab: Callable[[int], Lab],
+) -> None:
+    """It follows later runs of the command, and exits when nothing is left to forward."""
+    gateway, desk, member, phone = make_lab(4).nodes
+    for interface, machine, address in (
+        ("office", desk, "172.20.7.50"),
+        ("wgoverlay", member, "10.1.2.3"),
+        ("wesher-guests", phone, str(PHONE.address)),
+    ):
+        plug(gateway, interface, machine, address)
+        use_as_router(machine, address)
+    gateway.run("mkdir", "-p", "/etc/wireguard")
+    gateway.write(GUESTS_FILE, add_guest("[Interface]\n", PHONE._replace(public_key="key")).encode())
+    watcher = gateway.start("gateway", "--watch")
+    until(lambda: is_forwarding(gateway), 10, "the watcher has set up forwarding for the guest")
+    gateway.wesher("gateway", "--routes", OFFICE)
+    rules = sorted(list_rules(gateway).replace(",", "").split())
+    for event in ("nft flush ruleset", "nft flush chain ip wesher crossing", "sysctl -w net.ipv4.ip_forward=0"):
+        gateway.run(*event.split())
+        until(lambda: sorted(list_rules(gateway).replace(",", "").split()) == rules, 10, f"rules after {event}")
+        until(lambda: member.ping("172.20.7.50") and phone.ping("172.20.7.50"), 10, f"forwarding after {event}")
+    assert not desk.ping("10.1.2.3")
+    assert not phone.ping("172.31.87.1")
+    gateway.inside.ip("link del wesher-guests")
+    gateway.wesher("gateway", "--remove")
+    assert watcher.wait(20) == 0
+    assert (is_forwarding(gateway), list_rules(gateway)) == (False, "")
 
 
 FIREWALLD: Final = """
 table inet firewalld {
     chain members { ip saddr 10.0.0.0/8 accept; }
     chain filter_FORWARD_ZONES { }
-    chain filter_FORWARD { type filter hook forward priority filter + 10; jump filter_FORWARD_ZONES; reject; }
+    chain filter_FORWARD {
+        type filter hook forward priority filter + 10
+        ct state { established, related } accept; ct status dnat accept; jump filter_FORWARD_ZONES; reject
+    }
 }
 """
 
@@ -454,7 +556,7 @@ def test_firewalld_gets_one_policy_for_members_and_guests(router: Router) -> Non
     gateway.run("mkdir", "-p", "/etc/wireguard")
     gateway.write(GUESTS_FILE, add_guest("[Interface]\n", PHONE._replace(public_key="key")).encode())
     later = gateway.wesher("gateway").stderr
-    assert "source address=172.31.87.2 accept" in later
+    assert "source address=172.31.87.2/32 accept" in later
     assert "--new-policy" not in later
 
 
@@ -552,7 +654,8 @@ def test_nothing_is_forwarded_if_the_closed_interfaces_cannot_be_stored(router: 
 
 def test_the_check_of_a_gateway_names_what_is_missing(lab: Lab) -> None:
     """It has the command that forwards the packets, also if the settings of the service do not have the network."""
-    gateway = lab.nodes[0]
+    gateway, desk, _ = lab.nodes
+    plug(gateway, "office", desk, "172.20.7.50")
     start(gateway, "--routes", OFFICE)
     until(lambda: status(gateway), 10, "the gateway is up")
 
@@ -560,9 +663,11 @@ def test_the_check_of_a_gateway_names_what_is_missing(lab: Lab) -> None:
         lines = gateway.wesher("check", "--routes", OFFICE, check=False).stdout.splitlines()
         return "".join(line for line in lines if " forwarding " in line)
 
+    assert "`wesher gateway` has failed or has not run" in gateway.wesher("status", "--check", check=False).stdout
     assert "members' packets to 172.20.7.0/24 are not forwarded" in check()
     gateway.run("sh", "-euc", check().partition("; run: sudo ")[2].replace("wesher", wesher_command(), 1))
     assert check() == ""
+    until(lambda: not status(gateway)["problems"], 10, "the running agent reads the first verdict")
     configure(gateway)
     gateway.write("/etc/default/wesher", f"WESHER_ROUTES={OFFICE}\n".encode())
     assert check().endswith("; run: sudo wesher gateway")

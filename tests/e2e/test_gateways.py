@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -12,6 +13,7 @@ from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.office import Office
 from wesher.cli.answers import MemberList
+from wesher.gateway_verdicts import VERDICTS_FILE
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -76,6 +78,40 @@ def test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear(lab:
     assert not member.ping(office.host)
     assert "unreachable" in member.run("ip", "route", "show", office.net).stdout
     assert "counter packets 0" in member.run("nft", "list", "table", "ip", "clear").stdout
+
+
+@pytest.mark.cures("GATEWAY_BLOCKED", "GATEWAY_NO_ROUTE", "GATEWAY_SYSCTL_OFF", "GATEWAY_UNWATCHED")
+def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> None:
+    """No health check is configured, and the gateway's own packets reach the office in most of these cases anyway."""
+    first, second, member = lab.nodes[:3]
+    office = Office(lab, [first, second])
+    watcher = first.start("gateway", "--watch")
+    start(first, "--routes", office.net)
+    until(lambda: status(first), 10, "the first gateway is up")
+    start(member, "--join", first.address, "--accept-routes", office.net)
+    until(lambda: member.ping(office.host), 10, "the member reaches the network")
+    start(second, "--join", first.address, "--routes", office.net)
+
+    def reports(reason: str) -> bool:
+        return reason in first.wesher("status", "--check", check=False).stdout
+
+    sysctl = "sysctl -w net.ipv4.conf.office.forwarding="
+    for cause, reason, fix in (
+        ("iptables -A FORWARD -j REJECT", "another firewall", "iptables -I FORWARD -j ACCEPT"),
+        (f"ip route del {office.net} dev office", "has no route", f"ip route add {office.net} dev office"),
+        (f"{sysctl}0", "forwarding is off", f"{sysctl}1"),
+    ):
+        first.run(*cause.split())
+        until(partial(reports, reason), 20, f"the gateway says: {reason}")
+        until(lambda: member.ping(office.host), 10, "the member uses the other gateway")
+        first.run(*fix.split())
+        until(lambda: not status(first)["problems"], 10, "the gateway is healthy again")
+
+    watcher.kill()
+    first.write(VERDICTS_FILE, b"0\n" + first.read(VERDICTS_FILE).partition(b"\n")[2], 0o644)  # skip the wait
+    until(partial(reports, "has stopped checking"), 20, "the verdict has expired")
+    first.wesher("gateway", "--routes", office.net)
+    until(lambda: not status(first)["problems"], 10, "the gateway is healthy again")
 
 
 def test_restarts_lose_no_packet_for_a_network_and_change_no_gateway(lab: Lab) -> None:

@@ -52,6 +52,10 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
         ),
     ]
 
+    first.inside.ip(f"route add {cluster} dev lan0")
+    second.inside.ip(f"route add {OFFICE} dev lan0")
+    first.wesher("gateway", "--routes", f"{NETWORK},{cluster}")
+    second.wesher("gateway", "--routes", f"{NETWORK},{OFFICE}")
     start(first, "--routes", f"{NETWORK}=172.20.7.1,{cluster}")
     until(lambda: status(first), 10, "the first gateway is up")
     start(member, "--join", first.address, "--accept-routes", f"{NETWORK},{OFFICE},{cluster}")
@@ -77,12 +81,12 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     until(lambda: find_gateways(member) == gateways, 30, "each network has its gateway")
     until(lambda: findings(member) == [], 30, "nothing is wrong")
     assert set(why(member, "172.20.7.1").links.values()) == {"ok"}
-    forward_to_a_host(lab, first, member)
+    forward_to_a_host(lab, first, member, f"{NETWORK},{cluster}")
 
     first.inside.ip("address del 172.20.7.1/24 dev lan0")
     until(lambda: find_gateways(member)[NETWORK] == second.name, 20, "the other gateway is in use")
     shown = member.wesher("status").stdout
-    assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(no answer there\)$", shown, re.MULTILINE)
+    assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(unhealthy\)$", shown, re.MULTILINE)
     assert findings(member) == []
     assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +none for \d+s$", first.wesher("status").stdout, re.MULTILINE)
     assert [line.partition(",")[0] for line in findings(first)] == [f"{NETWORK}: no answer from 172.20.7.1"]
@@ -90,16 +94,17 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     assert f"  network {NETWORK}: {first.name} -> {second.name}\n" in events
 
 
-def forward_to_a_host(lab: Lab, gateway: Node, member: Node) -> None:
-    """Follow the remedies until the member reaches a host behind the gateway, which forwards nothing at first."""
+def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> None:
+    """Follow the remedies until the member reaches a host behind the gateway, which has lost its rules."""
     host, address = lab.add_node(), "172.20.7.50"
     host.inside.ip("link set eth0 down", f"link add port type veth peer name port netns {gateway.inside.pid}")
     host.inside.ip(f"address add {address}/24 dev port", "link set port up")
     gateway.inside.ip("link set port master lan0 up")
+    gateway.run("nft", "flush", "ruleset")
     found = why(member, address)
     assert (found.link, found.text) == ("connection", f"{address} does not answer through {gateway.name}")
     assert found.remedy.endswith(f"run on {gateway.name}: sudo wesher check")
-    lines = gateway.wesher("check", "--routes", NETWORK, check=False).stdout.splitlines()
+    lines = gateway.wesher("check", "--routes", routes, check=False).stdout.splitlines()
     (command,) = [line.partition("not forwarded; run: sudo wesher ")[2] for line in lines if "not forwarded" in line]
     gateway.wesher(*command.split())
     assert set(why(member, address).links.values()) == {"ok"}
@@ -114,6 +119,8 @@ def test_a_member_that_peers_leaves_out_is_no_problem_at_either_end(lab: Lab) ->
     assert found == ("warning", f"{NETWORK}: --accept-routes names {third.name}, but --peers leaves them out")
     daemon = start(first, *OWNED, *chosen)
     start(second, *OWNED, "--join", first.address)
+    third.inside.ip(f"route add {NETWORK} dev eth0")
+    third.wesher("gateway", "--routes", NETWORK)
     start(third, *OWNED, "--join", first.address, "--routes", NETWORK)
     approve(first, *lab.nodes)
     until(lambda: [*managed_names(first)] == [second.name], 20, "the first node has the chosen peer")

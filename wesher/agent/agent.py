@@ -171,7 +171,7 @@ class Agent:
         self._local_node = local_node = LocalNode(
             node, gossip, file, known_nodes, session, keys, meta_format, ownership
         )
-        self._network_probe = NetworkProbe(config.routes, local_node.set_networks)
+        self._network_probe = NetworkProbe(session.pinned.interface, config.routes, local_node.set_networks)
         # The parts that follow gossip.
         self._key_rotation = KeyRotation(node, local_node, known_nodes, self._log_limit, self._events)
         self._outer_address = OuterAddress(config, node, gossip, local_node, known_nodes, rng)

@@ -71,11 +71,13 @@ class NetworkReport:
     @property
     def problems(self) -> list[str]:
         """The faults of the networks behind this node, and of the accepted ones."""
-        return [
+        unforwarded = [fault.encode(network) for network, fault in self._probe.unforwarded.items()]
+        silent = [
             Fault.NETWORK_SILENT.encode(route.network, route.address)
             for route in self._probe.routes
             if route.network in self._probe.silent_since
-        ] + [*self._find_missing()]
+        ]
+        return [*unforwarded, *silent, *self._find_missing()]
 
     def _find_missing(self) -> Iterator[str]:
         """Yield a fault for each accepted network that cannot be reached."""

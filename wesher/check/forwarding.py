@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from privhelper.addressing import Network
 from wesher.check.finding import CheckOutput, warning
 from wesher.check.planned_start import PlannedStart
-from wesher.gateway.blockers import find_blockers
+from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.settings import read_overlays
 from wesher.gateway.system import has_rule_for, is_forwarding
@@ -34,5 +34,6 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
         yield warning(f"the members' packets to {join(missing)} are not forwarded; run: sudo wesher gateway{given}")
         return
     if is_root:
-        overlay = Overlay(interface, start.pinned.overlay_net, networks)
-        yield from map(warning, find_blockers(Forwarding([overlay])))
+        plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
+        _, warnings = judge(plan, read_plan_exits(plan))
+        yield from map(warning, warnings)

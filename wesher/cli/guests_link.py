@@ -6,16 +6,15 @@ Without systemd, the command starts and stops the link itself, but nothing start
 from __future__ import annotations
 
 import fcntl
-import io
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from wesher.check.stopped_service import has_systemd
 from wesher.cli.control_client import CommandError
-from wesher.cli.gateway_command import gateway
+from wesher.cli.gateway_command import update_firewall
 from wesher.cli.join_settings import prepare_file, read_text
 from wesher.guests import GUESTS_FILE, GUESTS_INTERFACE
 from wesher.launcher.processes.spawn import run_program
@@ -53,12 +52,12 @@ def replace_file(before: str, after: str) -> None:
     of them stay as they were. Raises UserError."""
     _write_file(after)
     try:
-        _update_firewall()
+        update_firewall()
         _update_link()
     except UserError:
         _write_file(before)
         with suppress(UserError):
-            _update_firewall()
+            update_firewall()
         raise
 
 
@@ -69,7 +68,7 @@ def remove_file() -> None:
     if is_link_up():  # somebody has started it without the service
         run("wg-quick", "down", GUESTS_INTERFACE)
     _write_file("")
-    _update_firewall()
+    update_firewall()
 
 
 def _write_file(text: str) -> None:
@@ -99,12 +98,6 @@ def _update_link() -> None:
             ) from None
     else:
         run("wg-quick", "up", GUESTS_INTERFACE)
-
-
-def _update_firewall() -> None:
-    """Do the same as `wesher gateway`. Its warnings name other firewalls that drop the packets of guests."""
-    with redirect_stdout(io.StringIO()):
-        gateway.main([], prog_name="wesher gateway", standalone_mode=False)
 
 
 def is_link_up() -> bool:

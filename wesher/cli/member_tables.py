@@ -154,7 +154,7 @@ def _make_network_row(network: ListedNetwork, status: NodeStatus) -> tuple[int, 
 
     def describe(name: Name, *, is_silent: bool) -> str:
         state = states.get(name, "alive")
-        faults = ["no answer there"] * is_silent + [state] * (state != "alive")
+        faults = ["unhealthy"] * is_silent + [state] * (state != "alive")
         return f"{name} ({', '.join(faults)})" if faults else str(name)
 
     if network.gateway is None:

@@ -38,7 +38,7 @@ def examine_target(
     network with this address."""
     for route in status.routes:
         if target.ip in route.network:
-            return _examine_own_network(route, target)
+            return _examine_own_network(status, route, target)
     for network in status.networks:
         if target.ip in network.network:
             return _examine_accepted_network(daemon, status, network, target)
@@ -49,8 +49,11 @@ def examine_target(
     return {}
 
 
-def _examine_own_network(route: ListedRoute, target: Endpoint) -> dict[str, Step]:
+def _examine_own_network(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
     steps = {"network": good(f"{route.network} is behind this node")}
+    for problem in status.problems:
+        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.network):
+            steps["gateway"] = broken(problem)
     if route.silent_since_s is not None:
         steps["behind it"] = broken(Fault.NETWORK_SILENT(address=route.network, asked_address=route.asked))
     elif route.asked is not None:

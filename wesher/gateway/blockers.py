@@ -1,7 +1,6 @@
 """Other firewalls on this host that drop forwarded packets, and the commands that let those of wesher pass.
 
-A packet must pass the tables of all programs. If the rules of a table mention an interface for forwarded packets, the
-administrator has decided about these packets. So such a table is not reported.
+A packet must pass the tables of all programs. wesher never changes them: that is up to the administrator.
 """
 
 from __future__ import annotations
@@ -11,17 +10,18 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from wesher.gateway.rules import TABLE, Forwarding, get_family
+from privhelper.addressing import Network
+from wesher.gateway.rules import TABLE, get_family
+from wesher.gateway.ruleset import Chains, Packet, is_dropped, parse_iptables, parse_nft
 from wesher.gateway.system import VERSIONS, run_nft
-from wesher.guests import GUESTS_INTERFACE
+from wesher.launcher.processes.spawn import run_program
 
-_CHAIN: Final = re.compile(r"^\tchain (\S+) \{\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
-_JUMP: Final = re.compile(r"\b(?:jump|goto) ([^\s,]+)")
+_IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
 
 
 class Firewall(NamedTuple):
-    """A program that makes rules. Its own ones have the text `mark`. The commands let packets from a sender pass: one
-    for each sender, and others before and after. Most rules also drop the answers."""
+    """A program that makes rules. `mark` occurs in the name of one of its chains. The commands let packets from
+    a sender pass: one for each sender, and others before and after. Most rules also drop the answers."""
 
     name: str
     mark: str
@@ -36,7 +36,7 @@ _FIREWALLS: Final = (  # the first with a mark that is found is the one
     Firewall("", "policy_wesher", (), _RICH_RULE, ("firewall-cmd --reload",)),  # firewalld has the policy already
     Firewall(
         "",  # its table has its name
-        "filter_FORWARD_ZONES",
+        "filter_FORWARD",
         (
             "firewall-cmd --permanent --new-policy=wesher",
             f"{_POLICY} --add-ingress-zone=ANY",
@@ -70,57 +70,85 @@ _FIREWALLS: Final = (  # the first with a mark that is found is the one
 )
 
 
-class Sender(NamedTuple):
-    """Members or a guest: the interface at which their packets arrive, and the source addresses."""
+class Flow(NamedTuple):
+    """Connections from a mesh or a guest, which arrive at `interface`, to a `destination` behind `exits`."""
 
     interface: str
-    source: str
+    source: Network
+    destination: Network
+    exits: frozenset[str]
+
+    def list_packets(self) -> tuple[Packet, Packet]:
+        """Return the first packet and its reply."""
+        tunnel = frozenset([self.interface])
+        return (
+            Packet(tunnel, self.exits, self.source, self.destination, "new"),
+            Packet(self.exits, tunnel, self.destination, self.source, "established"),
+        )
 
 
-def find_blockers(forwarding: Forwarding) -> Iterator[str]:
-    """Yield a sentence with a remedy for each table that drops packets of members or guests. Raises UserError."""
+class Blocker(NamedTuple):
+    """The flows that one table drops. `warning` names the table and the fix."""
+
+    flows: Sequence[Flow]
+    warning: str
+
+
+class _Hook(NamedTuple):
+    """A chain that all forwarded packets enter, among the `chains` of its table. `iptables` is the program to use."""
+
+    table: str
+    name: str
+    policy: str
+    chains: Chains
+    iptables: str
+
+
+def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
+    """Yield each table that drops some of the flows. Raises UserError."""
     for version in VERSIONS:
-        wanted = forwarding.select(version)
-        senders = [Sender(one.interface, str(one.net)) for one in wanted.overlays if one.networks]
-        senders += [Sender(GUESTS_INTERFACE, str(guest.address)) for guest in wanted.guests]
-        for chain, rules in _find_dropping_chains(version) if senders else ():
-            firewall = next(one for one in _FIREWALLS if one.mark in rules)
-            ignored = [one for one in senders if f'"{one.interface}"' not in rules and f" {one.source} " not in rules]
-            if ignored:
+        wanted = [flow for flow in flows if flow.destination.version == version]
+        for hook in (*_read_nft_hooks(version), *_read_legacy_hooks(version)) if wanted else ():
+            dropped = [
+                flow
+                for flow in wanted
+                if any(is_dropped(hook.chains, hook.name, hook.policy, packet) for packet in flow.list_packets())
+            ]
+            if dropped:
+                firewall = next(one for one in _FIREWALLS if one.mark in " ".join([*hook.chains, ""]))
                 owner = f", probably {firewall.name}'s" if firewall.name else ""
-                commands = " && ".join(_list_commands(firewall, version, chain, ignored))
-                yield f"table {chain.rpartition(' ')[0]} drops forwarded packets{owner}; run: {commands}"
+                commands = " && ".join(_list_commands(firewall, version, hook, dropped))
+                yield Blocker(dropped, f"table {hook.table} drops forwarded packets{owner}; run: {commands}")
 
 
-def _find_dropping_chains(version: int) -> Iterator[tuple[str, str]]:
-    """Yield each chain that drops all forwarded packets which no rule accepts, such as `ip filter FORWARD`. With it,
-    yield the text of its rules."""
+def _read_nft_hooks(version: int) -> Iterator[_Hook]:
     for entry in json.loads(run_nft("--json", "list", "chains"))["nftables"]:
         chain = entry.get("chain", {})
-        if chain.get("hook") != "forward" or chain["family"] not in ("inet", get_family(version)):
-            continue
-        # the last rule of firewalld's chain rejects all packets
-        if chain["table"] == "firewalld" or (chain["policy"] == "drop" and chain["table"] != TABLE):
-            family, table, name = chain["family"], chain["table"], chain["name"]
-            chains = dict(_CHAIN.findall(run_nft("list", "table", family, table)))
-            yield f"{family} {table} {name}", _collect_rules(chains, name)
+        if chain.get("hook") == "forward" and chain["family"] in ("inet", get_family(version)):
+            family, table = chain["family"], chain["table"]
+            # The listing is empty if a firewall reload has just deleted the table.
+            listing = "" if table == TABLE else run_program("nft", "list", "table", family, table).stdout
+            if listing and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
+                yield _Hook(f"{family} {table}", chain["name"], chain["policy"], parse_nft(listing), _IPTABLES[version])
 
 
-def _collect_rules(chains: dict[str, str], first: str) -> str:
-    """Return the name of the chain `first`, and the text of all rules that it leads to."""
-    found, pending = f"{first} ", [first]
-    while pending:
-        rules = chains.pop(pending.pop(), "")
-        pending += _JUMP.findall(rules)
-        found += rules
-    return found
+def _read_legacy_hooks(version: int) -> Iterator[_Hook]:
+    """Yield the FORWARD chain of iptables-legacy, if it is in use. Asking for it otherwise would load its modules."""
+    program = f"{_IPTABLES[version]}-legacy"
+    try:
+        with open(f"/proc/self/net/{get_family(version)}_tables_names", encoding="ascii") as names:
+            listing = run_program(f"{program}-save", "-t", "filter").stdout if "filter\n" in names else ""
+    except OSError:
+        return
+    if policy := re.search(r"^:FORWARD (\w+)", listing, re.MULTILINE):
+        yield _Hook(f"filter of {program}", "FORWARD", policy[1].lower(), parse_iptables(listing), program)
 
 
-def _list_commands(firewall: Firewall, version: int, chain: str, senders: Sequence[Sender]) -> Iterator[str]:
-    values = {"version": version, "chain": chain, "iptables": "iptables" if version == 4 else "ip6tables"}
+def _list_commands(firewall: Firewall, version: int, hook: _Hook, flows: Sequence[Flow]) -> Iterator[str]:
+    values = {"version": version, "chain": f"{hook.table} {hook.name}", "iptables": hook.iptables}
     commands = [
         *firewall.first_commands,
-        *(firewall.sender_command.format(**values, **sender._asdict()) for sender in senders),
+        *(firewall.sender_command.format(**values, interface=flow.interface, source=flow.source) for flow in flows),
         *(command.format(**values) for command in firewall.last_commands),
     ]
     yield from (f"sudo {command}" for command in dict.fromkeys(commands))

@@ -2,8 +2,10 @@
 
     chain      what it does
     arriving   drops what members and guests send, unless it is for this host, for a network behind it, or for what the
-               guest may reach. In the overlay net, a guest reaches only members, and what root has named
-    crossing   drops what other machines send, unless this host forwarded their packets before wesher
+               guest may reach. In the overlay net, a guest reaches only members, and what root has named. Also drops
+               packets that have a member's or guest's source address, but didn't come through its tunnel
+    crossing   drops what other machines send, unless this host forwarded their packets before wesher, and what would
+               leave for a subnet through the wrong interface. Also clamps the MSS
     leaving    gives packets the address of this node, because the answers must come back through it
 
 `arriving` comes before the published ports of containers, which change a packet's destination. So it needs no exception
@@ -22,16 +24,21 @@ from wesher.guests import GUESTS_INTERFACE, Guest
 
 TABLE: Final = "wesher"
 
-_SOURCE_PORTS: Final = (
+_MASQUERADE: Final = (
+    ("tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } ", ""),
+    ("meta l4proto tcp ", " to :61000-65535"),
     ("meta l4proto udp ", " to :61000-65535"),
-    ("tcp sport != 665-1023 ", " to :61000-65535"),
     ("", ""),
 )
 """The match and the port range of each masquerade rule, in order. If a packet kept the port of a service here, others'
-packets for the service would go to the sender of this packet (CVE-2021-3773). A NAS accepts a connection for NFS only
-from the TCP ports that are left out. This node's own connections have ports below 61000.
+packets for the service would go to the sender of this packet (CVE-2021-3773). This node's own connections have ports
+below 61000. NFS servers insist on a privileged source port, so that is kept towards portmapper, nfsd and the usual
+ports of mountd. No client connects from those, so there is no connection to take over.
 
 TCP and UDP have a rule each, because Linux 7 rejects what nft 1.0.6 generates for `meta l4proto . th sport`."""
+
+_CLAMP_MSS: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"
+"""Hosts on either side don't know the tunnel's MTU, and firewalls often drop the ICMP errors that would tell them."""
 
 
 class Overlay(NamedTuple):
@@ -68,14 +75,17 @@ class Forwarding:
         return {GUESTS_INTERFACE, *(one.interface for one in self.overlays)}
 
 
-def build_table(version: int, forwarding: Forwarding, closed_interfaces: Collection[str]) -> str:
+def build_table(
+    version: int, forwarding: Forwarding, closed_interfaces: Collection[str], exits: Mapping[Network, Collection[str]]
+) -> str:
     """Return the commands that replace the table for this IP version. Packets that arrive at `closed_interfaces`
-    are forwarded only if they are answers, or for a published port."""
+    are forwarded only if they are answers, or for a published port. `exits` has the interfaces that each subnet is
+    on."""
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
     chains = {
         "arriving": ("filter hook prerouting priority mangle", _list_arriving(family, wanted)),
-        "crossing": ("filter hook forward priority filter", _list_crossing(closed)),
+        "crossing": ("filter hook forward priority filter", _list_crossing(family, wanted, closed, exits)),
         "leaving": ("nat hook postrouting priority srcnat", _list_leaving(family, wanted)),
     }
     lines = [f"table {family} {TABLE} {{"]
@@ -98,6 +108,10 @@ def get_family(version: int) -> str:
 def _list_arriving(family: str, forwarding: Forwarding) -> Iterator[str]:
     if forwarding.guests:  # a packet to WireGuard through the own tunnel would make this tunnel lead into itself
         yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
+        yield _drop_spoofed(family, GUESTS_INTERFACE, _make_set([guest.address for guest in forwarding.guests]))
+    for interface, net, _ in forwarding.overlays:
+        if get_family(net.version) == family:
+            yield _drop_spoofed(family, interface, str(net))
     yield "ct direction reply accept"
     for interface, _, networks in forwarding.overlays:
         name, others = _quote(interface), f"{family} daddr != {_make_set(networks)} " if networks else ""
@@ -113,6 +127,11 @@ def _list_arriving(family: str, forwarding: Forwarding) -> Iterator[str]:
         yield _drop_guests(family, named, f"fib daddr type != local fib daddr oifname != {members} ")
 
 
+def _drop_spoofed(family: str, tunnel: str, sources: str) -> str:
+    """Return a reverse path filter for one tunnel. The route decides, because `sources` may overlap a local network."""
+    return f"iifname != {_quote(tunnel)} {family} saddr {sources} fib saddr oifname {_quote(tunnel)} drop"
+
+
 def _drop_guests(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
     """Return the rule that drops the packets of guests, except those to the networks that `reach` has for a guest."""
     allowed = [f"{address} . {network}" for address, networks in reach.items() for network in _merge(networks)]
@@ -120,15 +139,23 @@ def _drop_guests(family: str, reach: Mapping[Address, Sequence[Network]], condit
     return f"iifname {_quote(GUESTS_INTERFACE)} {condition}{others}drop"
 
 
-def _list_crossing(closed_interfaces: Sequence[str]) -> Iterator[str]:
+def _list_crossing(
+    family: str, forwarding: Forwarding, closed_interfaces: Sequence[str], exits: Mapping[Network, Collection[str]]
+) -> Iterator[str]:
+    tunnels = _make_set([*map(_quote, sorted(forwarding.list_interfaces()))])
+    yield f"iifname {tunnels} {_CLAMP_MSS}"
+    yield f"oifname {tunnels} {_CLAMP_MSS}"
+    yield "ct direction reply accept"
+    yield "ct status dnat accept"
+    for subnet in dict.fromkeys(subnet for overlay in forwarding.overlays for subnet in overlay.networks):
+        allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a member can have an address in the subnet
+        yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_make_set([*map(_quote, allowed)])} drop"
     if closed_interfaces:
-        yield "ct direction reply accept"
-        yield "ct status dnat accept"
         yield f"iifname {_make_set([*map(_quote, closed_interfaces)])} drop"
 
 
 def _list_leaving(family: str, forwarding: Forwarding) -> Iterator[str]:
-    for condition, ports in _SOURCE_PORTS:
+    for condition, ports in _MASQUERADE:
         for interface, _, networks in forwarding.overlays:
             if networks:
                 target = f"ct original {family} daddr {_make_set(networks)}"

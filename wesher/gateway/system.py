@@ -17,67 +17,108 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Network
-from wesher.gateway.rules import Forwarding, build_table, get_family, remove_table
+from wesher import user_messages
+from wesher.gateway import state
+from wesher.gateway.exits import Exits
+from wesher.gateway.rules import TABLE, Forwarding, build_table, get_family, remove_table
+from wesher.gateway_verdicts import GATEWAY_DIR
 from wesher.guests import GUESTS_INTERFACE
 from wesher.launcher.processes.spawn import run_program
 from wesher.user_messages import UserError
 
 VERSIONS: Final = (4, 6)
 
-_STATE_DIR: Final = "/run/wesher-gateway"
 _CONF: Final = "/proc/sys/net/ipv{}/conf"
-_KUBERNETES: Final = "/etc/rancher"
+_KUBELET: Final = "/var/lib/kubelet"
+_RANCHER: Final = "/etc/rancher"
 """This directory exists on nodes of k3s and RKE2. Other kinds of Kubernetes ask their users to switch forwarding on."""
 
 
-def forward(forwarding: Forwarding) -> bool:
+class Tables:
+    """Loads wesher's tables, unless they are still as this object left them."""
+
+    def __init__(self) -> None:
+        self._loaded: dict[int, tuple[str, str]] = {}  # by IP version: the commands, and how nft listed the result
+
+    def load(self, version: int, commands: str) -> None:
+        """Raises UserError."""
+        former_commands, listing = self._loaded.get(version, ("", ""))
+        if commands == former_commands:
+            if listing and listing == _list_table(version):
+                return
+            user_messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
+        run_nft("-f", "-", commands=commands)
+        self._loaded[version] = commands, _list_table(version)
+
+
+def _list_table(version: int) -> str:
+    """Return the rules, or nothing if they are gone."""
+    try:
+        return run_nft("list", "table", get_family(version), TABLE)
+    except UserError:
+        return ""
+
+
+def forward(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
     """Make forwarding and the rules right for what is to be forwarded. Return whether this host forwards packets for
     other programs that have begun to need it. Raises UserError."""
     is_needed = False
     for version in VERSIONS:
         closed = _read_closed(version)
         if not forwarding.select(version).is_empty():
-            _open(version, forwarding, closed or set())
+            _open(version, forwarding, exits, tables, closed or set())
         elif closed is not None:
-            is_needed |= not _end(version, forwarding, closed)
+            is_needed |= not _end(version, forwarding, tables, closed)
     return is_needed
 
 
-def _open(version: int, forwarding: Forwarding, closed: set[str]) -> None:
+def _open(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
     """Load the rules first, so that no packet passes without them."""
     is_off = not is_forwarding(version)
-    if os.path.exists(_KUBERNETES):
+    if os.path.exists(_RANCHER):
         closed = set()
-    elif is_off:
-        closed |= {name for name in _list_interfaces(version) if not _read(version, name, "forwarding")}
-    run_nft("-f", "-", commands=build_table(version, forwarding, closed))
+    elif is_off and not closed:  # after `sysctl --system`, the containers that came since must keep working
+        closed = {name for name in _list_interfaces(version) if not _read(version, name, "forwarding")}
+    interfaces = {subnet: {one.interface for one in found} for subnet, found in exits.items()}
+    tables.load(version, build_table(version, forwarding, closed, interfaces))
     _write_closed(version, closed)
     if is_off:
         _switch(version, 1)
 
 
-def _end(version: int, forwarding: Forwarding, closed: set[str]) -> bool:
+def _end(version: int, forwarding: Forwarding, tables: Tables, closed: set[str]) -> bool:
     """Remove the rules. If wesher has switched forwarding on, switch it off, and return True. But a new interface may
     belong to a container engine that needs forwarding. Then return False, and keep the other interfaces closed. While
     the guests' link is there, guests reach nothing."""
     interfaces = _list_interfaces(version)
     if closed and interfaces - closed - forwarding.list_interfaces():
-        run_nft("-f", "-", commands=build_table(version, forwarding, closed))
+        tables.load(version, build_table(version, forwarding, closed, {}))
         return False
     if closed:
         _switch(version, 0)
     if GUESTS_INTERFACE in interfaces:  # without rules, guests would reach all of this host
-        run_nft("-f", "-", commands=build_table(version, forwarding, ()))
+        tables.load(version, build_table(version, forwarding, (), {}))
         _write_closed(version, ())
     else:
         run_nft("-f", "-", commands=remove_table(version))
-        os.unlink(_get_state_path(version))
+        state.remove(_get_state_path(version))
     return True
 
 
-def is_forwarding(version: int) -> bool:
-    """Return whether this host forwards packets of this IP version."""
-    return _read(version, "all", "forwarding") == 1
+def has_tables() -> bool:
+    """Return whether an earlier run has left a table to maintain or remove."""
+    return any(_read_closed(version) is not None for version in VERSIONS)
+
+
+def is_forwarding(version: int, interface: str = "all") -> bool:
+    """Return whether this host forwards packets of this IP version. An interface that doesn't exist yet will start with
+    the default."""
+    exists = os.path.exists(f"{_CONF.format(version)}/{interface}")
+    return _read(version, interface if exists else "default", "forwarding") != 0
+
+
+def is_kubernetes_node() -> bool:
+    return os.path.exists(_RANCHER) or os.path.exists(_KUBELET)
 
 
 def has_rule_for(network: Network) -> bool:
@@ -142,22 +183,15 @@ def _write(version: int, interface: str, setting: str, value: int) -> None:
 
 
 def _get_state_path(version: int) -> str:
-    return f"{_STATE_DIR}/{get_family(version)}"
+    return f"{GATEWAY_DIR}/{get_family(version)}"
 
 
 def _read_closed(version: int) -> set[str] | None:
     """Return the closed interfaces, or None if there have been no rules since the start of the machine."""
-    try:
-        with open(_get_state_path(version), encoding="utf-8") as file:
-            return set(file.read().split())
-    except FileNotFoundError:
-        return None
+    text = state.read(_get_state_path(version))
+    return None if text is None else set(text.split())
 
 
 def _write_closed(version: int, interfaces: Collection[str]) -> None:
-    try:
-        os.makedirs(_STATE_DIR, mode=0o755, exist_ok=True)
-        with open(_get_state_path(version), "w", encoding="utf-8") as file:
-            file.write(" ".join(sorted(interfaces)))
-    except OSError as error:
-        raise UserError(f"{_STATE_DIR} cannot be written: {error.strerror}; correct that, and try again") from None
+    if _read_closed(version) != set(interfaces):
+        state.write(_get_state_path(version), " ".join(sorted(interfaces)))

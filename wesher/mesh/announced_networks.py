@@ -17,7 +17,7 @@ MAX_ANNOUNCED_NETWORKS: Final = 8
 
 
 class AnnouncedNetwork(NamedTuple):
-    """A network behind a node. `is_silent`: the host there that the node asks does not answer."""
+    """A network behind a node. `is_silent`: its health check fails, or the node does not forward to it."""
 
     network: Network
     is_silent: bool = False

@@ -112,8 +112,9 @@ class NetworkHealth:
     """Whether the host in a network behind this node answers. One lost packet must cause no switch, and a network that
     flaps only one."""
 
-    def __init__(self) -> None:
+    def __init__(self, answers_until_good: int = ANSWERS_UNTIL_GOOD) -> None:
         self.is_silent = False
+        self._answers_until_good = answers_until_good
         self._count: int | None = None  # the results in a row that contradict `is_silent`; None before the first one
 
     def on_result(self, *, is_answered: bool) -> bool:
@@ -122,7 +123,7 @@ class NetworkHealth:
             self._count, self.is_silent = 0, not is_answered
             return self.is_silent
         self._count = self._count + 1 if is_answered is self.is_silent else 0
-        if self._count < (ANSWERS_UNTIL_GOOD if self.is_silent else FAILURES_UNTIL_SILENT):
+        if self._count < (self._answers_until_good if self.is_silent else FAILURES_UNTIL_SILENT):
             return False
         self.is_silent, self._count = not self.is_silent, 0
         return True

@@ -3,16 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 from ipaddress import ip_address, ip_network
+from pathlib import Path
 
 import pytest
 
+from wesher.agent import network_probe
 from wesher.agent.network_probe import NetworkProbe
+from wesher.faults import Fault
+from wesher.gateway_verdicts import format_verdicts
 from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.gateways import FAILURES_UNTIL_SILENT
 from wesher.options import Route
 
 LOOPBACK = {4: ip_network("127.0.0.0/8"), 6: ip_network("::1/128")}
+BROADCAST, PODS = ip_network("255.255.255.255/32"), ip_network("10.42.0.0/16")
+
+
+@pytest.fixture(autouse=True)
+def verdicts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the file of `wesher gateway`, which confirms all networks of these tests."""
+    path = tmp_path / "verdicts"
+    good = {("wg0", network): Fault.ACCEPTED for network in (*LOOPBACK.values(), BROADCAST, PODS)}
+    path.write_text(format_verdicts(good, math.inf))
+    monkeypatch.setattr(network_probe, "VERDICTS_FILE", str(path))
+    return path
 
 
 @pytest.mark.parametrize("version", LOOPBACK)
@@ -29,14 +46,14 @@ def test_a_refusal_is_an_answer_and_a_service_notices_no_question(version: int) 
 
         def ask() -> bool:
             """Return whether the service has noticed the question."""
-            asyncio.run(NetworkProbe([route], announced.append).ask_all())
+            asyncio.run(NetworkProbe("wg0", [route], announced.append).ask_all())
             try:
                 service.accept()[0].close()
             except BlockingIOError:
                 return False
             return True
 
-        asyncio.run(NetworkProbe([route], announced.append).ask_all())
+        asyncio.run(NetworkProbe("wg0", [route], announced.append).ask_all())
         service.listen()
         assert not all(ask() for _ in range(20))
     assert [AnnouncedNetwork(route.network)] == announced[0] == announced[-1]
@@ -44,9 +61,9 @@ def test_a_refusal_is_an_answer_and_a_service_notices_no_question(version: int) 
 
 def test_a_host_without_a_way_to_it_is_silent_at_once_and_each_change_is_announced_once() -> None:
     """The network without a host to ask counts as good. The broadcast address has no TCP, so the kernel refuses it."""
-    asked, other = ip_network("255.255.255.255/32"), ip_network("10.42.0.0/16")
+    asked, other = BROADCAST, PODS
     announced = []
-    probe = NetworkProbe([Route(asked, ip_address("255.255.255.255")), Route(other)], announced.append)
+    probe = NetworkProbe("wg0", [Route(asked, ip_address("255.255.255.255")), Route(other)], announced.append)
 
     async def ask() -> None:
         async with asyncio.timeout(0.9):
@@ -60,5 +77,31 @@ def test_a_host_without_a_way_to_it_is_silent_at_once_and_each_change_is_announc
 
 def test_a_node_without_networks_announces_nothing() -> None:
     announced = []
-    asyncio.run(NetworkProbe((), announced.append).ask_all())
+    asyncio.run(NetworkProbe("wg0", (), announced.append).ask_all())
     assert announced == []
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        (format_verdicts({("wg0", PODS): Fault.GATEWAY_BLOCKED}, math.inf), Fault.GATEWAY_BLOCKED),
+        (format_verdicts({("wg0", PODS): Fault.ACCEPTED}, 0), Fault.GATEWAY_UNWATCHED),
+        (format_verdicts({("other", PODS): Fault.ACCEPTED}, math.inf), Fault.GATEWAY_NOT_SET_UP),
+        ("", Fault.GATEWAY_NOT_SET_UP),
+    ],
+    ids=["blocked", "expired", "another mesh", "empty"],
+)
+def test_a_network_is_withdrawn_after_a_lasting_bad_verdict_and_returns_with_the_first_good_one(
+    verdicts: Path, text: str, reason: Fault
+) -> None:
+    announced, good = [], verdicts.read_text()
+    probe = NetworkProbe("wg0", [Route(PODS)], announced.append)
+    asyncio.run(probe.ask_all())
+    verdicts.write_text(text)
+    for _ in range(FAILURES_UNTIL_SILENT):
+        assert announced == [[AnnouncedNetwork(PODS)]]
+        asyncio.run(probe.ask_all())
+    assert (announced[-1], probe.unforwarded) == ([AnnouncedNetwork(PODS, is_silent=True)], {PODS: reason})
+    verdicts.write_text(good)
+    asyncio.run(probe.ask_all())
+    assert (announced[-1], probe.unforwarded) == ([AnnouncedNetwork(PODS)], {})

@@ -38,7 +38,7 @@ class Reporting:
         monkeypatch.setattr(network_report, "monotonic", lambda: self.clock)
         node: Any = SimpleNamespace(get_live_others=lambda: list(members))
         self.gateways: Any = SimpleNamespace(accepted=[AcceptedNetwork(OFFICE, trusted)], ranked=[[]])
-        self.probe: Any = SimpleNamespace(routes=(), silent_since={})
+        self.probe: Any = SimpleNamespace(routes=(), silent_since={}, unforwarded={})
         self.events = EventHistory(list)
         self.report = NetworkReport(node, self.gateways, self.probe, self.events)
 
@@ -95,4 +95,4 @@ def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatc
         {"network": str(OFFICE), "gateway": "gw2", "silent": False, "others": [{"name": "gw1", "silent": True}]}
     ]
     reporting.gateways.ranked = [[silent]]
-    assert reporting.get_problems() == [f"{OFFICE}: gw1 leads there, but gets no answer"]
+    assert reporting.get_problems() == [f"{OFFICE}: its gateway gw1 reports it as unhealthy"]

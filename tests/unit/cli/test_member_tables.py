@@ -81,7 +81,7 @@ def test_the_status_shows_the_gateways_of_networks_before_the_members():
         "NETWORK         THROUGH    OTHER GATEWAYS",
         "10.42.0.0/16    -          no member leads there",
         "172.20.7.0/24   this node  -",
-        "192.168.7.0/24  gw2        gw1 (no answer there), gw3 (failed)",
+        "192.168.7.0/24  gw2        gw1 (unhealthy), gw3 (failed)",
     ]
 
 

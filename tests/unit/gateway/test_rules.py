@@ -17,7 +17,9 @@ def test_the_table_of_a_gateway_with_two_meshes_and_two_guests() -> None:
     phone = Guest("phone", "", IPv4Address("172.31.87.2"), (OVERLAY, CLUSTER, OFFICE))
     tablet = Guest("tablet", "", IPv4Address("172.31.87.3"), ())
     overlays = [Overlay("wgoverlay", OVERLAY, [OFFICE, CLUSTER]), Overlay("lab", IPv4Network("10.89.0.0/16"))]
-    table = build_table(4, Forwarding(overlays, [phone, tablet], 51821), {"eth0", "lab", "wlan*"})
+    table = build_table(
+        4, Forwarding(overlays, [phone, tablet], 51821), {"eth0", "lab", "wlan*"}, {OFFICE: ["eth0"], CLUSTER: []}
+    )
     assert (
         table
         == """\
@@ -27,6 +29,9 @@ table ip wesher {
   chain arriving {
     type filter hook prerouting priority mangle
     iifname "wesher-guests" udp dport 51821 drop
+    iifname != "wesher-guests" ip saddr { 172.31.87.2, 172.31.87.3 } fib saddr oifname "wesher-guests" drop
+    iifname != "wgoverlay" ip saddr 10.0.0.0/8 fib saddr oifname "wgoverlay" drop
+    iifname != "lab" ip saddr 10.89.0.0/16 fib saddr oifname "lab" drop
     ct direction reply accept
     iifname "wgoverlay" fib daddr type != { local, broadcast, multicast } \
 ip daddr != { 192.168.7.0/24, 10.42.0.0/16 } drop
@@ -40,18 +45,27 @@ ip saddr . ip daddr != \
   }
   chain crossing {
     type filter hook forward priority filter
+    iifname { "lab", "wesher-guests", "wgoverlay" } tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
+    oifname { "lab", "wesher-guests", "wgoverlay" } tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu
     ct direction reply accept
     ct status dnat accept
+    iifname { "lab", "wesher-guests", "wgoverlay" } ip daddr 192.168.7.0/24 \
+oifname != { "eth0", "lab", "wesher-guests", "wgoverlay" } drop
+    iifname { "lab", "wesher-guests", "wgoverlay" } ip daddr 10.42.0.0/16 \
+oifname != { "lab", "wesher-guests", "wgoverlay" } drop
     iifname { "eth0", "wlan\\*" } drop
   }
   chain leaving {
     type nat hook postrouting priority srcnat
+    iifname "wgoverlay" tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } \
+ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade
+    iifname "wesher-guests" tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } masquerade
+    iifname "wgoverlay" meta l4proto tcp \
+ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
+    iifname "wesher-guests" meta l4proto tcp masquerade to :61000-65535
     iifname "wgoverlay" meta l4proto udp \
 ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
     iifname "wesher-guests" meta l4proto udp masquerade to :61000-65535
-    iifname "wgoverlay" tcp sport != 665-1023 \
-ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade to :61000-65535
-    iifname "wesher-guests" tcp sport != 665-1023 masquerade to :61000-65535
     iifname "wgoverlay" ct original ip daddr { 192.168.7.0/24, 10.42.0.0/16 } masquerade
     iifname "wesher-guests" masquerade
   }
@@ -64,9 +78,9 @@ def test_each_ip_version_has_its_own_networks_and_guests() -> None:
     """Members send no IPv6 packets to an IPv4 network. Without a network of a version, there is nothing to forward."""
     laptop = Guest("laptop", "", IPv6Address("fd00::2"), (IPv6Network("fd00:1::/64"),))
     forwarding = Forwarding([Overlay("wgoverlay", IPv6Network("fd00:1::/64"), [OFFICE, ip_network("fd00:7::/64")])])
-    assert "192.168.7.0/24" not in (table := build_table(6, forwarding, ()))
+    assert "192.168.7.0/24" not in (table := build_table(6, forwarding, (), {ip_network("fd00:7::/64"): []}))
     assert "ct original ip6 daddr { fd00:7::/64 } masquerade" in table
     assert not forwarding.select(4).is_empty()
     assert Forwarding([Overlay("wgoverlay", OVERLAY)]).is_empty()
     assert Forwarding([], [laptop]).select(4).is_empty()
-    assert "fd00::2 . fd00:1::/64" in build_table(6, Forwarding([], [laptop]), ())
+    assert "fd00::2 . fd00:1::/64" in build_table(6, Forwarding([], [laptop]), (), {})

@@ -1,6 +1,7 @@
 """The agent's sandbox, and what it allows.
 
-    files    the state file; the control socket, only to remove it at the end; the resolver's files, only to read them
+    files    the state file; the control socket, only to remove it at the end; the resolver's files, only to read them;
+             with `--routes`, the verdicts of `wesher gateway`, only to read them
     TCP      connections to the cluster port, which all members have, to the ports of `--join` and `--routes`, and to
              53, because the resolver gets long answers over TCP
 
@@ -12,14 +13,17 @@ so the agent may also read the directory in which it is.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Final
 
 from wesher.agent_config import FIRST_SOCKET_FD, AgentConfig
+from wesher.gateway_verdicts import GATEWAY_DIR
 from wesher.launcher.privileges import sandbox
 from wesher.launcher.privileges.landlock import Grants
 from wesher.launcher.privileges.sandbox import PreparedSandbox
 from wesher.launcher.privileges.seccomp_profiles import AGENT_PROFILE
+from wesher.launcher.processes.spawn import umask
 
 _RESOLV_CONF: Final = "/etc/resolv.conf"
 _DNS_PORT: Final = 53
@@ -28,8 +32,9 @@ _DNS_PORT: Final = 53
 def build_grants(config: AgentConfig) -> Grants:
     """Return what the sandbox allows for this configuration."""
     ports = {contact.port for contact in config.join if contact.port} | {route.port for route in config.routes}
+    resolver = os.path.dirname(_RESOLV_CONF), os.path.dirname(os.path.realpath(_RESOLV_CONF))
     return Grants(
-        read=(os.path.dirname(_RESOLV_CONF), os.path.dirname(os.path.realpath(_RESOLV_CONF))),
+        read=(*resolver, GATEWAY_DIR) if config.routes else resolver,
         write=(os.path.dirname(config.state_file),),
         remove=(config.runtime_dir,),
         tcp_ports=sorted({config.cluster_port, _DNS_PORT, *ports}),
@@ -38,6 +43,9 @@ def build_grants(config: AgentConfig) -> Grants:
 
 def prepare(config: AgentConfig) -> PreparedSandbox:
     """Make the agent's sandbox. Raises NoSandbox."""
+    if config.routes:  # landlock can only grant what exists, and `wesher gateway` may run later
+        with suppress(OSError), umask(0o022):
+            os.mkdir(GATEWAY_DIR)
     return sandbox.prepare(config.sandbox, AGENT_PROFILE, build_grants(config))
 
 

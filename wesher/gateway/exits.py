@@ -1,0 +1,73 @@
+"""The interfaces that a subnet behind this gateway is on, according to the routing tables.
+
+A default route doesn't count. When the link to an office goes down, the kernel falls back to that route, and would hand
+the office's traffic to the provider unencrypted.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import closing
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+from privhelper import host_networks as host
+from privhelper.addressing import Network
+from privhelper.netlink import Netlink, attributes, connect
+
+_SHORTEST_PREFIX_BITS: Final = 8
+_LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN
+
+
+class Exit(NamedTuple):
+    """An interface that a route leads out of."""
+
+    interface: str
+    has_carrier: bool = True
+
+
+class KernelRoute(NamedTuple):
+    """A route, or one next hop of a multipath route."""
+
+    destination: Network
+    exit: Exit
+
+
+Exits = Mapping[Network, Collection[Exit]]
+
+
+def is_catch_all(destination: Network) -> bool:
+    """Return whether this is a default route, or a piece of one such as a full-tunnel VPN's 0.0.0.0/1."""
+    return destination.prefixlen < _SHORTEST_PREFIX_BITS
+
+
+def choose_exits(subnet: Network, routes: Iterable[KernelRoute]) -> set[Exit]:
+    """Return the exits of the most specific route that covers `subnet`, and of all routes to parts of it."""
+    found = [route for route in routes if route.destination.overlaps(subnet) and not is_catch_all(route.destination)]
+    lengths = [route.destination.prefixlen for route in found]
+    longest_covering = max((length for length in lengths if length <= subnet.prefixlen), default=0)
+    return {route.exit for route in found if route.destination.prefixlen >= longest_covering}
+
+
+def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
+    """Return the exits of each subnet. Routes into `tunnels` are ignored."""
+    if not subnets:
+        return {}
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        names = {link.index: link.name for link in host.read_links(routing) if link.name not in tunnels}
+
+        def take(body: bytes) -> list[KernelRoute] | None:
+            family, length, *_, kind, flags = host.ROUTE.unpack_from(body)
+            found = attributes(body, host.ROUTE.size)
+            if family not in host.FAMILY.values() or host.RTA_DST not in found:
+                return None
+            destination = ip_network((host.ip_in(found[host.RTA_DST]), length))
+            is_own_address = kind in host.OF_THIS_HOST and destination in subnets
+            if not is_own_address and not (kind == host.UNICAST and any(map(destination.overlaps, subnets))):
+                return None
+            links = [names[index] for index in host.ways(found)[0] if index in names]
+            return [KernelRoute(destination, Exit(name, not flags & _LINK_DOWN)) for name in links]
+
+        routes = [route for hops in routing.read(host.GET_ROUTE, bytes(host.ROUTE.size), take) for route in hops]
+    return {subnet: choose_exits(subnet, routes) for subnet in subnets}

@@ -1,0 +1,66 @@
+"""Whether this host really forwards to each subnet, once wesher's own rules are in place."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from ipaddress import ip_network
+
+from privhelper.addressing import Network
+from wesher.faults import Fault
+from wesher.gateway.blockers import Flow, find_blockers
+from wesher.gateway.exits import Exit, Exits, read_exits
+from wesher.gateway.rules import Forwarding
+from wesher.gateway.system import is_forwarding, is_kubernetes_node
+from wesher.guests import GUESTS_INTERFACE
+
+
+def list_subnets(plan: Forwarding) -> list[tuple[str, Network]]:
+    """Return each subnet with the interface of the mesh that may reach it."""
+    return [(overlay.interface, subnet) for overlay in plan.overlays for subnet in overlay.networks]
+
+
+def read_plan_exits(plan: Forwarding) -> Exits:
+    """Return the exits of all subnets. A gateway may accept its own subnet too, but that tunnel is no way there."""
+    exits: dict[Network, Collection[Exit]] = {}
+    for overlay in plan.overlays:
+        exits |= read_exits(overlay.networks, {overlay.interface})
+    return exits
+
+
+def judge(plan: Forwarding, exits: Exits) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
+    """Return a verdict for each subnet, and a warning with a fix for each obstacle. Raises UserError."""
+    verdicts, warnings = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED), []
+    for blocker in find_blockers([*_list_flows(plan, exits)]):
+        warnings.append(blocker.warning)
+        blocked = {(flow.interface, flow.destination) for flow in blocker.flows}
+        verdicts |= dict.fromkeys(blocked & verdicts.keys(), Fault.GATEWAY_BLOCKED)
+    for interface, subnet in verdicts:
+        if fault := _find_link_fault(interface, subnet, exits[subnet]):
+            verdicts[interface, subnet] = fault
+            warnings.append(str(fault(address=subnet)))
+    return verdicts, warnings
+
+
+def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -> Fault | None:
+    if not exits:  # the addresses of Kubernetes services have no route, because they are translated before routing
+        return None if is_kubernetes_node() else Fault.GATEWAY_NO_ROUTE
+    usable = [one.interface for one in exits if one.has_carrier]
+    if not usable:
+        return Fault.GATEWAY_NO_CARRIER
+    # IPv4 has a switch for each interface, and it applies to the packets that arrive there.
+    if subnet.version == 4 and not (is_forwarding(4, interface) and any(is_forwarding(4, name) for name in usable)):
+        return Fault.GATEWAY_SYSCTL_OFF
+    return None
+
+
+def _list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
+    names = {subnet: frozenset(one.interface for one in found) for subnet, found in exits.items() if found}
+    for interface, net, subnets in plan.overlays:
+        yield from (Flow(interface, net, subnet, names[subnet]) for subnet in subnets if subnet in names)
+    tunnels = frozenset(overlay.interface for overlay in plan.overlays)
+    for guest in plan.guests:
+        for target in guest.reach:
+            is_mesh = any(target.overlaps(overlay.net) for overlay in plan.overlays)
+            behind = [found for subnet, found in names.items() if subnet.overlaps(target)]
+            leaves_by = frozenset[str]().union(*behind, tunnels if is_mesh or not behind else ())
+            yield Flow(GUESTS_INTERFACE, ip_network(guest.address), target, leaves_by)

@@ -1,0 +1,178 @@
+"""Predict what another program's firewall table does with forwarded packets, from the text that lists it.
+
+Only interfaces, addresses, protocols and connection states are understood. Any other match might apply or not, and a
+packet counts as dropped only if it is dropped either way: a false alarm would take a working gateway out of service.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from enum import Enum, IntEnum, auto
+from fnmatch import fnmatchcase
+from functools import cache
+from ipaddress import ip_network
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+
+
+class Packet(NamedTuple):
+    """A class of TCP packets. `state` is "new" for a first packet, or "established" for a reply."""
+
+    arrives_by: frozenset[str]
+    leaves_by: frozenset[str]
+    source: Network
+    destination: Network
+    state: str
+
+
+class Rule(NamedTuple):
+    """`conditions` are in nft's syntax. `action` is "accept", "drop", "reject", "return", "queue", "jump" or "goto"."""
+
+    conditions: str
+    action: str
+    target: str = ""
+
+
+Chains = Mapping[str, Sequence[Rule]]
+
+
+class _Match(IntEnum):
+    NO = 0
+    MAYBE = 1
+    YES = 2
+
+
+class _Fate(Enum):
+    ACCEPTED = auto()
+    DROPPED = auto()
+    RETURNED = auto()
+
+
+_CHAIN: Final = re.compile(r"^\tchain (\S+) \{.*?\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
+_NOISE: Final = re.compile(r'\b(?:comment|prefix) "[^"]*"|\bcounter(?: packets \d+ bytes \d+)?|\blog\b')
+_VERDICT_MAP: Final = re.compile(r"(.*) vmap \{ (.*) \}")
+_ACTION: Final = re.compile(r"(?:^|\s)(accept|drop|reject|return|queue|jump|goto)(?: +(\S+).*)?\s*$")
+_CONDITION: Final = re.compile(
+    r"\b([io]if(?:name)?|(?<!original )(?<!reply )ip6? [sd]addr|ct (?:state|status|direction)|meta l4proto|ip protocol)"
+    r" (!= )?(\{[^}]*\}|\S+)"
+)
+_EXPRESSION: Final = re.compile(r" [.|&!] |\bfib ")
+_NOT_TCP: Final = re.compile(r"(?:^|\s)(?:udp|icmp|icmpv6) ")
+_IPTABLES_MATCHES: Final = {
+    "-i": "iifname",
+    "-o": "oifname",
+    "-s": "ip saddr",
+    "-d": "ip daddr",
+    "-p": "meta l4proto",
+    "--state": "ct state",
+    "--ctstate": "ct state",
+}
+
+
+def parse_nft(listing: str) -> Chains:
+    """Return the chains in the output of `nft list table`."""
+    return {name: [*_parse_nft_chain(body)] for name, body in _CHAIN.findall(listing)}
+
+
+def _parse_nft_chain(body: str) -> Iterator[Rule]:
+    for line in _NOISE.sub("", re.sub(r",\n\s*", ", ", body)).splitlines():
+        if found := _VERDICT_MAP.search(line):
+            rules = [f"{found[1]} {entry.replace(' : ', ' ')}" for entry in found[2].split(", ")]
+        else:
+            rules = [re.sub(r'xt target "?REJECT"?', "reject", line)]
+        for rule in rules:
+            if action := _ACTION.search(rule):
+                yield Rule(rule[: action.start()], action[1], action[2] or "")
+            elif " vmap @" in rule:
+                yield Rule(rule, "accept")
+
+
+def parse_iptables(listing: str) -> Chains:
+    """Return the chains in the output of `iptables-save -t filter`."""
+    chains: dict[str, list[Rule]] = {name: [] for name in re.findall(r"^:(\S+)", listing, re.MULTILINE)}
+    listing = re.sub(r' --comment (?:"(?:\\.|[^"])*"|\S+)| -m (?:comment|state|conntrack)\b', "", listing)
+    for chain, options, kind, target in re.findall(r"^-A (\S+)(.*?) -([jg]) (\S+)", listing, re.MULTILINE):
+        conditions = re.sub(r"(! )?(-\S+) (\S+)", _translate_option, options)
+        if target in chains:
+            chains[chain].append(Rule(conditions, "jump" if kind == "j" else "goto", target))
+        elif target in ("ACCEPT", "DROP", "REJECT", "RETURN", "NFQUEUE"):
+            chains[chain].append(Rule(conditions, target.lower().removeprefix("nf")))
+    return chains
+
+
+def _translate_option(found: re.Match[str]) -> str:
+    negation, option, value = found.groups()
+    if option not in _IPTABLES_MATCHES:
+        return "unknown"
+    value = re.sub(r"\+$", "*", value) if option in ("-i", "-o") else value.lower()
+    key = _IPTABLES_MATCHES[option].replace("ip ", "ip6 ") if ":" in value else _IPTABLES_MATCHES[option]
+    return f"{key} {'!= ' if negation else ''}{value}"
+
+
+def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
+    """Return whether the base chain `first` certainly drops all such packets."""
+
+    @cache
+    def walk(chain: str) -> frozenset[_Fate]:
+        fates: set[_Fate] = set()
+        for rule in chains.get(chain, ()):
+            if (match := _match_rule(rule.conditions, packet)) is _Match.NO:
+                continue
+            if rule.action in ("jump", "goto"):
+                possible = walk(rule.target)
+            else:
+                others = {"drop": _Fate.DROPPED, "reject": _Fate.DROPPED, "return": _Fate.RETURNED}
+                possible = frozenset([others.get(rule.action, _Fate.ACCEPTED)])
+            if rule.action == "jump" and _Fate.RETURNED in possible:
+                fates |= possible - {_Fate.RETURNED}
+                continue
+            fates |= possible
+            if match is _Match.YES:
+                return frozenset(fates)
+        return frozenset([*fates, _Fate.RETURNED])
+
+    return walk(first) <= ({_Fate.DROPPED, _Fate.RETURNED} if policy == "drop" else {_Fate.DROPPED})
+
+
+def _match_rule(conditions: str, packet: Packet) -> _Match:
+    if _EXPRESSION.search(conditions):
+        return _Match.MAYBE
+    rest = _CONDITION.sub("", conditions)
+    matches = [_Match.NO if _NOT_TCP.search(rest) else _Match.MAYBE if rest.strip() else _Match.YES]
+    for key, negation, text in _CONDITION.findall(conditions):
+        if key.endswith("addr") and key.startswith("ip6") != (packet.source.version == 6):
+            return _Match.NO
+        match = _match_values(key, re.findall(r'[^\s{},"]+', text), packet)
+        matches.append(_Match(_Match.YES - match) if negation else match)
+    return min(matches)
+
+
+def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
+    if any(value.startswith("@") for value in values):  # a named set
+        return _Match.MAYBE
+    if key.startswith(("iif", "oif")):
+        names = packet.arrives_by if key.startswith("iif") else packet.leaves_by
+        hits = [any(fnmatchcase(name, value) for value in values) for name in names]
+        return _Match.YES if all(hits) else _Match.MAYBE if any(hits) else _Match.NO
+    if key.endswith("addr"):
+        addresses = packet.source if key.endswith("saddr") else packet.destination
+        return max(_match_addresses(value, addresses) for value in values)
+    if key == "ct state":
+        return _Match.YES if packet.state in values else _Match.NO
+    if key == "ct direction":
+        return _Match.YES if ("reply" in values) == (packet.state == "established") else _Match.NO
+    if key == "ct status":
+        return _Match.NO if [*values] == ["dnat"] else _Match.MAYBE
+    return _Match.MAYBE if "tcp" in values or "6" in values else _Match.NO
+
+
+def _match_addresses(value: str, addresses: Network) -> _Match:
+    try:
+        network = ip_network(value, strict=False)
+    except ValueError:  # a range
+        return _Match.MAYBE
+    if not network.overlaps(addresses):
+        return _Match.NO
+    return _Match.YES if network.prefixlen <= addresses.prefixlen else _Match.MAYBE

@@ -1,0 +1,84 @@
+"""What `wesher gateway` remembers in /run until the next boot.
+
+plan.json   what the latest run was asked to forward, which the watcher maintains
+ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
+verdicts    see gateway_verdicts.py
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+from wesher.gateway.rules import Forwarding, Overlay
+from wesher.gateway_verdicts import GATEWAY_DIR
+from wesher.guests import Guest
+from wesher.launcher.processes.spawn import umask
+from wesher.user_messages import UserError
+
+PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
+
+
+@contextmanager
+def locked() -> Iterator[None]:
+    """Keep other runs and the watcher out. Only root can open the lock file, so no user can stall them."""
+    with _writing(), umask(0o022):
+        os.makedirs(GATEWAY_DIR, exist_ok=True)
+        lock = os.open(f"{GATEWAY_DIR}/lock", os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(lock)
+
+
+def read(path: str) -> str | None:
+    try:
+        with open(path, encoding="utf-8") as file:
+            return file.read()
+    except FileNotFoundError:
+        return None
+
+
+def write(path: str, text: str, mode: int = 0o644) -> None:
+    """Replace the file atomically. The caller holds the lock."""
+    with _writing():
+        with open(f"{GATEWAY_DIR}/new", "w", encoding="utf-8") as file:
+            os.fchmod(file.fileno(), mode)
+            file.write(text)
+        os.replace(file.name, path)
+
+
+def remove(path: str) -> None:
+    with _writing(), suppress(FileNotFoundError):
+        os.unlink(path)
+
+
+def write_plan(plan: Forwarding) -> None:
+    write(PLAN_FILE, json.dumps([plan.overlays, plan.guests, plan.guests_port], default=str), 0o600)
+
+
+def read_plan() -> Forwarding | None:
+    if (text := read(PLAN_FILE)) is None:
+        return None
+    overlays, guests, port = json.loads(text)
+    return Forwarding(
+        [Overlay(interface, ip_network(net), [*map(ip_network, subnets)]) for interface, net, subnets in overlays],
+        [Guest(name, key, ip_address(address), (*map(ip_network, reach),)) for name, key, address, reach in guests],
+        port,
+    )
+
+
+@contextmanager
+def _writing() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if os.geteuid() != 0:
+            raise UserError("only root can set up forwarding; use sudo") from None
+        raise UserError(f"{GATEWAY_DIR} cannot be written: {error.strerror}; correct that, and try again") from None

@@ -1,0 +1,93 @@
+"""Make the kernel follow the plan, check the result, and leave a verdict for the agents: once, or continuously."""
+
+from __future__ import annotations
+
+import math
+import os
+import select
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from privhelper.host_networks import GROUPS
+from privhelper.netlink import connect
+from wesher import user_messages
+from wesher.faults import Fault
+from wesher.gateway import state
+from wesher.gateway.health import judge, list_subnets, read_plan_exits
+from wesher.gateway.rules import Forwarding
+from wesher.gateway.system import Tables, forward, has_tables
+from wesher.gateway_verdicts import VERDICTS_FILE, format_verdicts
+from wesher.user_messages import UserError
+
+_MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
+_MAX_PAUSE_S: Final = 5.0  # iptables-legacy announces no changes
+_VERDICT_LIFETIME_S: Final = 3 * _MAX_PAUSE_S
+
+_NETLINK_NETFILTER: Final = 12
+_NFTABLES_GROUP: Final = 1 << 6  # NFNLGRP_NFTABLES
+_SYSCTL_GROUPS: Final = 1 << 23 | 1 << 24  # RTNLGRP_IPV4_NETCONF, RTNLGRP_IPV6_NETCONF
+
+
+class Outcome(NamedTuple):
+    """`is_still_needed`: forwarding stays on without a plan, because another program may have come to rely on it."""
+
+    warnings: Sequence[str] = ()
+    is_still_needed: bool = False
+
+
+def apply(plan: Forwarding) -> Outcome:
+    """Adopt a new plan. Its verdicts stay valid until the next run or the watcher's next round. Raises UserError."""
+    if plan.is_empty() and not has_tables() and not os.path.exists(state.PLAN_FILE):
+        return Outcome()
+    with state.locked():
+        state.write_plan(plan)
+        return _enforce(plan, Tables(), math.inf)
+
+
+def watch() -> None:
+    """Maintain the latest plan until there is none. Each warning is printed when it first applies."""
+    tables, shown = Tables(), set[str]()
+    for _ in _wait_for_changes():
+        try:
+            with state.locked():
+                if (plan := state.read_plan()) is None:
+                    return
+                warnings = _enforce(plan, tables, _VERDICT_LIFETIME_S).warnings
+        except UserError as error:
+            warnings = [str(error)]
+        for warning in warnings:
+            if warning not in shown:
+                user_messages.warn(warning)
+        shown = set(warnings)
+
+
+def _enforce(plan: Forwarding, tables: Tables, lifetime_s: float) -> Outcome:
+    verdicts = dict.fromkeys(list_subnets(plan), Fault.GATEWAY_NOT_SET_UP)
+    try:
+        exits = read_plan_exits(plan)
+        is_still_needed = forward(plan, exits, tables)
+        verdicts, warnings = judge(plan, exits)
+    finally:
+        state.write(VERDICTS_FILE, format_verdicts(verdicts, time.monotonic() + lifetime_s))
+    if not has_tables():
+        state.remove(VERDICTS_FILE)
+        state.remove(state.PLAN_FILE)
+    return Outcome(warnings, is_still_needed)
+
+
+def _wait_for_changes() -> Iterator[None]:
+    """Yield at once, and then whenever nftables, a link, a route or a forwarding sysctl may have changed."""
+    with (
+        connect(_NETLINK_NETFILTER, _NFTABLES_GROUP) as firewall,
+        connect(socket.NETLINK_ROUTE, GROUPS | _SYSCTL_GROUPS) as routing,
+    ):
+        while True:
+            yield
+            time.sleep(_MIN_PAUSE_S)
+            for notifications in select.select([firewall, routing], [], [], _MAX_PAUSE_S - _MIN_PAUSE_S)[0]:
+                with suppress(OSError):  # the queue is empty, or has overflowed
+                    while notifications.recv(1, socket.MSG_DONTWAIT):
+                        pass
