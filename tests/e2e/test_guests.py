@@ -162,6 +162,14 @@ def test_guests_of_an_ipv6_mesh_have_ipv6_addresses(make_lab: Callable[[int], La
     until(lambda: laptop.ping(managed_names(server)[database.name]), 5, "the laptop reaches the other member")
 
 
+def test_a_guest_can_be_added_next_to_a_full_tunnel_vpn(make_lab: Callable[[int], Lab]) -> None:
+    (node,) = make_lab(1).nodes
+    node.inside.ip("route add 0.0.0.0/1 dev eth0", "route add 128.0.0.0/1 dev eth0", "route add 172.16.0.0/12 dev eth0")
+    start(node)
+    until(lambda: status(node), 10, "it is up")
+    assert "Address = 192.168.187.2/32" in node.wesher("guest", "add", "phone", "--endpoint", node.address).stdout
+
+
 def test_a_member_that_phones_cannot_reach_asks_for_an_endpoint(make_lab: Callable[[int], Lab]) -> None:
     (node,) = make_lab(1).nodes
     start(node)

@@ -37,6 +37,7 @@ from wesher.cli.guests_link import (
     run,
 )
 from wesher.cli.output import format_duration, format_table
+from wesher.gateway.exits import is_catch_all
 from wesher.gateway.settings import read_overlays
 from wesher.guests import (
     GUESTS_INTERFACE,
@@ -209,7 +210,8 @@ def _choose_net(wanted: Network | None, version: int, networks: Sequence[Network
     taken = list(networks)
     for word in run("ip", f"-{version}", "route", "show", "table", "all").split():
         with suppress(ValueError):
-            taken.append(ip_network(word))
+            if not is_catch_all(destination := ip_network(word)):
+                taken.append(destination)
     possible = map(ip_network, _DEFAULT_NETS[version]) if wanted is None else (wanted,)
     for net in possible:
         if not any(net.overlaps(other) for other in taken):
