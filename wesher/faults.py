@@ -27,8 +27,8 @@ _RENAME: Final = "rename that host, and there [restart]"
 _RENAME_ONE: Final = "rename one of the two hosts, and there [restart]"
 _ANNOUNCE: Final = "find out the ADDRESS at which others reach that node, and there [--advertise-addr ADDRESS]"
 _TAKE_KEY: Final = (
-    "both need the same one: write the output of `sudo wesher key show` on the member into a file FILE on the other "
-    "machine, and run there: sudo wesher key rotate --key-file FILE"
+    "if both machines belong in the same mesh, save the output of `sudo wesher key show` on the member as FILE on the "
+    "other machine, and run there: sudo wesher key rotate --key-file FILE"
 )
 _RUN_GATEWAY: Final = "run `sudo wesher gateway`, with the same --routes if wesher was started by hand"
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
@@ -255,7 +255,10 @@ class Fault(Enum):
     NO_SUCH_MACHINE = ("this node knows no member {name}, and no machine of this name",
         "`sudo wesher members` has the names; if the machine is new, run `sudo wesher join` there")
     NO_MEMBER_HERE = "this machine answers, but is no member here", "look at `sudo wesher status --check` there"
-    FOREIGN_KEY = "{endpoint} accepts a connection, but does not answer to this cluster key", _TAKE_KEY
+    FOREIGN_KEY = "{endpoint} answers with a different cluster key", _TAKE_KEY
+    NOT_WESHER = ("{endpoint} accepts connections, but no wesher answers there",
+        "the cause is unknown: a captive portal or proxy may intercept this host's connections, another program may "
+        "have the port, or wesher may be stuck")
     NOT_RUNNING = "no program listens on {endpoint}", _START
     NO_WAY = "this host has no way to {endpoint} ({error})", "connect it to a network that leads there"
     HOST_SILENT = ("{endpoint} does not answer at all ({error})",

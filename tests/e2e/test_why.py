@@ -144,7 +144,7 @@ def test_another_cluster_key_is_named(make_lab: Callable[[int], Lab]) -> None:
         until(lambda n=node: status(n), 10, f"{node.name} is up")
     found = why(first, second.address)
     assert found.link == "member"
-    assert "does not answer to this cluster key" in found.text
+    assert "answers with a different cluster key" in found.text
     assert "wesher key rotate --key-file FILE" in found.remedy
     second.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())
     second.wesher("key", "rotate", "--key-file", KEY_FILE)

@@ -193,7 +193,7 @@ def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:
     """Return the fault that the best reply shows, if this node has found no member."""
     if any(not answer.failure for answer in answers):
         return Fault.NOT_ACCEPTED
-    return Fault.OTHER_KEY if any(answer.is_unreadable for answer in answers) else Fault.NO_ANSWER
+    return Fault.OTHER_KEY if any(answer.has_other_key for answer in answers) else Fault.NO_ANSWER
 
 
 def _summarize(reasons: Sequence[str]) -> str:

@@ -108,6 +108,8 @@ def find_contact_fault(
     values = {"name": name, "endpoint": found.endpoint, "port": ports[0], "wireguard_port": ports[1]}
     if found.has_cluster_key is False:
         return Fault.FOREIGN_KEY(**values)
+    if found.is_foreign:
+        return Fault.NOT_WESHER(**values)
     if found.tcp_errno and found.is_udp_answered:
         return Fault.TCP_CLOSED(**values)
     if found.tcp_errno == ECONNREFUSED:

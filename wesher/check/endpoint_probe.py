@@ -36,13 +36,14 @@ from wesher.agent.outer_address import ANSWER_TIMEOUT_S
 from wesher.check.own_port import OwnPort
 from wesher.cli.answers import Address, ErrorNumber, GossipAddress
 from wesher.swim.io import Endpoint
+from wesher.swim.streams import RATE_LIMIT_ERROR_TEXT
 from wesher.swim.view_query import make_view_query, read_address_report
 from wesher.wire.codec import encode
-from wesher.wire.errors import WireError
+from wesher.wire.errors import Reason, WireError
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.keyring import Keyring
 from wesher.wire.limits import MAX_DATAGRAM_BYTES, NONCE_SIZE
-from wesher.wire.messages import Ack, MessageType, Ping, PushPull, StreamMessage
+from wesher.wire.messages import Ack, ErrorReply, MessageType, Ping, PushPull, StreamMessage
 from wesher.wire.packet import decrypt_packet, encrypt_packet
 from wesher.wire.stream import StreamReader, encrypt_stream
 from wesher.wire.structs import write_struct
@@ -70,6 +71,11 @@ _DO_NOT_FRAGMENT: Final = {4: (socket.IPPROTO_IP, 10, 2), 6: (socket.IPPROTO_IPV
 _PATH_MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
 
 
+class OtherClusterKey(Exception):
+    """The answer is a well-formed encrypted message that none of our keys decrypts. A node sends one when it can't read
+    a request, and nothing else counts as evidence that the keys differ."""
+
+
 def compute_packet_size(overlay_mtu: int, version: int) -> int:
     """Return the size of the largest packet, in bytes, that a tunnel with `overlay_mtu` sends over IPv4 or IPv6."""
     return overlay_mtu + _WIREGUARD_OVERHEAD_BYTES + _IP_UDP_HEADER_BYTES[version]
@@ -86,13 +92,14 @@ class EndpointResult:
 
     endpoint: GossipAddress
     tcp_errno: ErrorNumber  # why TCP failed, or 0
-    has_cluster_key: bool | None = None  # the member answers over TCP with this cluster key
+    has_cluster_key: bool | None = None  # a node answers over TCP with this cluster key, or with another one
     is_udp_answered: bool | None = None
     is_own_port_reached: bool | None = None  # the member's datagrams reach our gossip port
     max_packet_bytes: int | None = None  # the largest packet that the path takes, up to the needed size
     is_wireguard_port_closed: bool = False  # the other host reports this by ICMP
     own_ip: Address | None = None  # the address from which this host's connections come there
     is_own_ip_reached: bool | None = None  # the member can open a connection to that address
+    is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +131,7 @@ class EndpointProbe:
         tried: list[EndpointResult] = []
         for endpoint in endpoints:
             result = self._probe_tcp(endpoint, deadline)
-            if not result.tcp_errno and result.has_cluster_key is not False:
+            if not result.tcp_errno and not result.is_foreign and result.has_cluster_key is not False:
                 return [*tried, self._probe_udp(self._ask_for_own_address(result))]
             tried.append(result)
         if self._keyring is not None and all(result.tcp_errno for result in tried):
@@ -142,9 +149,16 @@ class EndpointProbe:
             if self._keyring is None:
                 return EndpointResult(endpoint, 0)
             number, answer = _new_sequence_number(), None
-            with suppress(OSError):
-                answer = exchange(stream, Ping(number, ""), self._keyring, deadline)
-            return EndpointResult(endpoint, 0, isinstance(answer, Ack) and answer.seq_no == number)
+            try:
+                with suppress(OSError):
+                    answer = exchange(stream, Ping(number, ""), self._keyring, deadline)
+            except OtherClusterKey:
+                return EndpointResult(endpoint, 0, has_cluster_key=False)
+        if isinstance(answer, ErrorReply):  # unless it rate-limits this host, the node has only one of our older keys
+            return EndpointResult(endpoint, 0, has_cluster_key=answer.error == RATE_LIMIT_ERROR_TEXT)
+        if isinstance(answer, Ack) and answer.seq_no == number:
+            return EndpointResult(endpoint, 0, has_cluster_key=True)
+        return EndpointResult(endpoint, 0, is_foreign=True)
 
     def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
         """Return the result with the member's answer to the question for this host's address."""
@@ -153,7 +167,7 @@ class EndpointProbe:
             request = make_view_query(AddressRequest(reached.endpoint.ip, name))
             deadline = time.monotonic() + ANSWER_TIMEOUT_S
             with (
-                suppress(OSError),
+                suppress(OSError, OtherClusterKey),
                 socket.create_connection((str(reached.endpoint.ip), reached.endpoint.port), TCP_TIMEOUT_S) as stream,
             ):
                 answer = exchange(stream, request, self._keyring, deadline)
@@ -286,15 +300,20 @@ class EndpointProbe:
 def exchange(
     stream: socket.socket, request: Ping | PushPull, keyring: Keyring, deadline: float
 ) -> StreamMessage | None:
-    """Send a request over TCP, and return the answer. It is None if the other side has another cluster key. Raises
-    OSError."""
+    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol.
+    Raises OtherClusterKey, and OSError."""
     reader = StreamReader(keyring)
     stream.sendall(encrypt_stream(encode(request), keyring, _new_nonce()))
-    with suppress(WireError):
+    try:
         while data := stream.recv(MAX_DATAGRAM_BYTES):
             if (answer := reader.feed(data)) is not None:
                 return answer
+            if time.monotonic() >= deadline:
+                raise TimeoutError
             stream.settimeout(_remaining_seconds(deadline))
+    except WireError as error:
+        if error.code == Reason.UNDECRYPTABLE:
+            raise OtherClusterKey from None
     return None
 
 

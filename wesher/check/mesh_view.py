@@ -25,7 +25,7 @@ from typing import Final, TypeVar
 from privhelper.addressing import Address
 from wesher.agent.bind_addr import is_private
 from wesher.agent.clock import seconds_since_2020
-from wesher.check.endpoint_probe import exchange
+from wesher.check.endpoint_probe import OtherClusterKey, exchange
 from wesher.check.unprivileged_call import call_unprivileged
 from wesher.cli.answers import ClusterKey, ContactAnswer
 from wesher.launcher.privileges.credentials import Credentials
@@ -37,10 +37,13 @@ from wesher.swim.view_query import decode_user_state, make_view_query, read_repo
 from wesher.text import Name
 from wesher.wire.extensions import KeyRecord, TunnelRequest
 from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, NodeState, Ping, PushPull
+from wesher.wire.messages import Ack, ErrorReply, NodeState, Ping, PushPull
 
 OTHER_KEY: Final = 0
-"""The failure of a contact that accepts a connection, but cannot read a message with this cluster key."""
+"""The failure of a contact that answers with another cluster key."""
+
+NOT_WESHER: Final = errno.EPROTO
+"""The failure of a contact that accepts a connection, but doesn't answer as a node would."""
 
 UNRESOLVED: Final = errno.ENONET
 """The failure of a contact whose name has no address. `connect` never fails with this number."""
@@ -58,7 +61,7 @@ _T = TypeVar("_T", Ack, PushPull)
 class MeshView:
     """The mesh, as the first contact that answers sees it.
 
-    failures            the error number of each contact that has not answered, or OTHER_KEY, or UNRESOLVED
+    failures            the error number of each contact that has not answered, or one of the constants above
     cluster_key         the key that the members use now, with its epoch and grace; None if no contact has answered
     contacts            the other members that have answered, each with the first address at which it did
     members             some live members, with the addresses that they announce
@@ -152,13 +155,19 @@ def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key
 def _ask(contact: Contact, request: Ping | PushPull, kind: type[_T], keyring: Keyring) -> tuple[Address, _T] | int:
     """Return the address of the contact and its answer, which is a `kind`, or its failure."""
     try:
-        with socket.create_connection(contact, _TIMEOUT_S) as stream:
-            ip = ip_address(stream.getpeername()[0].partition("%")[0])
-            answer = exchange(stream, request, keyring, time.monotonic() + _TIMEOUT_S)
+        stream = socket.create_connection(contact, _TIMEOUT_S)
     except socket.gaierror:
         return UNRESOLVED
     except OSError as error:
         return error.errno or errno.ETIMEDOUT
-    if not isinstance(answer, kind):
-        return OTHER_KEY if answer is None else errno.EBUSY  # because of the rate limit (wesher/swim/rate_limit.py)
+    try:
+        with stream:
+            ip = ip_address(stream.getpeername()[0].partition("%")[0])
+            answer = exchange(stream, request, keyring, time.monotonic() + _TIMEOUT_S)
+    except OtherClusterKey:
+        return OTHER_KEY
+    except OSError:
+        return NOT_WESHER
+    if not isinstance(answer, kind) or answer == request:  # an echo service returns the request itself
+        return errno.EBUSY if isinstance(answer, ErrorReply) else NOT_WESHER  # see wesher/swim/rate_limit.py
     return make_endpoint(ip.packed, 0).ip, answer

@@ -22,7 +22,7 @@ import click
 
 from wesher.agent.bind_addr import is_private
 from wesher.agent.clock import seconds_since_2020
-from wesher.check.mesh_view import OTHER_KEY, UNRESOLVED, MeshView, view_mesh
+from wesher.check.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, view_mesh
 from wesher.check.unit import read_variables
 from wesher.cli.answers import NodeStatus
 from wesher.cli.completion import complete_service
@@ -202,6 +202,8 @@ def _look_at_mesh(
         hosts = [contact.host for contact in contacts]
         if OTHER_KEY in view.failures:
             _refuse(Fault.OLD_TOKEN(host=hosts[view.failures.index(OTHER_KEY)]))
+        if NOT_WESHER in view.failures:
+            _refuse(Fault.NOT_WESHER(endpoint=hosts[view.failures.index(NOT_WESHER)]))
         reasons = {number: os.strerror(number) for number in view.failures} | {UNRESOLVED: "unknown name"}
         failures = [f"{host}: {reasons[number]}" for host, number in zip(hosts, view.failures, strict=True)]
         are_private = all(map(_is_private_address, hosts))

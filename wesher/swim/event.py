@@ -111,6 +111,9 @@ class PushPullFinished:
     """True if the other side got the request, but no readable answer came. It may have another key."""
     name_owner: Endpoint | None = None
     """The endpoint of another node with this node's name in the answer. The other side then ignores this node."""
+    has_other_key: bool = False
+    """True if the answer was a well-formed encrypted message that none of this node's keys decrypts. Silence and
+    garbage say nothing about keys: a captive portal produces both."""
 
 
 @dataclass(frozen=True, slots=True)

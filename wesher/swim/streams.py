@@ -251,7 +251,8 @@ class Streams:
             if exchange.purpose is StreamPurpose.SERVE:
                 # The text is fixed, so that a sender without the key learns no details.
                 self._outbox.send_stream(stream, ErrorReply("message could not be read"))
-            return self._finish(stream, f"answer could not be read: {error}")
+            has_other_key = error.code == Reason.UNDECRYPTABLE
+            return self._finish(stream, f"answer could not be read: {error}", has_other_key=has_other_key)
         if message is None:
             return self._make_room()
         if exchange.purpose is StreamPurpose.SERVE:
@@ -312,7 +313,9 @@ class Streams:
                 return None if owner == self._identity.endpoint or owner in self._identity.former_endpoints else owner
         return None
 
-    def _finish(self, stream: int, failure: str, answer: PushPull | None = None) -> list[StreamResult]:
+    def _finish(
+        self, stream: int, failure: str, answer: PushPull | None = None, *, has_other_key: bool = False
+    ) -> list[StreamResult]:
         exchange = self._stream_table.pop(stream)
         self._outbox.add_action(CloseStream(stream))
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
@@ -329,7 +332,8 @@ class Streams:
             address = None if answer is None else read_address_report(answer)
             return [ViewQueryFinished(exchange.endpoint, failure, *view, unreadable, request, address=address)]
         owner = None if answer is None else self._find_name_owner(answer)
-        return [PushPullFinished(exchange.endpoint, exchange.purpose is StreamPurpose.JOIN, failure, unreadable, owner)]
+        is_join = exchange.purpose is StreamPurpose.JOIN
+        return [PushPullFinished(exchange.endpoint, is_join, failure, unreadable, owner, has_other_key)]
 
 
 def _handle_reply(exchange: ActiveStream, message: StreamMessage) -> str:

@@ -265,11 +265,13 @@ def test_the_fault_of_a_lone_node_depends_on_the_best_reply_of_its_contacts():
     """If another fault is the reason why the members do not accept this node, only that one is reported."""
     silent, answer = (PushPullFinished(endpoint(2), join=True, failure=why) for why in ("no", ""))
     unreadable = PushPullFinished(endpoint(2), join=True, failure="no", is_unreadable=True)
+    other_key = PushPullFinished(endpoint(2), join=True, failure="no", is_unreadable=True, has_other_key=True)
     joining = join_once("10.0.0.2")
     for answers, code in (
         ([silent], "NO_ANSWER"),
-        ([silent, unreadable], "OTHER_KEY"),
-        ([silent, unreadable, answer], "NOT_ACCEPTED"),
+        ([silent, unreadable], "NO_ANSWER"),
+        ([silent, unreadable, other_key], "OTHER_KEY"),
+        ([silent, other_key, answer], "NOT_ACCEPTED"),
     ):
         joining.contact_fault = _find_contact_fault(answers)
         assert list_problems(joining) == [f"{code} 10.0.0.2"]

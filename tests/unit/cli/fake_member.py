@@ -12,7 +12,7 @@ from typing import Self
 from wesher.wire.codec import encode
 from wesher.wire.errors import WireError
 from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Ack, Ping
+from wesher.wire.messages import Ack, ErrorReply, Ping
 from wesher.wire.packet import decrypt_packet, encrypt_packet
 from wesher.wire.stream import StreamReader, encrypt_stream
 
@@ -90,6 +90,7 @@ class FakeMember:
                 try:
                     message = reader.feed(data)
                 except WireError:
+                    connection.sendall(encrypt_stream(encode(ErrorReply("no")), self._keyring, os.urandom(12)))
                     return
                 if isinstance(message, Ping):
                     connection.sendall(encrypt_stream(encode(Ack(message.seq_no)), self._keyring, os.urandom(12)))

@@ -327,7 +327,7 @@ def test_a_contact_with_another_cluster_key_is_named(get_findings, own_options):
     with FakeMember(KEY[::-1]) as member:
         ((level, text),) = get_findings("join", *own_options, "--join", f"127.0.0.1:{member.port}")
     assert level == "warning"
-    assert text.startswith(f"127.0.0.1: 127.0.0.1:{member.port} accepts a connection, but does not answer to this")
+    assert text.startswith(f"127.0.0.1: 127.0.0.1:{member.port} answers with a different cluster key; ")
 
 
 def test_a_closed_wireguard_port_is_named(get_findings, own_options):

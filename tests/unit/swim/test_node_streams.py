@@ -438,6 +438,22 @@ def test_a_join_fails_if_its_stream_ends_early(reason, failure):
         ]
 
 
+@pytest.mark.parametrize(
+    ("answer", "has_other_key"),
+    [
+        (encrypt_stream(encode(ErrorReply("no")), Keyring([b"\x99" * 32]), bytes(12)), True),
+        (b"HTTP/1.1 302 Found\r\n", False),
+        (b"\n<html>", False),  # begins like an encrypted stream
+    ],
+)
+def test_only_an_encrypted_answer_shows_that_a_contact_has_another_key(answer, has_other_key):
+    node, number = start_join()
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, answer), START)
+    (event,) = node.drain_events()
+    assert (event.is_unreadable, event.has_other_key) == (True, has_other_key)
+
+
 def test_a_stream_that_connects_too_late_is_closed():
     """The join has failed already. The caller does not need to know that."""
     node, number = start_join()
