@@ -137,10 +137,18 @@ def main() -> NoReturn:
     except OSError as error:
         if _get_command_name(sys.argv[1:]) == "agent":
             raise
-        # The other commands handle all their system errors, except that the output cannot be written.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries to write its buffer again at the end
-        _fail(f"the output cannot be written: {error.strerror}; write it to another place", 1)
+        _fail(_describe_system_error(error), 1)
     sys.exit(0)
+
+
+def _describe_system_error(error: OSError) -> str:
+    """Return the message for an error that no command has handled. All output goes through `click.echo`."""
+    frames = import_module("traceback").walk_tb(error.__traceback__)  # only here, because the import takes time
+    if any(frame.f_code is click.echo.__code__ for frame, _ in frames):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries to write its buffer again at the end
+        return f"the output cannot be written: {error.strerror}; write it to another place"
+    subject = "" if error.filename is None else f"{error.filename}: "
+    return f"unexpected system error: {subject}{error.strerror or error}"
 
 
 def _get_command_name(words: Sequence[str]) -> str:

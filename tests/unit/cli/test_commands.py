@@ -248,6 +248,15 @@ def test_a_full_disk_is_an_error_of_one_line(daemon_answers, tmp_path, command):
         os.close(full)
 
 
+def test_another_system_error_is_not_blamed_on_the_output(ask_daemon, monkeypatch):
+    def fail(*_: object) -> None:
+        raise PermissionError(13, "Permission denied", "/etc/default/wesher")
+
+    monkeypatch.setattr("wesher.cli.commands.query_status", fail)
+    error = "wesher: error: unexpected system error: /etc/default/wesher: Permission denied\n"
+    assert ask_daemon("status") == (1, "", error)
+
+
 def test_a_pipe_without_a_reader_causes_no_message(daemon_answers, tmp_path):
     """`wesher status | head -0` only ends with status 1."""
     reader, writer = os.pipe()
