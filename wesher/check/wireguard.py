@@ -128,7 +128,7 @@ def check_overlay(start: PlannedStart) -> CheckOutput:
         overlap = preflight.check_overlay()
     claim = start.known_state.get_local_node(pinned.node_name)
     attempt = claim.attempt if claim is not None and claim.attempt <= MAX_ATTEMPT else 0
-    address = derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
+    address = pinned.address or derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
     yield ok(f"{escape_name(pinned.node_name)} is {address} in {pinned.overlay_net}")
     if overlap is not None:
         yield warning(overlap)

@@ -322,6 +322,11 @@ def test_a_warning_about_lost_packets_has_the_same_commands(get_findings, own_op
     assert text.endswith(f"; open the ports on this host: {commands}")
 
 
+def test_the_overlay_address_is_the_one_that_was_given(get_findings):
+    found = get_findings("overlay", "--overlay-net", "10.77.0.0/16", "--static-addresses", "--address", "10.77.0.5")
+    assert found[0] == ("ok", "node-a is 10.77.0.5 in 10.77.0.0/16")
+
+
 def test_a_contact_with_another_cluster_key_is_named(get_findings, own_options):
     """Otherwise the user could suspect a firewall that lets everything through."""
     with FakeMember(KEY[::-1]) as member:
