@@ -5,7 +5,8 @@ command, which the user would run. `read_fault` accepts only values of the right
 
 A part of a remedy in brackets depends on how wesher runs: [--mtu 1340] is a restart with this option, [restart] one
 without an option, and [start] a start. [unit] is an option of `wesher check`. If wesher is a service of systemd,
-the part becomes the command for this service.
+the part becomes the command for this service. In a second mesh, each `sudo wesher COMMAND` gets the option that selects
+that mesh, because the bare command would act on the first one.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from wesher.text import SHOWN_NAME, escape_name
 
 _SAME_NET: Final = "choose one network NET for all nodes, and on each [--overlay-net NET]"
 _NEW_KEY: Final = (
-    "to give that node a new key, there run `sudo systemctl stop wesher-privhelper`, then `sudo rm -f "
-    "/var/lib/wesher-priv/wgoverlay.key`, and then `sudo systemctl start wesher`"
+    "if one machine is a copy of the other, delete the copy's node key for this mesh (`sudo wesher check[unit]` there "
+    "shows the file, if it has one), and [restart]"
 )
 _RENAME: Final = "rename that host, and there [restart]"
 _RENAME_ONE: Final = "rename one of the two hosts, and there [restart]"
@@ -213,7 +214,7 @@ class Fault(Enum):
     PEER_ENDPOINT_OVERLAY = ("endpoint lies inside the overlay",
         "run this version of wesher on both nodes, because older ones have no tunnels to hidden members")
     PEER_OWN_KEY = "public key is this node's own", _NEW_KEY
-    PEER_WEAK_KEY = "public key is weak", _NEW_KEY
+    PEER_WEAK_KEY = "public key is weak", "wesher never generates such a key, so check what runs on that node"
     PEER_TOO_MANY = "more members than --max-peers", "choose a higher NUMBER, and [--max-peers NUMBER]"
     PEER_NOT_SIGNED = "no owner has signed it", "on that node, `sudo wesher status` has the command for the owner"
     PEER_REVOKED = ("it was evicted: an owner has revoked its key",
@@ -223,6 +224,7 @@ class Fault(Enum):
     IN_ACCEPTED_NETWORK = ("overlay address lies in a network of --accept-routes",
         "give that node the same --accept-routes, so that it takes another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay's own link", "remove that route"
+    COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; if {{name}} was renamed, try again in a minute"
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
     NO_METADATA = "no metadata", "wait a minute; if this lasts, no wesher runs there"
     BAD_METADATA = "metadata cannot be used ({word})", "check that wesher runs there, and which version"
@@ -376,7 +378,8 @@ class Diagnosis(NamedTuple):
     def remedy(self) -> str:
         """The remedy as text. It fits the service that `use_service` has named."""
         text = self.fault.remedy.format_map(self.values)
-        return re.sub(r"\[(start|restart|wireguard-go|unit|--[^\]]+)\]", lambda found: _write_step(found[1]), text)
+        text = re.sub(r"\[(start|restart|wireguard-go|unit|--[^\]]+)\]", lambda found: _write_step(found[1]), text)
+        return qualify_commands(text)
 
     def __str__(self) -> str:
         return "; ".join(filter(None, (self.cause, self.remedy)))
@@ -392,7 +395,31 @@ class Explanation(Diagnosis):
         return self.cause
 
 
-_HOST: Final = {"service": ""}
+_DEFAULT_INTERFACE: Final = "wgoverlay"
+
+_HOST: Final = {"service": "", "interface": _DEFAULT_INTERFACE}
+
+_UNQUALIFIED_COMMAND: Final = re.compile(
+    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|revoke|status|why"
+    r"|wireguard-go)\b(?! --interface| --unit)"
+)
+
+
+def use_interface(name: str) -> None:
+    """Make the commands that this process suggests act on the mesh with this interface."""
+    _HOST["interface"] = name
+
+
+def get_interface_option() -> str:
+    """Return ` --interface NAME` in a second mesh, and nothing in the first."""
+    return "" if _HOST["interface"] == _DEFAULT_INTERFACE else f" --interface {_HOST['interface']}"
+
+
+def qualify_commands(text: str) -> str:
+    """Return `text` with the option that selects this mesh added to each `sudo wesher COMMAND` that lacks it."""
+    option, unit = get_interface_option(), _write_step("unit")
+    special = {"check": unit or option, "join": unit or f" --unit wesher@{_HOST['interface']}"}
+    return _UNQUALIFIED_COMMAND.sub(lambda found: found[0] + special.get(found[1], option), text) if option else text
 
 
 def use_service(name: str) -> None:

@@ -7,6 +7,7 @@ import os
 import sys
 
 from privhelper.log import JOURNAL, identity, is_journal, priority
+from wesher.faults import qualify_commands
 
 
 class UserError(Exception):
@@ -26,7 +27,7 @@ def error(text: str) -> None:
 
 
 def _print_message(kind: str, text: str, level: int) -> None:
-    print(f"{priority(level)}wesher: {kind}: {text}", file=sys.stderr, flush=True)
+    print(f"{priority(level)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
 
 
 def explain_open_error(error: OSError, path: str) -> str:

@@ -119,7 +119,7 @@ def test_a_command_that_finds_no_daemon_names_the_stopped_service(installed: Mac
     assert (done.status, done.out) == (3, "")
     assert "wgoverlay.sock: the service wesher is inactive; to join a mesh, run: sudo wesher join; " in done.err
     lab = ("wesher", "status", "--interface", "lab")
-    assert installed.run(*lab).err.endswith("lab.sock; start it with: wesher\n")
+    assert installed.run(*lab).err.endswith("lab.sock; start it with: wesher --interface lab\n")
     installed.run_ok("systemctl", "enable", "wesher@lab")
     assert installed.run(*lab).err.endswith("wesher@lab is inactive; start it with: sudo systemctl start wesher@lab\n")
 

@@ -33,6 +33,7 @@ from wesher.agent.state.load import StartError, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
 from wesher.agent_config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
+from wesher.faults import use_interface
 from wesher.mesh.saved_state import SavedState
 
 log = logging.getLogger("agent")
@@ -41,6 +42,7 @@ log = logging.getLogger("agent")
 def main() -> NoReturn:
     """Read the configuration, run the agent, and exit."""
     config = _read_config()
+    use_interface(config.interface)
     logs.configure(config.log_level, config.log_format)
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of errors that the agent handles
     asyncio.run(_run_and_exit(config))

@@ -9,6 +9,7 @@ from wesher.check import firewall, forwarding, gossip, hosts, networks, processe
 from wesher.check.finding import CheckOutput, Finding
 from wesher.check.planned_start import Component, PlannedStart, plan_start
 from wesher.check.severity import run_check
+from wesher.faults import qualify_commands
 
 
 class Check(NamedTuple):
@@ -56,4 +57,6 @@ def run_checks(
     launcher/plan.py. Raises OptionConflict."""
     start = plan_start(values, explicit_names, command_line_names)
     rows = [row for row in CHECKS if row.components & start.components]
-    return [Finding(level, row.name, text) for row in rows for level, text in run_check(row.run, start)]
+    return [
+        Finding(level, row.name, qualify_commands(text)) for row in rows for level, text in run_check(row.run, start)
+    ]

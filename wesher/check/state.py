@@ -10,6 +10,7 @@ from typing import Any
 
 from wesher.check.finding import CheckOutput, error, ok, warning
 from wesher.check.planned_start import START_FAILURES, PlannedStart
+from wesher.faults import get_interface_option
 from wesher.launcher.files.directories import hand_over_keys, hand_over_runtime, hand_over_state
 from wesher.launcher.files.node_key import locate_node_key, read_node_key
 from wesher.launcher.plan import find_key_file, locate_control_socket
@@ -144,7 +145,7 @@ def _compare_with_saved_keys(keys: ClusterKeys, key: bytes) -> CheckOutput:
     """Report if a start would ignore the given `key`, or would replace the saved `keys` by it."""
     _, remark = apply_configured_key(keys, key)
     if remark is not None:
-        yield ok(f"the given key {remark}; give the newer one (wesher key show)")
+        yield ok(f"the given key {remark}; give the newer one (wesher key show{get_interface_option()})")
     elif key not in keys.raw_keys:
         yield warning(
             "the state file has another key, and wesher will keep a copy of it; members with that key will not be "

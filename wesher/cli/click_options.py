@@ -9,6 +9,7 @@ import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
+from wesher.faults import use_interface
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, OptionGroup
 
 HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
@@ -57,7 +58,13 @@ def get_click_settings(option: Option) -> dict[str, Any]:
         "show_default": bool(option.default),
         "envvar": option.env_var,
         "help": option.help_text,
+        "callback": _select_mesh if option.name == "interface" else None,
     }
+
+
+def _select_mesh(_context: click.Context, _parameter: click.Parameter, interface: str) -> str:
+    use_interface(interface)
+    return interface
 
 
 _GROUPS: Final = {f"--{option.name}": option.group for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}

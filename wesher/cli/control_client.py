@@ -23,6 +23,7 @@ from typing import Any, ClassVar, Final, Protocol, TypeVar
 from wesher.bounded_json import WrongForm, parse_json
 from wesher.cli.answers import Failure
 from wesher.control_socket import connect_control_socket
+from wesher.faults import get_interface_option
 from wesher.user_messages import UserError
 
 _HELPER_DIRECTORY: Final = "/run/wesher-priv"
@@ -144,7 +145,9 @@ def _reporting_errors(socket_path: str, timeout_s: float) -> Iterator[None]:
     try:
         yield
     except (FileNotFoundError, ConnectionRefusedError):
-        raise DaemonNotRunning(f"no daemon answers on {socket_path}; start it with: wesher") from None
+        raise DaemonNotRunning(
+            f"no daemon answers on {socket_path}; start it with: wesher{get_interface_option()}"
+        ) from None
     except PermissionError:
         raise ControlSocketError(f"{socket_path} may not be used by this user; use sudo, or join its group") from None
     except (TimeoutError, BlockingIOError):

@@ -18,7 +18,9 @@ from wesher.agent.bind_addr import is_private
 from wesher.cli.answers import InvitationData
 from wesher.cli.configured import ConfiguredSettings
 from wesher.cli.daemon_requests import send_query, socket_options
+from wesher.faults import qualify_commands, use_service
 from wesher.invitation import Invitation, TokenContact, encode_token
+from wesher.launcher.processes.running_helper import find_helper_service
 from wesher.options import parse_advertise_addr, parse_owners
 from wesher.text import Name
 
@@ -39,6 +41,7 @@ def invite(runtime_dir: str, interface: str, at: str) -> None:
     variables for this command, such as WESHER_OVERLAY_NET.
     """
     answer = send_query(InvitationData, runtime_dir, interface)
+    use_service(find_helper_service(interface))
     configured = ConfiguredSettings(interface)
     overlay_net = configured.get("overlay-net", answer.overlay_net)
     contacts = [(one.name, one.addr) for one in answer.contacts]
@@ -56,7 +59,8 @@ def invite(runtime_dir: str, interface: str, at: str) -> None:
         hosts_suffix=configured.get("hosts-suffix", answer.hosts_suffix.raw),
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
-    click.echo("On the new machine, install wesher, run `sudo wesher join`, and paste this line:\n", err=True)
+    hint = "On the new machine, install wesher, run `sudo wesher join`, and paste this line:\n"
+    click.echo(qualify_commands(hint), err=True)
     click.echo(encode_token(invitation))
     power = "can join the mesh, and can pretend to be any member"
     if invitation.owners:

@@ -33,7 +33,7 @@ from wesher.cli.own_certificate import complete_remedies
 from wesher.cli.secret_input import read_secret
 from wesher.cli.tunnel_examiner import TunnelExaminer
 from wesher.cli.tunnel_proof import prove_tunnels
-from wesher.faults import Diagnosis, Fault
+from wesher.faults import Diagnosis, Fault, use_interface
 from wesher.invitation import Invitation, decode_token
 from wesher.launcher.files.key_file import read_key_file
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint, merge_record
@@ -80,7 +80,7 @@ def join(host: str | None, unit: str, files: str | None) -> None:
     agent.env, and cluster-key, which only the agent's container gets.
     """
     if os.geteuid() != 0:
-        raise CommandError("only root can start the service; run: sudo wesher join")
+        raise CommandError("only root can start the service; use sudo")
     try:
         if files is None:
             _join(InstalledService.read(unit), host)
@@ -93,6 +93,7 @@ def join(host: str | None, unit: str, files: str | None) -> None:
 
 
 def _join(service: InstalledService, host: str | None) -> None:
+    use_interface(service.interface)
     if not host:
         invitation = read_secret("Token: ", decode_token)
         key, variables = invitation.cluster_key, _list_shared_settings(invitation)

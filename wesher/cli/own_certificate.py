@@ -15,7 +15,7 @@ from dataclasses import replace
 from privhelper.addressing import Address, Network, is_derived
 from wesher.cli.answers import NodeStatus
 from wesher.cli.configured import ConfiguredSettings
-from wesher.faults import Diagnosis, Fault, use_service
+from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.launcher.files.node_key import locate_node_key
 from wesher.launcher.processes.running_helper import find_helper_service
 from wesher.options import parse_overlay_net
@@ -52,4 +52,4 @@ def describe_given_address(net: Network, name: Name, address: Address) -> str:
 
 def make_approve_command(name: Name, public_key: str, address: str) -> str:
     """Return the command with which the owner signs a node. `address` is empty if it follows from the name."""
-    return " ".join(filter(None, ("sudo wesher approve", name.argument, public_key, address)))
+    return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, public_key, address))))

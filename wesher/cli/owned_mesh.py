@@ -23,6 +23,8 @@ from wesher.cli.control_client import CommandError
 from wesher.cli.daemon_requests import send_command, send_query
 from wesher.cli.owner_record import OwnerRecord, read_record
 from wesher.cli.owner_signatures import OwnerKey, find_owner_key
+from wesher.faults import use_service
+from wesher.launcher.processes.running_helper import find_helper_service
 from wesher.mesh.statements import make_key_order
 from wesher.options import parse_node_name, parse_owners
 
@@ -98,6 +100,7 @@ class OwnedMesh:
 def open_mesh(owner_key: str | None, runtime_dir: str, interface: str) -> OwnedMesh:
     """Return the mesh of this daemon, for the owner with this key file. Raises CommandError."""
     reported_net = send_query(InvitationData, runtime_dir, interface).overlay_net
+    use_service(find_helper_service(interface))
     settings = ConfiguredSettings(interface)
     owners = settings.get_text("owner")
     if not owners and settings.find("interface") is None:
@@ -114,7 +117,7 @@ def open_mesh(owner_key: str | None, runtime_dir: str, interface: str) -> OwnedM
     if key.public_key not in parse_owners(owners):
         raise CommandError(
             f"this node's --owner does not have the key of {key.path}.pub; add it to WESHER_OWNER on each node, and "
-            "restart wesher-privhelper, or give the right --owner-key"
+            "restart wesher, or give the right --owner-key"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")

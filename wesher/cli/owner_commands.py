@@ -27,6 +27,7 @@ from wesher.cli.own_certificate import describe_given_address, make_approve_comm
 from wesher.cli.owned_mesh import OwnedMesh, make_certificate, open_mesh, parse_public_key
 from wesher.cli.owner_record import OwnerRecord, add_to_record
 from wesher.cli.progress import await_members
+from wesher.faults import Fault
 from wesher.text import Name, abbreviate_list
 from wesher.user_messages import UserError
 
@@ -118,11 +119,7 @@ def _check_is_no_copy(members: Sequence[ListedMember], candidate: Candidate) -> 
     machines in turn."""
     for one in members:
         if one.public_key == candidate.public_key and one.state == "alive" and one.name != candidate.name:
-            raise CommandError(
-                f"{one.name} has this key too; if {candidate.name} is a copy of that machine, there run `sudo rm "
-                f"/var/lib/wesher-priv/wgoverlay.key` and `sudo systemctl restart wesher-privhelper`, and approve the "
-                f"new key; if {one.name} was renamed, try again in a minute"
-            )
+            raise CommandError(str(Fault.COPIED_KEY(name=one.name)))
 
 
 def _find_former_keys(mesh: OwnedMesh, members: Sequence[ListedMember], candidate: Candidate) -> set[str]:

@@ -18,7 +18,7 @@ from wesher.cli.answers import End
 from wesher.cli.health import MIN_MISSED_PINGS, get_tunnel_fault
 from wesher.cli.output import Colour, Line, Span, format_duration
 from wesher.cli.tunnel_proof import Proof
-from wesher.faults import Diagnosis, Fault
+from wesher.faults import Diagnosis, Fault, qualify_commands
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.text import Name
 
@@ -116,7 +116,7 @@ def broken(fault: Diagnosis, what: str = "") -> Step:
 
 def unknown(text: str) -> Step:
     """Return a step that could not be tested."""
-    return Step(StepState.UNKNOWN, text)
+    return Step(StepState.UNKNOWN, qualify_commands(text))
 
 
 def is_ignoring(end: End) -> bool:

@@ -17,7 +17,7 @@ from typing import NoReturn
 from privhelper import log as logs
 from privhelper.sandbox import NET_ADMIN, NoSandbox, take_no_descriptors
 from wesher import user_messages
-from wesher.faults import Fault
+from wesher.faults import Fault, use_interface
 from wesher.launcher.files.hosts_file import open_hosts_file_or_warn
 from wesher.launcher.files.node_key import NodeKeys, open_node_keys
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
@@ -52,6 +52,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     signals.restore_default_sigint()
     fill_standard_descriptors()
     logs.configure(arguments.log_level, arguments.log_format)
+    use_interface(arguments.pinned.interface)
     if not has_capability(NET_ADMIN):
         raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
     sandbox.check_kernel_support(arguments.sandbox)

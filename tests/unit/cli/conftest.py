@@ -19,7 +19,7 @@ from wesher.agent import announced_addr
 from wesher.agent.interfaces import InterfaceAddress
 from wesher.check import planned_start
 from wesher.cli import main as cli
-from wesher.faults import use_service
+from wesher.faults import use_interface, use_service
 from wesher.launcher import plan
 
 Run = Callable[..., tuple[int, str, str]]
@@ -31,6 +31,7 @@ def _by_hand() -> Iterator[None]:
     """The next test expects the remedies for a wesher that is no service."""
     yield
     use_service("")
+    use_interface("wgoverlay")
 
 
 def set_addresses(monkeypatch: pytest.MonkeyPatch, *found: InterfaceAddress) -> None:

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
-from wesher.faults import Fault, list_names, read_fault, read_reason, use_service
+from tests.unit.cli.fake_daemon import serving
+from tests.unit.cli.status_answers import peer, status
+from wesher.cli.main import CommandTable
+from wesher.faults import Fault, list_names, read_fault, read_reason, use_interface, use_service
 from wesher.text import Name
 
 
@@ -81,3 +86,26 @@ def test_each_part_of_a_remedy_in_brackets_is_known(service: str) -> None:
     use_service(service)
     for fault in Fault:
         assert "[" not in fault(**dict.fromkeys(fault.fields, Name("x"))).remedy
+
+
+@pytest.mark.parametrize("service", ["", "wesher-privhelper@lab"])
+@pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.name)
+def test_no_fix_for_a_second_mesh_touches_the_first(fault: Fault, service: str) -> None:
+    use_service(service)
+    use_interface("lab")
+    fix = fault(**dict.fromkeys(fault.fields, Name("lab"))).remedy
+    assert re.findall(r"wgoverlay|/wesher(?:-priv)?(?![\w-])|systemctl [^`]*wesher[\w-]*[ `]", fix) == []
+    for command, words, option in re.findall(r"sudo wesher ([a-z-]+)((?: [a-z]+)?)( --\w+ [\w@]+)?", fix):
+        if command == "gateway":  # one run serves all meshes of a host
+            continue
+        assert option in (" --interface lab", " --unit wesher@lab")
+        found = CommandTable()[command]
+        parameters = getattr(found, "commands", {}).get(words.strip(), found).params
+        assert any(option.split()[0] in parameter.opts for parameter in parameters)
+
+
+def test_a_command_for_a_second_mesh_suggests_commands_for_that_mesh(ask_daemon, tmp_path) -> None:
+    with serving(tmp_path, {"/status": status(peer(state="failed", gossip_addr=None))}):
+        (tmp_path / "wgoverlay.sock").rename(tmp_path / "lab.sock")
+        error = ask_daemon("ping", "--interface", "lab", "db1")[2]
+    assert error.endswith("run: sudo wesher why --interface lab db1\n")

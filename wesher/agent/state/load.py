@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from wesher.agent.state.file import StateFile
 from wesher.agent_config import AgentConfig
+from wesher.faults import get_interface_option
 from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
 from wesher.mesh.saved_state import SavedState, StateError
 from wesher.wire.limits import CLUSTER_KEY_SIZE
@@ -85,8 +86,9 @@ def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> 
     if remark is not None:
         log.warning(
             "the cluster key of --cluster-key, --cluster-key-file or WESHER_CLUSTER_KEY %s; give the newer one "
-            "(wesher key show), or no key",
+            "(wesher key show%s), or no key",
             remark,
+            get_interface_option(),
         )
     elif new.primary.key != saved.cluster_key:
         remarks.append("the given cluster key replaces the saved one")
