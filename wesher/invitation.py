@@ -77,6 +77,11 @@ def encode_token(invitation: Invitation) -> str:
     return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
 
 
+def is_token(text: str) -> bool:
+    """Return whether `text` begins like a token of any version. No host name does, because of the underscore."""
+    return re.match(r"\s*wesher[0-9]+_", text) is not None
+
+
 def decode_token(text: str) -> Invitation:
     """Return the content of the first whole token in `text`. It is found in any text around it, and also if programs
     have broken it into lines, or have put quotes, colours or a long dash into it. Raise ValueError with a sentence that

@@ -34,13 +34,13 @@ from wesher.cli.secret_input import read_secret
 from wesher.cli.tunnel_examiner import TunnelExaminer
 from wesher.cli.tunnel_proof import prove_tunnels
 from wesher.faults import Diagnosis, Fault, use_interface
-from wesher.invitation import Invitation, decode_token
+from wesher.invitation import Invitation, decode_token, is_token
 from wesher.launcher.files.key_file import read_key_file
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint, merge_record
 from wesher.mesh.saved_state import SavedNode, SavedState
 from wesher.options import Contact, describe_value, parse_cluster_key, parse_join
 from wesher.text import Name, abbreviate_list
-from wesher.user_messages import UserError
+from wesher.user_messages import UserError, warn
 from wesher.wire.extensions import KeyPhase, KeyRecord
 
 WAIT_S: Final = 30.0  # seconds until the command reports why no member answers
@@ -53,7 +53,7 @@ AGENT_UID_IN_IMAGES: Final = 61001  # from dist/container/Containerfile
 
 
 @click.command()
-@click.argument("host", required=False)
+@click.argument("target", metavar="[HOST]", required=False)
 @click.option(
     "--unit",
     default="wesher",
@@ -63,11 +63,12 @@ AGENT_UID_IN_IMAGES: Final = 61001  # from dist/container/Containerfile
     shell_complete=complete_service,
 )
 @click.option("--files", metavar="DIR", help="Only write the settings for containers into this directory.")
-def join(host: str | None, unit: str, files: str | None) -> None:
+def join(target: str | None, unit: str, files: str | None) -> None:
     """Join a mesh, and start the installed service.
 
     The command asks for the token that `wesher invite` prints on a member. If you give HOST, the name or address of a
-    member, it asks for the cluster key instead. The input is not shown. It can also come from a pipe.
+    member, it asks for the cluster key instead. The input is not shown. It can also come from a pipe. A token
+    works as the argument too, but there other users and your shell's history can see it.
 
     The command first looks at the mesh, and checks this machine. If it finds an error, nothing is changed. If the
     machine is a member already, nothing is changed either. The exit status is 0 only if a member answers through its
@@ -81,21 +82,30 @@ def join(host: str | None, unit: str, files: str | None) -> None:
     """
     if os.geteuid() != 0:
         raise CommandError("only root can start the service; use sudo")
+    host, token = (None, target) if target and is_token(target) else (target, None)
     try:
         if files is None:
-            _join(InstalledService.read(unit), host)
+            _join(InstalledService.read(unit), host, token)
         elif host is None:
-            _write_container_files(files, read_secret("Token: ", decode_token))
+            _write_container_files(files, _read_invitation(token))
         else:
             raise click.UsageError("--files needs a token, and HOST has none; give only one of them")
     except ValueError as error:
         raise CommandError(str(error)) from None
 
 
-def _join(service: InstalledService, host: str | None) -> None:
+def _read_invitation(token: str | None) -> Invitation:
+    """Decode the `token` from the command line, or ask for one. Raises ValueError."""
+    if token is None:
+        return read_secret("Token: ", decode_token)
+    warn("other users and your shell's history can see a token on the command line; next time, paste it at the prompt")
+    return decode_token(token)
+
+
+def _join(service: InstalledService, host: str | None, token: str | None) -> None:
     use_interface(service.interface)
     if not host:
-        invitation = read_secret("Token: ", decode_token)
+        invitation = _read_invitation(token)
         key, variables = invitation.cluster_key, _list_shared_settings(invitation)
         contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
     else:
