@@ -291,6 +291,7 @@ class Fault(Enum):
         "packets for members do not go into {interface}, because another program's routing rule comes before that of "
         "wesher",
         "give it a number above 100, or remove it: ip -{version} rule del pref {number}")
+    TUNNEL_LOOPS = "the tunnel to {name} loops into itself, because its endpoint is its overlay address", "[restart]"
     TUNNELLED_DROPPED = ("the tunnel works, but {name} drops the packets that come through it",
         "on {name}, accept packets from {interface} in the firewall")
     NOTHING_ARRIVES_THERE = ("no packet arrives through the tunnel at {names}",

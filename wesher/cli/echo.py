@@ -13,6 +13,7 @@ MAX_SECONDS: Final = 3
 """Seconds until an address counts as silent. An idle tunnel needs a handshake first, which one lost packet delays."""
 
 _INTERVAL_S: Final = 0.4  # seconds between two requests
+_GRACE_S: Final = 5.0  # how long ping may overrun its own deadline before it is killed
 _HEADER_BYTES: Final = {4: 28, 6: 48}  # of IP and ICMP
 _TIME: Final = re.compile(r"\btime[=<]([0-9.]+) ms")
 
@@ -27,10 +28,12 @@ def measure_round_trip(
     size = () if packet_bytes is None else ("-M", "do", "-s", str(packet_bytes - headers))
     command = ["ping", "-n", "-c", "2", "-i", str(_INTERVAL_S), "-w", str(max_seconds), *size, str(address)]
     try:
-        done = run_program(*command)
+        done = run_program(*command, timeout_s=max_seconds + _GRACE_S)
     except FileNotFoundError:
         raise CommandError("the program ping is missing; install the package iputils-ping") from None
     except PermissionError:  # Debian's ping has a capability that some containers may not have
+        return None
+    except TimeoutError:
         return None
     times = _TIME.findall(done.stdout)
     return float(times[-1]) if times else None  # the first packet may have waited for the handshake

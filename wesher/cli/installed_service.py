@@ -176,6 +176,9 @@ def _get_option_name(variable: str) -> str:
 
 
 def _systemctl(*arguments: str) -> None:
-    done = run_program("systemctl", *arguments)
+    try:
+        done = run_program("systemctl", *arguments)
+    except OSError as error:
+        raise CommandError(f"systemctl {arguments[0]} has failed: {error.strerror}") from None
     if done.returncode != 0:
         raise CommandError(f"systemctl {arguments[0]} has failed: {done.stderr.strip()}")

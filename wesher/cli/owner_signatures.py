@@ -30,6 +30,10 @@ from wesher.wire.limits import SIGNATURE_SIZE
 
 _AGENT_VARIABLE: Final = "SSH_AUTH_SOCK"
 
+_AGENT_TIMEOUT_S: Final = 20.0  # a forwarded ssh-agent hangs when its connection has died
+
+_PROMPT_TIMEOUT_S: Final = 300.0  # leaves time to type a passphrase
+
 _NO_AGENT: Final = (
     "ssh-agent does not sign; on the computer with the owner's key, run `ssh-add ~/.ssh/wesher`, and log in here with "
     "`ssh -A`"
@@ -123,13 +127,13 @@ def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
 def _list_keys_of_agent(user: Credentials) -> list[bytes]:
     """Return the public keys with which ssh-agent can sign for this user, as far as an owner can have them."""
     keys: list[bytes] = []
-    for line in _run_as(user, "ssh-add", "-L").stdout.splitlines():
+    for line in _run_as(user, "ssh-add", "-L", timeout_s=_AGENT_TIMEOUT_S).stdout.splitlines():
         with suppress(IndexError, ValueError):  # another kind of key
             keys += parse_owners(line.split()[1])
     return keys
 
 
-def _run_as(user: Credentials, *command: str) -> subprocess.CompletedProcess[str]:
+def _run_as(user: Credentials, *command: str, timeout_s: float = _PROMPT_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
     """Run a program of OpenSSH as this user, if this process is root. It reaches the agent. Raises CommandError."""
     is_root = os.geteuid() == 0
     try:
@@ -140,6 +144,7 @@ def _run_as(user: Credentials, *command: str) -> subprocess.CompletedProcess[str
             text=True,
             errors="replace",
             check=False,
+            timeout=timeout_s,
             env=BASE_ENVIRONMENT | _find_ssh_agent(),
             user=user.uid if is_root else None,
             group=user.gid if is_root else None,
@@ -147,6 +152,10 @@ def _run_as(user: Credentials, *command: str) -> subprocess.CompletedProcess[str
         )
     except FileNotFoundError:
         raise CommandError("the program ssh-keygen is missing; install the package openssh-client") from None
+    except subprocess.TimeoutExpired:
+        raise CommandError(
+            f"{command[0]} did not finish within {timeout_s:g} s; check that ssh-agent answers"
+        ) from None
 
 
 def _read_signature(path: str) -> bytes:

@@ -101,7 +101,7 @@ class TunnelExaminer:
         """Return the peer `name` in the status, or None."""
         return next((peer for peer in self._status.peers if peer.name == name), None)
 
-    def examine_tunnel(self, near: Name, far: Name) -> dict[str, Step]:
+    def examine_tunnel(self, near: Name, far: Name, *, follows_relay: bool = True) -> dict[str, Step]:
         """Return the steps of the tunnel from the member `near` to `far`."""
         if fault := find_own_owner_fault(self._status):
             return {"member": broken(fault)}
@@ -119,14 +119,15 @@ class TunnelExaminer:
         facts = self._build_facts(ends, tests)
         if tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
             facts = replace(facts, local=self._test_path(tests, facts.far.addr))
-        if tests is not None and not tests.proof.works and peer is not None and peer.relay is not None:
-            facts = replace(facts, relay_fault=self._find_relay_fault(peer.relay, far))
+        if tests is not None and not tests.proof.works and follows_relay and facts.relay and facts.relay != far:
+            facts = replace(facts, relay_fault=self._find_relay_fault(facts.relay, far))
         return examine(facts)
 
     def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
-        """Return the first fault on the way to `far` through a relay, or None. This takes some seconds more."""
+        """Return the first fault on the way to `far` through a relay, or None. The two legs are examined without their
+        own relays, because endpoints can form a cycle."""
         for ends in ((self.own_name, relay), (relay, far)):
-            if (fault := find_cause(self.examine_tunnel(*ends))) is not None:
+            if (fault := find_cause(self.examine_tunnel(*ends, follows_relay=False))) is not None:
                 return fault
         found = self.find_peer(relay)
         if found is None or found.overlay_addr is None:
@@ -147,7 +148,7 @@ class TunnelExaminer:
                 proof=proofs.result()[peer.name],
                 tunnel_ms=tunnel_ms,
                 full_size_ms=full_size_ms,
-                named_addr=_resolve(peer.name.raw),
+                named_addr=resolve(peer.name.raw),
             )
 
     def _test_path(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
@@ -243,7 +244,7 @@ class TunnelExaminer:
         return suggest_commands(*self._read_ports(), lambda: is_ipv6)
 
 
-def _resolve(name: str) -> str | None:
+def resolve(name: str) -> str | None:
     """Return the first address of `name` on this host, or None."""
     try:
         return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])

@@ -252,6 +252,8 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
     through = f" and the relay {facts.relay}" if facts.relay else ""
     if local.proof.answer_ms is not None:
         return good(f"{far.name} answers through the tunnel{through} after {local.proof.answer_ms:.1f} ms")
+    if facts.relay == far.name:
+        return broken(Fault.TUNNEL_LOOPS(name=far.name))
     if not local.proof.works and (found := _find_hidden_fault(facts, local.proof)) is not None:
         return broken(found, f"no answer through the relay {facts.relay}: " if found is facts.relay_fault else "")
     if near.state == "failed":

@@ -9,6 +9,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from wesher.launcher.processes.spawn import run_program
+
 # Each script runs in a child process, because it forks and changes descriptors.
 PRELUDE = """
 import json, os, sys
@@ -131,3 +135,8 @@ assert reopen_for_append(ours.fileno()) == ours.fileno()
 """
     )
     assert (0, "") == (done.returncode, done.stderr)
+
+
+def test_a_program_that_hangs_is_killed() -> None:
+    with pytest.raises(TimeoutError, match=r"sleep did not finish within 0\.1 s"):
+        run_program("sleep", "infinity", timeout_s=0.1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import subprocess
@@ -14,6 +15,9 @@ from wesher.user_messages import UserError
 
 BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
 """The environment of every process. Some processes get a few more variables."""
+
+PROGRAM_TIMEOUT_S: Final = 150.0
+"""The default limit for another program. It exceeds the 90 s that systemd gives a unit to start or stop."""
 
 
 class LaunchError(UserError):
@@ -37,12 +41,24 @@ def spawn(
         os._exit(1)
 
 
-def run_program(*command: str, given: str = "") -> subprocess.CompletedProcess[str]:
-    """Run a program of the system until it ends. Return its exit status and its output. `given` is its input. Raises
-    OSError."""
-    return subprocess.run(  # noqa: S603 - found in a fixed PATH
-        command, input=given, capture_output=True, text=True, errors="replace", check=False, env=BASE_ENVIRONMENT
-    )
+def run_program(
+    *command: str, given: str = "", timeout_s: float = PROGRAM_TIMEOUT_S
+) -> subprocess.CompletedProcess[str]:
+    """Run a program of the system with the input `given`, and return its exit status and output. Raises OSError, which
+    is a TimeoutError if the program had to be killed."""
+    try:
+        return subprocess.run(  # noqa: S603 - found in a fixed PATH
+            command,
+            input=given,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            env=BASE_ENVIRONMENT,
+            timeout=timeout_s,
+        )
+    except subprocess.TimeoutExpired:
+        raise TimeoutError(errno.ETIMEDOUT, f"{command[0]} did not finish within {timeout_s:g} s") from None
 
 
 def reopen_for_append(fd: int, flags: int = 0) -> int:

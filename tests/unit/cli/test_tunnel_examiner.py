@@ -1,0 +1,74 @@
+"""What `wesher why` and `wesher status --check` conclude, with a scripted daemon and network."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from ipaddress import ip_address
+from typing import Any
+
+import pytest
+
+from tests.unit.cli.shown import read
+from tests.unit.cli.status_answers import peer, status
+from tests.unit.cli.test_tunnel_steps import OUTER, REPORT
+from wesher.check.contact_probe import ContactResult
+from wesher.check.endpoint_probe import EndpointResult
+from wesher.cli import tunnel_examiner
+from wesher.cli.answers import End, ListedPeer, NodeStatus, TunnelEnds
+from wesher.cli.tunnel_examiner import TunnelExaminer
+from wesher.cli.tunnel_proof import Proof
+from wesher.cli.tunnel_steps import find_cause
+from wesher.faults import Fault, read_reason
+from wesher.text import Name
+
+Examine = Callable[..., TunnelExaminer]
+
+
+@pytest.fixture
+def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
+    """Return a function that makes an examiner for a status. All tunnels give `proof`, and all probes `outer`."""
+
+    def examine(answer: dict[str, Any], proof: Proof, outer: EndpointResult = OUTER) -> TunnelExaminer:
+        found = read(NodeStatus, answer)
+        addresses = {peer.name: peer.gossip_addr for peer in found.peers} | {found.node.name: found.node.gossip_addr}
+
+        def report_ends(_: object, names: Mapping[str, str], *__: str) -> TunnelEnds:
+            near, far = (
+                End(name=name, addr=addresses[name], failure=read_reason(""), state="alive", tunnel=REPORT)
+                for name in (Name(names["other"]), Name(names["name"]))
+            )
+            return TunnelEnds(ends=(near, far))
+
+        def prove(peers: Iterable[ListedPeer], *_: str) -> dict[Name, Proof]:
+            return {peer.name: proof for peer in peers}
+
+        for name, fake in {
+            "HEALING_S": 0,
+            "send_query": lambda *_: found,
+            "send_command": report_ends,
+            "prove_tunnels": prove,
+            "measure_round_trip": lambda *_: proof.answer_ms,
+            "find_source_address": lambda _: ip_address("10.9.9.9"),
+            "find_rules_in_front": lambda *_: (),
+            "suggest_commands": lambda *_: "open it",
+            "resolve": lambda _: None,
+        }.items():
+            monkeypatch.setattr(tunnel_examiner, name, fake)
+        monkeypatch.setattr(TunnelExaminer, "_probe_contact", lambda *_: ContactResult(endpoint_results=(outer,)))
+        return TunnelExaminer("/nowhere", "wgoverlay", found)
+
+    return examine
+
+
+def find_fault(examiner: TunnelExaminer, name: str) -> Fault | None:
+    cause = find_cause(examiner.examine_tunnel(examiner.own_name, Name(name)))
+    return None if cause is None else cause.fault
+
+
+def test_a_tunnel_that_loops_into_itself_is_named(examine: Examine) -> None:
+    assert find_fault(examine(status(peer(name="go", relay="go")), Proof()), "go") is Fault.TUNNEL_LOOPS
+
+
+def test_relays_that_form_a_cycle_are_examined_once(examine: Examine) -> None:
+    answer = status(peer(name="a", relay="b"), peer(name="b", relay="a"))
+    assert find_fault(examine(answer, Proof()), "a") is Fault.NO_TUNNEL_ANSWER
