@@ -256,6 +256,8 @@ class Fault(Enum):
     UNTESTED = "not tested, because the process of the test has failed", "run the command again"
     NO_SUCH_MACHINE = ("this node knows no member {name}, and no machine of this name",
         "`sudo wesher members` has the names; if the machine is new, run `sudo wesher join` there")
+    NO_NODE_AT_PORT = ("{name} is not a member, and no wesher answers on its port {port}",
+        "to test the machine itself, leave out the port: sudo wesher why {name.argument}")
     NO_MEMBER_HERE = "this machine answers, but is no member here", "look at `sudo wesher status --check` there"
     FOREIGN_KEY = "{endpoint} answers with a different cluster key", _TAKE_KEY
     NOT_WESHER = ("{endpoint} accepts connections, but no wesher answers there",
@@ -301,6 +303,9 @@ class Fault(Enum):
     NO_TUNNEL_ANSWER = ("no answer comes through the tunnel from {names}",
         "open UDP port {port} on both hosts; on this one: {open_ports}")
     RELAYED_SILENT = "no answer comes from {name} through a relay", "run `sudo wesher why` with this name"
+    SERVICE_REFUSES = ("{name} refuses connections to TCP port {port}",
+        "on {name}, make the service listen on {address}, and allow the port in the firewall")
+    SERVICE_SILENT = "{name} does not answer on TCP port {port} ({error})", "on {name}, allow the port in the firewall"
     LARGE_PACKETS_LOST = "small packets come through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
     PATH_TOO_NARROW = ("the path to {name} does not take the largest packets of tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")

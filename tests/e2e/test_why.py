@@ -152,6 +152,24 @@ def test_another_cluster_key_is_named(make_lab: Callable[[int], Lab]) -> None:
     assert_good(first, second)
 
 
+@pytest.mark.cures("SERVICE_REFUSES", "SERVICE_SILENT")
+def test_a_port_after_the_name_is_tested_through_the_tunnel(make_lab: Callable[[int], Lab]) -> None:
+    """The port is a service's, so it says nothing about gossip or the cluster key."""
+    first, second, stranger = make_lab(3).nodes
+    start_mesh([first, second])
+    found = why(first, "node2:5432")
+    assert (found.link, found.text) == ("connection", "node2 refuses connections to TCP port 5432")
+    for node in (second, stranger):
+        node.start_program("python3", "-Im", "http.server", "--directory", "/nowhere", "5432")
+    dropping(second, "tcp dport 5432")
+    assert why(first, "node2:5432").remedy == "on node2, allow the port in the firewall"
+    rules(second, "")
+    for host in ("node2", "NODE2", managed_names(first)["node2"]):
+        until(lambda h=host: why(first, f"{h}:5432").links["connection"] == "ok", 20, f"{host} answers")
+    found = why(first, f"{stranger.address}:5432")
+    assert found.text == f"{stranger.address} is not a member, and no wesher answers on its port 5432"
+
+
 @pytest.mark.cures("PEER_LOCAL_NETWORK")
 def test_an_overlay_address_in_a_local_network_is_named_from_both_ends(make_lab: Callable[[int], Lab]) -> None:
     """The second machine has a network that has the address of the first."""

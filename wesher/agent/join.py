@@ -74,7 +74,7 @@ class ClusterJoin:
         """The hosts of the contacts that do not lead to this node, as long as the cluster has not been found."""
         if self._has_joined or self._list_live_endpoints() or self.contact_fault is Fault.ACCEPTED:
             return []
-        return [contact.host for contact in self._get_contacts() if contact not in self._self_contacts]
+        return [self._describe(contact) for contact in self._get_contacts() if contact not in self._self_contacts]
 
     @property
     def self_contacts(self) -> list[str]:
@@ -142,6 +142,11 @@ class ClusterJoin:
         """Resolve and try the contacts at once, or directly after the present attempt, and again soon."""
         self._backoff.reset()
         self._retry_requested.set()
+
+    def _describe(self, contact: Contact) -> str:
+        """Return the contact as `wesher why` takes it. At the usual port, the same host may run another mesh."""
+        has_other_port = contact.port not in (0, self._node.identity.port) and ":" not in contact.host
+        return f"{contact.host}:{contact.port}" if has_other_port else contact.host
 
     async def _pause(self, seconds: float) -> None:
         await wait_for_event(self._retry_requested, seconds)

@@ -1,4 +1,5 @@
-"""The steps of `wesher why ADDRESS`, if the address lies in a network behind a member.
+"""The steps of `wesher why ADDRESS`, if the address lies in a network behind a member. A member's own port gets only
+the last one.
 
     network       this node accepts the network, or leads there itself
     gateway       a member leads there
@@ -26,7 +27,7 @@ from wesher.cli.tunnel_steps import Step, StepState, broken, find_cause, good, u
 from wesher.faults import Fault
 from wesher.options import DISCARD_PORT
 from wesher.swim.io import Endpoint
-from wesher.text import abbreviate_list
+from wesher.text import Name, abbreviate_list
 
 _ANSWER_TIMEOUT_S = 3.0
 
@@ -47,6 +48,18 @@ def examine_target(
             if target.ip in found:
                 return {"network": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
     return {}
+
+
+def examine_service(member: Name, service: Endpoint) -> Step:
+    """Return the step for a TCP port at a member's overlay address."""
+    values = {"name": member, "address": service.ip, "port": service.port}
+    try:
+        socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return broken(Fault.SERVICE_REFUSES(**values))
+    except OSError as error:
+        return broken(Fault.SERVICE_SILENT(**values, error=os.strerror(error.errno or errno.ETIMEDOUT)))
+    return good(f"{service} accepts connections")
 
 
 def _examine_own_network(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:

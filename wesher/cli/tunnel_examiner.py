@@ -220,6 +220,9 @@ class TunnelExaminer:
         if found is None:
             return Fault.NO_SUCH_MACHINE(name=name)
         gossip_port, wireguard_port = self._read_ports()
+        name, is_node = Name(contact.host), found.has_cluster_key is not None or found.is_udp_answered
+        if contact.port not in (0, gossip_port) and not is_node:  # probably the port of some other service
+            return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
         ports = contact.port or gossip_port, wireguard_port
         fault = find_contact_fault(name, found, ports, self._get_open_command)
         return fault or Fault.NO_MEMBER_HERE(name=name)
@@ -247,6 +250,6 @@ class TunnelExaminer:
 def resolve(name: str) -> str | None:
     """Return the first address of `name` on this host, or None."""
     try:
-        return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
+        return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]).partition("%")[0]
     except (OSError, UnicodeError):
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Sequence
 from ipaddress import ip_address
 
 import click
@@ -16,11 +16,11 @@ from wesher.cli.control_client import CommandError
 from wesher.cli.daemon_requests import send_query, socket_options
 from wesher.cli.echo import measure_round_trip
 from wesher.cli.health import is_unused_by_choice
-from wesher.cli.network_steps import examine_target
+from wesher.cli.network_steps import examine_service, examine_target
 from wesher.cli.terminal import show_text, style_line
-from wesher.cli.tunnel_examiner import TunnelExaminer
+from wesher.cli.tunnel_examiner import TunnelExaminer, resolve
 from wesher.cli.tunnel_proof import Proof, prove_tunnels
-from wesher.cli.tunnel_steps import StepState, find_cause, format_steps
+from wesher.cli.tunnel_steps import Step, StepState, find_cause, format_steps
 from wesher.options import parse_join
 from wesher.swim.io import Endpoint
 from wesher.text import Name, abbreviate_list
@@ -36,21 +36,18 @@ def why(node: str, other: str | None, as_json: bool, runtime_dir: str, interface
 
     The command follows the chain from gossip to the tunnel, and also asks NODE. It ends with the remedy for the first
     broken step. With OTHER, it looks at the tunnel between these two members. NODE can also be the address of a
-    machine that is no member, or that is in a network behind one.
+    machine that is no member, or that is in a network behind one. With NODE:PORT, the command also connects to that
+    TCP port.
 
     This takes a few seconds. The command needs root or the agent's group. If a step is broken, the exit status is 4.
     """
     status = send_query(NodeStatus, runtime_dir, interface)
     daemon = TunnelExaminer(runtime_dir, interface, status)
-    near, far = (daemon.own_name, Name(node)) if other is None else (Name(node), Name(other))
-    steps, target = {}, _read_target(node) if other is None else None
-    if target is not None:
-        members = send_query(MemberList, runtime_dir, interface).members
-        steps = examine_target(daemon, status, members, target)
-        far = _find_member(members, target) or far
-    if near == far:
-        raise CommandError(f"{far} has no tunnel to itself; name another member")
-    steps = steps or daemon.examine_tunnel(near, far)
+    if other is None:
+        near, (far, steps) = daemon.own_name, _examine(daemon, status, node, runtime_dir, interface)
+    else:
+        near, far = Name(node), Name(other)
+        steps = _examine_tunnel(daemon, near, far)
     cause = find_cause(steps)
     remedy = None if cause is None else cause.remedy
     if as_json:
@@ -67,22 +64,46 @@ def why(node: str, other: str | None, as_json: bool, runtime_dir: str, interface
         sys.exit(EXIT_DEGRADED)
 
 
-def _read_target(text: str) -> Endpoint | None:
-    """Return the address of a machine, and its port or 0. Return None for a name."""
+def _examine(
+    daemon: TunnelExaminer, status: NodeStatus, target: str, runtime_dir: str, interface: str
+) -> tuple[Name, dict[str, Step]]:
+    """Return the name of `target` and the steps from this node to it. It is a member, a host in a subnet, or neither,
+    and may have a port."""
+    members = send_query(MemberList, runtime_dir, interface).members
+    by_name = {member.name.raw: member for member in members}
+    host, port = (target, 0) if target in by_name else _split_port(target)
+    member, steps = by_name.get(host), {}
+    if member is None and (address := resolve(host)) is not None:
+        endpoint = Endpoint(ip_address(address), port)
+        member, steps = _find_member(members, endpoint), examine_target(daemon, status, members, endpoint)
+    far = Name(target) if member is None else member.name
+    if steps and far != daemon.own_name:
+        return far, steps
+    steps = _examine_tunnel(daemon, daemon.own_name, far)
+    if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
+        steps["connection"] = examine_service(far, Endpoint(member.overlay_addr, port))
+    return far, steps
+
+
+def _examine_tunnel(daemon: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
+    if near == far:
+        raise CommandError(f"{far} has no tunnel to itself; name another member")
+    return daemon.examine_tunnel(near, far)
+
+
+def _split_port(target: str) -> tuple[str, int]:
+    """Return the host of `target`, and its port or 0."""
     try:
-        ((host, port),) = parse_join(text)
-        return Endpoint(ip_address(host), port)
+        (contact,) = parse_join(target)
     except ValueError:
-        return None
+        return target, 0
+    return contact
 
 
-def _find_member(members: Iterable[ListedMember], target: Endpoint) -> Name | None:
-    """Return the member that has this address, inside the overlay or outside."""
-    for member in members:
-        outer = None if member.gossip_addr is None else member.gossip_addr.ip
-        if target.port == 0 and target.ip in (member.overlay_addr, outer):
-            return member.name
-    return None
+def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMember | None:
+    """Return the member that has this address, inside the overlay or outside. If several share it, the port decides."""
+    found = [one for one in members if target.ip in (one.overlay_addr, one.gossip_addr and one.gossip_addr.ip)]
+    return min(found, key=lambda one: one.gossip_addr != target, default=None)
 
 
 @click.command()

@@ -20,7 +20,7 @@ from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.metadata import encode as encode_meta
 from wesher.mesh.saved_state import SavedNode
-from wesher.options import Contact
+from wesher.options import Contact, parse_join
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint
 from wesher.wire.codec import encode
@@ -172,7 +172,7 @@ def join_once(*contacts: str, members: Collection[Endpoint] = ()) -> ClusterJoin
         for number, at in enumerate(members):
             alive = Alive(1, f"other-{number}", at.ip.packed, at.port, b"")
             node.receive_datagram(encrypt_packet([encode(alive)], node.keyring, bytes(12)), at, START)
-        named = [Contact(host, 0) for host in contacts]
+        named = parse_join(",".join(contacts))
         joining = ClusterJoin(node, Dialler(), lambda: named, is_own, Random(0), LimitedBackoff(1))
         with suppress(StopAsyncIteration):
             await joining.join()
@@ -259,6 +259,11 @@ def test_only_a_few_of_many_silent_contacts_are_named():
     assert list_problems(join_once("10.0.0.2")) == ["NO_ANSWER 10.0.0.2"]
     many = join_once(*(f"10.0.1.{number}" for number in range(50)))
     assert list_problems(many) == ["NO_ANSWER 10.0.1.0,10.0.1.1,10.0.1.2+47"]
+
+
+def test_a_contact_at_another_port_is_reported_with_that_port():
+    """`status --check` examines it, and the same host may run another mesh at the usual port."""
+    assert list_problems(join_once("10.0.0.2:7000")) == ["NO_ANSWER 10.0.0.2:7000"]
 
 
 def test_the_fault_of_a_lone_node_depends_on_the_best_reply_of_its_contacts():
