@@ -270,7 +270,12 @@ class Fault(Enum):
     PORTS_CLOSED = ("the machine answers to ping, but {endpoint} does not answer by TCP and UDP",
         f"on {{name}}, open TCP and UDP port {{port}}, and UDP port {{wireguard_port}}; {_COMMAND}")
     TCP_CLOSED = "{endpoint} answers by UDP, but not by TCP", f"on {{name}}, open TCP port {{port}}; {_COMMAND}"
-    UDP_CLOSED = "{endpoint} answers by TCP, but not by UDP", f"on {{name}}, open UDP port {{port}}; {_COMMAND}"
+    UDP_CLOSED = ("{endpoint} answers by TCP, but not by UDP",
+        f"either end may drop it: check that this host's network allows outbound UDP, and if it does, on {{name}}, "
+        f"open UDP port {{port}}; {_COMMAND}")
+    UDP_BLOCKED = ("UDP does not get through between this host and {name}, although it does for {other}",
+        "allow outbound UDP to ports {port} and {wireguard_port} in this host's network, or use another network; if it "
+        "is allowed, check whether the firewall of {name} filters by source address")
     ONLY_ANSWERS_ARRIVE = ("{endpoint} answers by TCP and UDP, but its own requests do not arrive here",
         "open the ports on this host: {open_ports}")
     WIREGUARD_CLOSED = "UDP port {wireguard_port} of {name} is closed", f"on {{name}}, open this port; {_COMMAND}"
@@ -297,9 +302,16 @@ class Fault(Enum):
     TUNNELLED_DROPPED = ("the tunnel works, but {name} drops the packets that come through it",
         "on {name}, accept packets from {interface} in the firewall")
     NOTHING_ARRIVES_THERE = ("no packet arrives through the tunnel at {names}",
-        f"open UDP port {{port}} there; {_COMMAND}")
+        f"open UDP port {{port}} there; {_COMMAND}; if it is open, check that this host's network allows outbound UDP")
     NOTHING_ARRIVES_HERE = ("no packet arrives through the tunnel from {names}",
-        "open UDP port {port} on this host: {open_ports}")
+        "unless the other end's network blocks UDP, open UDP port {port} on this host: {open_ports}")
+    HIDDEN_ALL_SILENT = ("no packet arrives through the tunnel from {names}",
+        "the cause may be at either end: run `sudo wesher why {name.argument}` there, and check that UDP port {port} "
+        "is open on this host: {open_ports}")
+    HIDDEN_SOME_SILENT = (
+        "no packet arrives through the tunnel from {names}, although other nodes behind NAT get through",
+        "run there: sudo wesher why {name.argument}")
+    TUNNEL_DOWN = "the tunnel to {name} is down", "to find out why, run: sudo wesher why {name.argument}"
     NO_TUNNEL_ANSWER = ("no answer comes through the tunnel from {names}",
         "open UDP port {port} on both hosts; on this one: {open_ports}")
     RELAYED_SILENT = "no answer comes from {name} through a relay", "run `sudo wesher why` with this name"

@@ -53,10 +53,7 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:
     dropping(first, "udp dport 7946")
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
-    assert (
-        "192.168.77.1:7946 answers by TCP, but not by UDP; on 192.168.77.1, open UDP port 7946"
-        in checked.of("warning")["join"]
-    )
+    assert "192.168.77.1:7946 answers by TCP, but not by UDP; either end may drop it" in checked.of("warning")["join"]
 
     dropping(first, "tcp dport 7946")
     checked = check_join(second, first)

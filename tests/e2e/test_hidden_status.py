@@ -64,7 +64,7 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     assert peer(desk, laptop)["relay"] == web.name
 
 
-@pytest.mark.cures("HIDDEN_SILENT", "HIDDEN_BLOCKED")
+@pytest.mark.cures("HIDDEN_SILENT", "HIDDEN_BLOCKED", "HIDDEN_ALL_SILENT")
 def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -> None:
     """Gossip by TCP and UDP works. So the hidden node is a member, but has no tunnel to the public one. The public ones
     reach each other, because each lets answers in."""
@@ -77,8 +77,8 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     for node in (web2, desk):
         start(node, "--join", web1.address)
 
-    at_web = f"no packet arrives through the tunnel from {desk.name}; open UDP port 51820 on this host: "
-    at_desk = f"no packet arrives through the tunnel at {web1.name}; open UDP port 51820 there; "
+    at_web = f"no packet arrives through the tunnel from {desk.name}; the cause may be at either end: "
+    at_desk = f"the tunnel to {web1.name} is down: no packet of {desk.name} arrives through the tunnel at {web1.name}; "
     until(lambda: [line.startswith(at_web) for line in findings(web1)] == [True], 30, f"{web1.name} names its port")
     until(lambda: [line.startswith(at_desk) for line in findings(desk)] == [True], 30, f"{desk.name} names it, too")
     assert findings(web2) == []
@@ -87,3 +87,25 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     rules(web1, "")
     await_mesh(lab.nodes)
     until(lambda: all(findings(node) == [] for node in lab.nodes), 20, "nothing is wrong")
+
+
+@pytest.mark.cures("UDP_BLOCKED", "HIDDEN_SOME_SILENT")
+def test_a_network_that_blocks_udp_is_not_blamed_on_the_servers_ports(lab: Lab) -> None:
+    """The machine at home shows that they are open."""
+    web, desk, laptop = lab.nodes
+    make_public(web)
+    Router(lab, [desk])
+    office = Router(lab, [laptop])
+    start_mesh(lab.nodes)
+    office.router.nft(
+        "table ip web { chain pass { type filter hook forward priority filter - 1; meta l4proto udp drop; }; }"
+    )
+
+    blocked = f"UDP does not get through between this host and {web.name}, although it does for {desk.name}; "
+    at_laptop, at_web = "\n".join(findings(laptop)), "\n".join(findings(web))
+    assert blocked in at_laptop
+    assert laptop.name in at_web
+    assert "open UDP port" not in at_laptop + at_web
+
+    office.router.nft("delete table ip web")
+    until(lambda: all(findings(node) == [] for node in lab.nodes), 60, "nothing is wrong")

@@ -108,8 +108,10 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         f"{MIN_MISSED_PINGS} pings are missed",
     )
     (here,) = findings(third)
-    assert here.startswith("no packet arrives through the tunnel from node1, node2; open UDP port 51820 on this host: ")
-    assert why(third, "node1").remedy.startswith("open UDP port 51820 on this host: ")
+    assert re.match(
+        "no packet arrives through the tunnel from node1, node2; .* open UDP port 51820 on this host: ", here
+    )
+    assert "open UDP port 51820 on this host: " in why(third, "node1").remedy
 
     rules(first, "")
     dropping(second, "iifname wgoverlay")  # the tunnel works: WireGuard itself answers

@@ -169,26 +169,21 @@ def find_broken_tunnels(
     """Yield a fault for each way in which tunnels to members of `status` are broken. `port` is that of WireGuard, and
     `open_ports` the command that opens it on this host."""
     tunnels, found = list_tunnels(status), dict[Fault, list[Name]]()  # a member may have failed during the test
+    is_port_open = any(proof.works for name, proof in proofs.items() if name in tunnels and tunnels[name].is_hidden)
+    hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
     for name, proof in proofs.items():
         if proof.refusal and proof.refusal.fault is Fault.PEER_NOT_IN_PEERS:
             continue
         if name in tunnels and proof.refusal:
             yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ")
         elif name in tunnels and not proof.works:
-            fault = _get_hidden_fault(status.node, tunnels[name]) or get_tunnel_fault(proof)
-            found.setdefault(fault, []).append(name)
-    for name in found.pop(Fault.RELAYED_SILENT, ()):
-        yield StatusFault(Fault.RELAYED_SILENT(name=name), examined=name)
+            if status.node.hidden:  # its network, the peer's port and a relay all look the same until they are examined
+                fault = Fault.RELAYED_SILENT if tunnels[name].is_hidden else Fault.TUNNEL_DOWN
+                yield StatusFault(fault(name=name), examined=name)
+            else:
+                found.setdefault(hidden_fault if tunnels[name].is_hidden else get_tunnel_fault(proof), []).append(name)
     for fault, names in found.items():
-        yield StatusFault(fault(names=abbreviate_list(names), port=port, open_ports=open_ports))
-
-
-def _get_hidden_fault(node: OwnNode, peer: ListedPeer) -> Fault | None:
-    """Return the fault of a broken tunnel with a hidden end, which can open it only if the port of the public end is
-    open. Return None for two public ends."""
-    if peer.is_hidden:
-        return Fault.RELAYED_SILENT if node.hidden else Fault.NOTHING_ARRIVES_HERE
-    return Fault.NOTHING_ARRIVES_THERE if node.hidden else None
+        yield StatusFault(fault(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports))
 
 
 def get_tunnel_fault(proof: Proof) -> Fault:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import compress
 from typing import Final
 
 from wesher.agent.source_addr import find_source_address
@@ -44,6 +45,8 @@ MAX_EXAMINED_PEERS: Final = 4
 HEALING_S: Final = 2.0
 """Seconds after which `wesher status --check` looks at a fault again. A start or a restart causes some for a moment."""
 
+_MAX_WITNESSES: Final = 3  # hidden members about which a public one is asked
+
 _DEFAULT_MTU: Final = 1420
 
 
@@ -74,7 +77,7 @@ class TunnelExaminer:
         except CommandError as error:
             errors = [str(error)]
         faults = [*find_faults(self._status), *found]
-        names = [fault.examined for fault in faults if fault.examined is not None][:MAX_EXAMINED_PEERS]
+        names = [*dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)][:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
             causes: dict[Name | None, Diagnosis | None] = dict(
                 zip(names, pool.map(self._find_cause, names), strict=True)
@@ -119,9 +122,24 @@ class TunnelExaminer:
         facts = self._build_facts(ends, tests)
         if tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
             facts = replace(facts, local=self._test_path(tests, facts.far.addr))
+        local = facts.local
+        if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
+            facts = replace(facts, witness=self._find_witness(far))
         if tests is not None and not tests.proof.works and follows_relay and facts.relay and facts.relay != far:
             facts = replace(facts, relay_fault=self._find_relay_fault(facts.relay, far))
         return examine(facts)
+
+    def _find_witness(self, public: Name) -> Name | None:
+        """Return a hidden member that the `public` one reaches right now, which it does through their tunnel."""
+
+        def is_reached(hidden: Name) -> bool:
+            report = send_command(TunnelEnds, {"name": public.raw, "other": hidden.raw}, *self._place).ends[1].tunnel
+            return report is not None and report.is_tcp_open is True
+
+        hidden = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
+        names = [peer.name for peer in sorted(hidden, key=lambda peer: peer.state == "failed")[:_MAX_WITNESSES]]
+        with ThreadPoolExecutor(_MAX_WITNESSES) as pool:
+            return next(compress(names, pool.map(is_reached, names)), None)
 
     def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
         """Return the first fault on the way to `far` through a relay, or None. The two legs are examined without their

@@ -74,6 +74,7 @@ class TunnelFacts:
     far_since_s             seconds since the state of `far` has changed, or None
     relay                   the member through which this node's packets to `far` go, or None
     relay_fault             the first fault on the way through the relay, or None
+    witness                 a hidden member whose tunnel to `far` works while this node's does not, or None
     has_public_member       whether this node knows a live public member
     hosts_refusal           the fault because of which this host has no hosts line for `far`, or None
     rule_in_front           the fault of a routing rule that takes packets away from the tunnels, or None
@@ -91,6 +92,7 @@ class TunnelFacts:
     far_since_s: float | None
     relay: Name | None
     relay_fault: Diagnosis | None = None
+    witness: Name | None = None
     has_public_member: bool
     hosts_refusal: Diagnosis | None
     rule_in_front: Diagnosis | None
@@ -159,7 +161,13 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     )
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the step of the tunnel reports this
         return good(f"{far.addr} answers by TCP and UDP")
-    return broken(fault)
+    return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
+
+
+def _blame_own_network(facts: TunnelFacts) -> Diagnosis:
+    """Return the fault that a witness shows. A hidden member has to open its tunnel, so the far end's port is open."""
+    ports = {"port": facts.gossip_port, "wireguard_port": facts.wireguard_port}
+    return Fault.UDP_BLOCKED(name=facts.far.name, other=facts.witness, **ports)
 
 
 def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
@@ -254,6 +262,8 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
         return good(f"{far.name} answers through the tunnel{through} after {local.proof.answer_ms:.1f} ms")
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
+    if facts.witness and not local.proof.arrives:
+        return broken(_blame_own_network(facts))
     if not local.proof.works and (found := _find_hidden_fault(facts, local.proof)) is not None:
         return broken(found, f"no answer through the relay {facts.relay}: " if found is facts.relay_fault else "")
     if near.state == "failed":

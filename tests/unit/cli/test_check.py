@@ -216,7 +216,7 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
         (
             {"udp": False},
             "warning",
-            "127.0.0.1:{port} answers by TCP, but not by UDP; on 127.0.0.1, open UDP port {port}",
+            "127.0.0.1:{port} answers by TCP, but not by UDP; either end may drop it",
         ),
         (
             {"tcp": False},

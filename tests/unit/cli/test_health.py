@@ -195,8 +195,8 @@ def test_the_former_name_of_a_hidden_machine_is_no_fault():
     assert find_degraded(make_hidden(answer)) == []
 
 
-def test_a_hidden_end_opens_no_port():
-    """It has to open the tunnel itself. So only the port of the other end can be closed, whatever the test shows."""
+def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidence():
+    """The hidden end's network may block UDP just as well."""
     silent = peer(**DESK, endpoint=None, state="suspect", since_s=1.0)
     at_public = read(NodeStatus, status(silent))
     at_hidden = read(NodeStatus, make_hidden(status(peer(name="web"), peer(**LAPTOP, relay="web"), silent)))
@@ -208,13 +208,19 @@ def test_a_hidden_end_opens_no_port():
         return [fault.explain() for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
 
     assert find(at_public) == [
-        "no packet arrives through the tunnel from desk; open UDP port 51820 on this host: open it"
+        "no packet arrives through the tunnel from desk; the cause may be at either end: run `sudo wesher why node-a` "
+        "there, and check that UDP port 51820 is open on this host: open it"
     ]
     assert find(at_hidden) == [
+        "the tunnel to web is down; to find out why, run: sudo wesher why web",
         "no answer comes from laptop through a relay; run `sudo wesher why` with this name",
-        "no packet arrives through the tunnel at web; open UDP port 51820 there; `sudo wesher check` there has the "
-        "command",
     ]
+
+
+def test_a_hidden_member_that_gets_through_shows_that_the_port_is_open():
+    answer = read(NodeStatus, status(peer(**DESK), peer(**LAPTOP)))
+    (found,) = health.find_broken_tunnels(answer, {Name("desk"): Proof(1.0), Name("laptop"): Proof()}, 51820, "open it")
+    assert found.explain().endswith("although other nodes behind NAT get through; run there: sudo wesher why node-a")
 
 
 def test_the_end_that_gets_no_packets_is_named():
@@ -236,8 +242,9 @@ def test_the_end_that_gets_no_packets_is_named():
         "h reports: no tunnel to node-a: more members than --max-peers; choose a higher NUMBER, and restart "
         "wesher with --max-peers NUMBER",
         "no packet arrives through the tunnel at c, d; open UDP port 51820 there; `sudo wesher check` there has the "
-        "command",
-        "no packet arrives through the tunnel from e; open UDP port 51820 on this host: open it",
+        "command; if it is open, check that this host's network allows outbound UDP",
+        "no packet arrives through the tunnel from e; unless the other end's network blocks UDP, open UDP port "
+        "51820 on this host: open it",
         "no answer comes through the tunnel from f; open UDP port 51820 on both hosts; on this one: open it",
     ]
 

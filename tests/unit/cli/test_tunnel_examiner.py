@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
+from tests.unit.cli.test_health import DESK
 from tests.unit.cli.test_tunnel_steps import OUTER, REPORT
 from wesher.check.contact_probe import ContactResult
 from wesher.check.endpoint_probe import EndpointResult
@@ -72,3 +74,9 @@ def test_a_tunnel_that_loops_into_itself_is_named(examine: Examine) -> None:
 def test_relays_that_form_a_cycle_are_examined_once(examine: Examine) -> None:
     answer = status(peer(name="a", relay="b"), peer(name="b", relay="a"))
     assert find_fault(examine(answer, Proof()), "a") is Fault.NO_TUNNEL_ANSWER
+
+
+@pytest.mark.parametrize(("others", "fault"), [((), Fault.UDP_CLOSED), ((peer(**DESK),), Fault.UDP_BLOCKED)])
+def test_this_hosts_network_is_blamed_for_lost_udp_if_another_member_gets_through(examine: Examine, others, fault):
+    examiner = examine(status(peer(name="web"), *others), Proof(), replace(OUTER, is_udp_answered=False))
+    assert find_fault(examiner, "web") is fault
