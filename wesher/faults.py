@@ -327,6 +327,7 @@ class Fault(Enum):
         "check whether it has enough CPU time, and whether its network loses packets")
     SHARED_ADDRESS = ("{names} announce one address, {endpoint}, so others reach only one of them",
         f"if they are different machines, run this version of wesher on each, {_WITHOUT}")
+    NO_HANDSHAKE = "no recent handshake with {names}", "to find out why, run: sudo wesher status --check"
     RENAMED = "{name} failed{since}, and {other} has its address now", f"if the host was renamed, {_FORGET}"
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
     FAILED_TOGETHER = ("{names} failed at the same time{since}",

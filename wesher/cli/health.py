@@ -44,6 +44,10 @@ MIN_SUSPECTED_S: Final = 3.0
 MAX_GAP_S: Final = 30.0
 """The most seconds between the failures of two members that probably have one cause, such as a cut."""
 
+SESSION_LIFETIME_S: Final = 180.0  # WireGuard's Reject-After-Time
+
+FIRST_HANDSHAKE_S: Final = 15.0  # time after a start for the first handshakes, which WireGuard retries every 5 s
+
 _DEFAULT_CLUSTER_PORT: Final = 7946
 
 
@@ -139,16 +143,30 @@ def _leave_out_former_name(status: NodeStatus) -> NodeStatus:
 
 
 def list_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
-    """Return the peers whose tunnels should work. A hidden peer has to open its tunnel to a public node. If it cannot,
-    it is suspected again and again."""
-    unreached = _list_unreached_names(status) | status.names_not_in_peers
+    """Return the peers whose tunnels should work. That includes suspected ones, because a member whose tunnel is down
+    may be suspected again and again, and hidden ones without an endpoint, which they have to supply themselves."""
+    unreached = _list_unreached_names(status) | {one.name for one in status.refused if one.peer_reason}
     return {
         peer.name: peer
         for peer in status.peers
-        if peer.state == "alive" or (peer.state == "suspect" and peer.is_hidden)
-        if peer.endpoint or (peer.is_hidden and not status.node.hidden)
+        if peer.state == "alive" or (peer.state == "suspect" and (peer.is_hidden or _find_silence(peer) is None))
+        if peer.endpoint or peer.is_hidden
         if peer.name not in unreached and not is_unused_by_choice(peer)
     }
+
+
+def list_stale_tunnels(status: NodeStatus) -> list[Name]:
+    """Return the peers whose tunnels are evidently down, without sending a packet. A hidden node keeps its tunnels to
+    the public ones busy, so these always have a recent handshake. Any other tunnel may simply be idle."""
+
+    def is_stale(peer: ListedPeer) -> bool:
+        if peer.last_handshake_s is not None:
+            return peer.last_handshake_s > SESSION_LIFETIME_S
+        # The member's own age says nothing: without a tunnel, it is suspected and alive again every few seconds.
+        return status.node.uptime_s >= FIRST_HANDSHAKE_S
+
+    kept_open = (peer for peer in list_tunnels(status).values() if peer.is_hidden != status.node.hidden)
+    return [peer.name for peer in kept_open if is_stale(peer)]
 
 
 def is_unused_by_choice(peer: ListedPeer) -> bool:

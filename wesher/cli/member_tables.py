@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from wesher.cli.answers import ListedMember, ListedNetwork, ListedPeer, ListedRoute, MemberList, NodeStatus
-from wesher.cli.health import is_peer_degraded, is_unused_by_choice
+from wesher.cli.health import is_peer_degraded, is_unused_by_choice, list_stale_tunnels
 from wesher.cli.output import (
     Colour,
     Line,
@@ -22,6 +22,7 @@ from wesher.cli.output import (
     format_table,
     shorten,
 )
+from wesher.faults import Fault
 from wesher.text import Name, abbreviate_list
 
 _STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "RX", "TX", "RTT")
@@ -66,7 +67,8 @@ def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[
         f"cluster of {cluster.size}: {cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, "
         f"{cluster.left} left"
     )
-    for problem in status.problems:
+    stale = list_stale_tunnels(status)
+    for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
         yield from colour_lines(fold(_split_text(f"problem: {problem}"), max_width), Colour.WRONG)
     for text in _describe_refusals(status, max_names=None if max_width is None else 8):
         yield from colour_lines(fold(_split_text(text), max_width), Colour.WRONG)

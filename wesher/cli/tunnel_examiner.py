@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import compress
@@ -29,8 +29,8 @@ from wesher.cli.health import (
     list_tunnels,
 )
 from wesher.cli.own_certificate import complete_remedies
-from wesher.cli.tunnel_proof import prove_tunnels
-from wesher.cli.tunnel_steps import LocalTests, Step, TunnelFacts, broken, examine, find_cause, is_ignoring
+from wesher.cli.tunnel_proof import Proof, prove_tunnels
+from wesher.cli.tunnel_steps import LocalTests, Step, StepState, TunnelFacts, broken, examine, find_cause, is_ignoring
 from wesher.faults import Diagnosis, Fault
 from wesher.launcher.privileges.credentials import Credentials
 from wesher.launcher.wireguard.routing_rules import find_rules_in_front
@@ -58,6 +58,7 @@ class TunnelExaminer:
     def __init__(self, runtime_dir: str, interface: str, status: NodeStatus | None = None) -> None:
         self._place = runtime_dir, interface
         self._status = complete_remedies(status or send_query(NodeStatus, *self._place), interface)
+        self._proofs: Mapping[Name, Proof] = {}  # of `explain_status`, so that no tunnel is waited for twice
         self.own_name = self._status.node.name
 
     def explain_status(self) -> list[str]:
@@ -70,7 +71,7 @@ class TunnelExaminer:
             self._query_status()
         errors, found = [], [*self._find_rules_in_front()]
         try:
-            proofs = prove_tunnels(list_tunnels(self._status).values(), *self._place)
+            self._proofs = proofs = prove_tunnels(list_tunnels(self._status).values(), *self._place)
             if not all(proof.works for proof in proofs.values()):
                 self._query_status()  # a member may have failed meanwhile
                 found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._get_open_command())
@@ -79,26 +80,23 @@ class TunnelExaminer:
         faults = [*find_faults(self._status), *found]
         names = [*dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)][:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
-            causes: dict[Name | None, Diagnosis | None] = dict(
-                zip(names, pool.map(self._find_cause, names), strict=True)
-            )
-        explained = [(fault, causes.get(fault.examined)) for fault in faults]
+            steps: dict[Name | None, Mapping[str, Step]] = dict(zip(names, pool.map(self._examine, names), strict=True))
+        explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
         return errors + [
-            fault.explain(cause)
-            for fault, cause in explained
-            # The reason for this fault is among the broken tunnels. If there is no reason, the tunnels work again.
-            if fault.fault.fault is not Fault.TUNNELS_SILENT or (cause is not None and not found)
-            if not is_choice(self._status, fault.examined, cause)
+            fault.explain(find_cause(chain))
+            for fault, chain in explained
+            if not _is_obsolete(fault.fault.fault, chain, has_broken_tunnels=bool(found))
+            if not is_choice(self._status, fault.examined, find_cause(chain))
         ]
 
     def _query_status(self) -> None:
         self._status = complete_remedies(send_query(NodeStatus, *self._place), self._place[1])
 
-    def _find_cause(self, name: Name) -> Diagnosis | None:
+    def _examine(self, name: Name) -> Mapping[str, Step]:
         try:
-            return find_cause(self.examine_tunnel(self.own_name, name))
+            return self.examine_tunnel(self.own_name, name)
         except UserError:  # for example because the program ping is missing
-            return None
+            return {}
 
     def find_peer(self, name: Name) -> ListedPeer | None:
         """Return the peer `name` in the status, or None."""
@@ -157,13 +155,13 @@ class TunnelExaminer:
     def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
         """Test the tunnel to a peer. This takes some seconds if the peer does not answer."""
         overlay, mtu = peer.overlay_addr, self._read_mtu()
-        with ThreadPoolExecutor(3) as pool:
-            proofs = pool.submit(prove_tunnels, [peer], *self._place)
+        with ThreadPoolExecutor(2) as pool:
             through = [pool.submit(measure_round_trip, overlay, size) for size in (None, mtu)] if overlay else []
+            proofs = self._proofs if peer.name in self._proofs else prove_tunnels([peer], *self._place)
             tunnel_ms, full_size_ms = [answer.result() for answer in through] or (None, None)
             return LocalTests(
                 route_source=find_source_address(overlay) if overlay else None,
-                proof=proofs.result()[peer.name],
+                proof=proofs[peer.name],
                 tunnel_ms=tunnel_ms,
                 full_size_ms=full_size_ms,
                 named_addr=resolve(peer.name.raw),
@@ -263,6 +261,14 @@ class TunnelExaminer:
     def _get_open_command(self) -> str:
         is_ipv6 = self._status.node.gossip_addr.ip.version == 6
         return suggest_commands(*self._read_ports(), lambda: is_ipv6)
+
+
+def _is_obsolete(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
+    """Return whether the tests supersede a fault. The agent infers two from past suspicions, so they outlast their
+    cause."""
+    if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
+        return has_broken_tunnels or find_cause(steps) is None
+    return fault is Fault.NOT_REACHED and "way back" in steps and steps["way back"].state is StepState.GOOD
 
 
 def resolve(name: str) -> str | None:

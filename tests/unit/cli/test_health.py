@@ -201,7 +201,7 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
     at_public = read(NodeStatus, status(silent))
     at_hidden = read(NodeStatus, make_hidden(status(peer(name="web"), peer(**LAPTOP, relay="web"), silent)))
     assert [*health.list_tunnels(at_public)] == [Name("desk")]
-    assert [*health.list_tunnels(at_hidden)] == [Name("web"), Name("laptop")]
+    assert [*health.list_tunnels(at_hidden)] == [Name("web"), Name("laptop"), Name("desk")]
 
     def find(answer: NodeStatus) -> list[str]:
         proofs = {peer.name: Proof(None, True, False) for peer in answer.peers}
@@ -214,6 +214,7 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
     assert find(at_hidden) == [
         "the tunnel to web is down; to find out why, run: sudo wesher why web",
         "no answer comes from laptop through a relay; run `sudo wesher why` with this name",
+        "no answer comes from desk through a relay; run `sudo wesher why` with this name",
     ]
 
 

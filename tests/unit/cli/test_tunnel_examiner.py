@@ -6,17 +6,19 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from ipaddress import ip_address
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from tests.unit.cli.shown import read
+from tests.unit.cli.shown import read, show
 from tests.unit.cli.status_answers import peer, status
-from tests.unit.cli.test_health import DESK
+from tests.unit.cli.test_health import DESK, make_hidden
 from tests.unit.cli.test_tunnel_steps import OUTER, REPORT
 from wesher.check.contact_probe import ContactResult
 from wesher.check.endpoint_probe import EndpointResult
 from wesher.cli import tunnel_examiner
 from wesher.cli.answers import End, ListedPeer, NodeStatus, TunnelEnds
+from wesher.cli.member_tables import format_status
 from wesher.cli.tunnel_examiner import TunnelExaminer
 from wesher.cli.tunnel_proof import Proof
 from wesher.cli.tunnel_steps import find_cause
@@ -80,3 +82,39 @@ def test_relays_that_form_a_cycle_are_examined_once(examine: Examine) -> None:
 def test_this_hosts_network_is_blamed_for_lost_udp_if_another_member_gets_through(examine: Examine, others, fault):
     examiner = examine(status(peer(name="web"), *others), Proof(), replace(OUTER, is_udp_answered=False))
     assert find_fault(examiner, "web") is fault
+
+
+@pytest.mark.parametrize("is_hidden", [False, True], ids=["public", "hidden"])
+@pytest.mark.parametrize("other", [{"name": "desk"}, DESK, DESK | {"endpoint": None}], ids=["public", "hidden", "new"])
+@pytest.mark.parametrize("state", ["alive", "suspect"])
+def test_a_live_member_is_reported_exactly_if_its_tunnel_is_down(examine: Examine, is_hidden, other, state):
+    answer = status(peer(**other, state=state, since_s=1.0), peer(name="web", gossip_addr="192.0.2.3:7946"))
+    answer = make_hidden(answer) if is_hidden else answer
+    assert "desk" in "".join(examine(answer, Proof()).explain_status())
+    assert examine(answer, Proof(1.0)).explain_status() == []
+
+
+def test_the_check_waits_for_a_dead_tunnel_only_once(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each test of a dead tunnel takes seconds, and monitoring has a timeout."""
+    examiner = examine(make_hidden(status(peer(name="web"), peer(**DESK, relay="web"))), Proof())
+    prove = Mock(wraps=vars(tunnel_examiner)["prove_tunnels"])
+    monkeypatch.setattr(tunnel_examiner, "prove_tunnels", prove)
+    assert (len(examiner.explain_status()), prove.call_count) == (2, 1)
+
+
+def test_a_node_that_is_reached_again_does_not_report_past_suspicions(examine: Examine) -> None:
+    assert examine(status(peer(), problems=("NOT_REACHED 192.0.2.1:7946",)), Proof(1.0)).explain_status() == []
+
+
+@pytest.mark.parametrize(
+    ("other", "is_shown"),
+    [
+        (peer(**DESK, endpoint=None, last_handshake_s=None), True),
+        (peer(**DESK, last_handshake_s=200), True),
+        (peer(**DESK, last_handshake_s=130), False),
+        (peer(**DESK, endpoint=None, last_handshake_s=None, since_s=0.5), True),  # has just refuted a suspicion
+        (peer(name="desk", last_handshake_s=5000), False),  # idle
+    ],
+)
+def test_plain_status_shows_a_dead_tunnel_to_a_live_hidden_member(other, is_shown):
+    assert ("problem: no recent handshake with desk;" in "".join(show(format_status, status(other)))) == is_shown
