@@ -263,7 +263,7 @@ class Fault(Enum):
     NOT_WESHER = ("{endpoint} accepts connections, but no wesher answers there",
         "the cause is unknown: a captive portal or proxy may intercept this host's connections, another program may "
         "have the port, or wesher may be stuck")
-    NOT_RUNNING = "no program listens on {endpoint}", _START
+    NOT_RUNNING = "no program listens on {endpoint}, or a firewall rejects the connection", _START
     NO_WAY = "this host has no way to {endpoint} ({error})", "connect it to a network that leads there"
     HOST_SILENT = ("{endpoint} does not answer at all ({error})",
         "check that the machine {name} runs, that it still has this address, and that no firewall drops the packets")

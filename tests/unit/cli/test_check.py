@@ -191,7 +191,7 @@ def test_each_contact_is_resolved_and_tried(get_findings):
         assert get_findings("join", "--join", f"127.0.0.1:{port}") == [("ok", text)]
     warnings = get_findings("join", "--join", f"127.0.0.1:{port},a..b")
     assert [level for level, _ in warnings] == ["warning", "warning"]
-    assert warnings[0][1].startswith(f"127.0.0.1: no program listens on 127.0.0.1:{port}; ")
+    assert warnings[0][1].startswith(f"127.0.0.1: no program listens on 127.0.0.1:{port}, or a firewall ")
     assert warnings[1][1].startswith("a..b: ")
 
 
