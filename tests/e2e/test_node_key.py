@@ -177,7 +177,8 @@ def test_a_file_that_cannot_be_read_is_never_replaced(node: Node, reason: str, p
     node.run("sh", "-c", PREPARE)
     if program is HELPER:
         start_wireguard(node)
-    expected = f"node key {KEY} cannot be read: {reason}; correct that, or remove it and have the new key approved"
+    fix = "restore it, or move it away and have a new key approved" if "base64" in reason else "correct that"
+    expected = f"node key {KEY} cannot be read: {reason}; {fix}"
 
     assert refusal(node, *program, *OWNED) == (1, expected)
     assert check(node, *program[1:], *OWNED).of("error")["node key"] == expected

@@ -196,7 +196,7 @@ def _open_existing_directory(path: str, agent: Credentials, is_ours: Callable[[s
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError as error:
         reason = explain_open_error(error, path)
-        raise LaunchError(f"directory {path} cannot be used: {reason}; remove it, or give another") from None
+        raise LaunchError(f"directory {path} cannot be used: {reason}; correct that, or give another") from None
     owner = os.fstat(fd).st_uid
     if owner not in (0, agent.uid) or (owner == 0 and not all(map(is_ours, os.listdir(fd)))):
         raise LaunchError(

@@ -74,9 +74,10 @@ def read_node_key(path: str, helper: Credentials) -> bytes | None:
         return None
     except (OSError, ValueError) as error:
         reason = _explain_open_error(error, path, helper) if isinstance(error, OSError) else str(error)
-        raise LaunchError(
-            f"node key {path} cannot be read: {reason}; correct that, or remove it and have the new key approved"
-        ) from None
+        # A key that merely can't be opened is still the one that the owner has approved.
+        is_damaged = isinstance(error, ValueError)
+        fix = "restore it, or move it away and have a new key approved" if is_damaged else "correct that"
+        raise LaunchError(f"node key {path} cannot be read: {reason}; {fix}") from None
 
 
 def _explain_open_error(error: OSError, path: str, helper: Credentials) -> str:
