@@ -10,6 +10,7 @@ modules, in the order from a request's bytes to the kernel:
     tunnels                                 makes this host match the wanted peers
     wireguard_kernel, wireguard_userspace   peers
     link, host_networks, netlink            address and routes, and the networks of this host
+    blocked_record                          the blocked addresses, on disk for the next boot
     hosts                                   names
     lifetime                                when the helper ends, and whether closed addresses open then
     server, service_manager, log            the main loop

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, NoReturn
 
 from privhelper import log as logs
+from privhelper.blocked_record import BlockedRecord
 from privhelper.configuration import CONFIGURATION_FD, Configuration
 from privhelper.host_networks import Changes
 from privhelper.hosts import HostsFile
@@ -57,6 +58,7 @@ def _build(start: Configuration) -> Server:
     if pinned.owners:
         import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no import
     hosts, store = start.descriptors.pop("hosts", None), start.descriptors.pop("revoked", -1)
+    record = BlockedRecord(start.descriptors.pop("blocked")) if "blocked" in start.descriptors else None
     sockets = {name: socket.socket(fileno=number) for name, number in start.descriptors.items()}
     routing = Netlink(sockets["routing"])
     changes = Changes(sockets["changes"], routing, pinned.overlay_net, start.link)
@@ -67,7 +69,7 @@ def _build(start: Configuration) -> Server:
     tunnels = Tunnels(pinned, key, device, link, file, time.monotonic, start.revoked, lambda new: os.write(store, new))
     manager, agent, listener = ServiceManager(os.environ), sockets.get("agent"), sockets.get("listener")
     rules = start.agent_uid, start.linger, start.has_next
-    return Server(tunnels, manager, catch_signals(), changes, process, agent, listener, *rules)
+    return Server(tunnels, manager, catch_signals(), changes, process, agent, listener, *rules, record=record)
 
 
 def _serve(server: Server) -> int:

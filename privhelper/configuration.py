@@ -28,7 +28,7 @@ class Configuration:
     """`routing` and `changes`: netlink, for requests and for notifications. `wireguard`: generic netlink, or the
     connection to wireguard-go. `agent`: the connection to the agent that the launcher started; without it `listener`,
     to which agents connect. `hosts`: the hosts file, if it is managed. `revoked`: with an owner, the file of revoked
-    keys."""
+    keys. `blocked`: the record of blocked addresses, if it could be opened."""
     revoked: frozenset[bytes]  # the public keys in that file
     agent_uid: int
     linger: float  # seconds for which all tunnels stay active without an agent

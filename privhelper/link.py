@@ -98,6 +98,10 @@ class Link:
         """The addresses with a closing route, in the order in which they were closed."""
         return self._closed.keys()
 
+    def block(self, destinations: Collection[Address | Network]) -> None:
+        """Restore closing routes at a start, behind any tunnel route that is there. This needs no link."""
+        self._do(host.NEW_ROUTE, destinations, self._closing_route, CREATE | APPEND)
+
     def open(self, addresses: Iterable[Address]) -> None:
         """Remove the closing routes of `addresses`, which must have no tunnel. This host's other routes then decide."""
         self._do(host.DELETE_ROUTE, self._closed.keys() & addresses, self._closing_route, note=self._closed.pop)
@@ -129,18 +133,24 @@ class Link:
         changed = [what for what, is_ours in settings.items() if not is_ours]
         if changed:
             self._set(attribute(host.IFLA_ALIAS, host.ALIAS.encode()) + attribute(host.IFLA_MTU, u32(mtu)), _UP)
+        if self.place_rule() and self._address is not None:  # without an address, this is the first start
+            changed.append("routing rule")
+        for route in (self._closing_route, self._tunnel_route):
+            self._do(host.NEW_ROUTE, self.pinned.accepted_networks, route, CREATE)
+        return changed + self._compare()
+
+    def place_rule(self) -> bool:
+        """Put the routing rule in front of those of other programs. Return whether it was missing there."""
         rule, instance = self._rule(self.pinned.overlay_net), u32(host.instance_number(self.pinned.interface))
         rules = self.routing.read(GET_RULE, rule, lambda body: (attributes(body, host.ROUTE.size), body))
         own = {found.get(host.RTA_PRIORITY): body for found, body in rules if found.get(SUPPRESS_IFGROUP) == instance}
         others = b"".join(found.get(host.RTA_PRIORITY, b"") for found, _ in rules if SUPPRESS_IFGROUP not in found)
         number = u32(max(_LOWEST_PRIORITY, min([RULE_PRIORITY + 1, *memoryview(others).cast("I")]) - 1))
-        if own.pop(number, None) is None:
+        is_missing = own.pop(number, None) is None
+        if is_missing:
             self.routing.change(_SET_RULE, rule + attribute(host.RTA_PRIORITY, number), CREATE)
-            changed += ["routing rule"] * (self._address is not None)  # else this is its first start
         self._do(DELETE_RULE, own.values(), bytes)
-        for route in (self._closing_route, self._tunnel_route):
-            self._do(host.NEW_ROUTE, self.pinned.accepted_networks, route, CREATE)
-        return changed + self._compare()
+        return is_missing
 
     def _compare(self) -> list[str]:
         """Return what others have changed about address and routes, and repair the closing routes. Without a new

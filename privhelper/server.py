@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from privhelper.blocked_record import BlockedRecord
 from privhelper.host_networks import Changes
 from privhelper.lifetime import NEVER, Cause, Lifetime
 from privhelper.monitor import Monitor, Phase
@@ -90,6 +91,7 @@ class Server:
     agent_uid: int = -1
     linger: float = 0.0
     has_next: bool = False
+    record: BlockedRecord | None = None
 
     def __post_init__(self) -> None:
         self.monitor = Monitor(self.tunnels)
@@ -100,6 +102,7 @@ class Server:
         self._seen_changes = 0
         self._pause = FIRST_PAUSE
         self._is_replaced = False  # the hosts file, by another one
+        self._is_record_stale = False
         self._found_at = self._repair_from = self._rest_until = 0.0
         self._strangers: set[int] = set()  # refused users, each of which is logged once
 
@@ -187,6 +190,7 @@ class Server:
             return
         if self.monitor.phase is Phase.ENDED:
             self._note(Cause.BYE)
+        self._update_record()  # before the reply, so no name reaches the hosts file ahead of its address
         self._send(reply)
         self._on_change(self.changes)  # the request may have read notifications, which then do not wake this loop
         now = time.monotonic()
@@ -266,10 +270,13 @@ class Server:
         except OSError as error:
             log.log(quietly or logging.ERROR, "cannot repair the network settings: %s", error.strerror)
             found = ["failed"]
+        self._update_record()
         ended = time.monotonic()
         hosts, was_replaced = self.tunnels.hosts, self._is_replaced
         self._is_replaced = hosts is not None and hosts.is_replaced()
-        if hosts is not None and self.has_next and hosts.has_next() and ended > self.lifetime.started + CHECK_EVERY:
+        # It is the agent's next connection that makes the service manager start another helper.
+        may_restart = self.has_next and self.agent is not None and ended > self.lifetime.started + CHECK_EVERY
+        if hosts is not None and may_restart and hosts.has_next():
             log.warning("another file has replaced the hosts file; the next helper opens it, and the tunnels stay up")
             self._note(Cause.RESTART)
         self._rest_until = ended + LOAD * (ended - began)  # no check before this time
@@ -283,6 +290,19 @@ class Server:
         self._due[self._check] = max(look_again_at, self._rest_until)
         if (found or self._is_replaced > was_replaced) and self.monitor.phase not in (Phase.NEW, Phase.ENDED):
             self._send(encode_event(Event.REPAIRED))  # the agent sends all again, and so learns about the hosts file
+
+    def _update_record(self) -> None:
+        """A full disk must not stop the tunnels, so a failure is only logged, once until the next success."""
+        if self.record is None:
+            return
+        try:
+            self.record.update(self.tunnels.link.closed)
+        except OSError as error:
+            if not self._is_record_stale:
+                log.warning("cannot record the blocked addresses for the next boot: %s", error.strerror)
+            self._is_record_stale = True
+        else:
+            self._is_record_stale = False
 
     def _wait_for(self, source: Any, act: Callable[[Any], None]) -> None:
         self._selector.register(source, selectors.EVENT_READ, act)

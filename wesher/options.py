@@ -439,7 +439,8 @@ PINNED_OPTIONS: Final = (
 """The helper gets these options at its own start, so the agent cannot change them."""
 
 KEY_DIR_OPTION: Final = Option("key-dir", "DIR", "/var/lib/wesher-priv", parse_directory, OptionGroup.PROCESSES,
-    "With --owner, keep the node's private WireGuard key in this directory. Only the helper's user may read it.")
+    "Keep the list of blocked addresses and, with --owner, the node's private WireGuard key in this directory. Only "
+    "the helper's user may read it.")
 
 DEFAULT_USERS: Final = "wesher:wesher-priv"
 

@@ -32,6 +32,7 @@ if [ ! -e /run/tun ]; then mknod -m 666 /run/tun c 10 200; mount --bind /run/tun
 install -d -o {HELPER_UID} -g {HELPER_UID} -m 755 /run/wireguard /run/wesher-priv /run/wesher-priv/settings
 install -d -o {AGENT_UID} -g {AGENT_UID} -m 755 /run/wesher
 install -d -o {AGENT_UID} -g {AGENT_UID} -m 700 /var/lib/wesher
+install -d -o {HELPER_UID} -g {HELPER_UID} -m 700 /var/lib/wesher-priv
 """
 
 

@@ -367,6 +367,25 @@ def test_a_restart_opens_no_address(make_pair: Callable[..., Pair], layout: Layo
     assert pair.is_open()
 
 
+def test_a_start_blocks_the_address_of_an_absent_node_again_until_a_leave(
+    make_pair: Callable[..., Pair], layout: Layout
+) -> None:
+    """A stop by hand removes the routes, as a reboot does."""
+    runs: list[Running] = []
+    pair = make_pair(begin=lambda node: runs.append(layout.start(node)))
+    pair.receiver.wesher("leave")
+
+    for has_left in (False, True):
+        runs[-1].signal(signal.SIGTERM)
+        assert runs[-1].wait(10) == 0
+        assert pair.is_open()
+        if has_left:
+            pair.sender.wesher("leave", check=False)
+        runs.append(layout.start(pair.sender))
+        until(lambda: status(pair.sender), 10, "it runs again")
+        assert pair.is_open() if has_left else pair.leads_nowhere()
+
+
 def test_a_new_overlay_net_opens_the_addresses_of_the_former_one(make_pair: Callable[..., Pair]) -> None:
     """The administrator changes the option, and restarts the helper. Other programs can then use the former net."""
     pair = make_pair()

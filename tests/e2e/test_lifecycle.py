@@ -372,7 +372,7 @@ def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[
     start(second)
     until(lambda: status(second), 10, "the other one is up")
     first.run("sh", "-c", PREPARE.partition("install")[0])
-    first.run("install", "-d", "-o", str(ORDINARY_UID), "/var/lib/mine", "/run/mine", "/run/wireguard")
+    first.run("install", "-d", "-o", str(ORDINARY_UID), "/var/lib/keys", "/var/lib/mine", "/run/mine", "/run/wireguard")
     first.run("install", "-d", "-o", str(ORDINARY_UID), "/run/wesher-priv")
     first.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
     first.run("chown", str(ORDINARY_UID), KEY_FILE)
@@ -381,7 +381,7 @@ def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[
     daemon = first.start_program(
         *as_user(ORDINARY_UID, "net_admin"),
         *(wesher_command(), "--cluster-key-file", KEY_FILE, "--join", second.address),
-        *("--state-dir", "/var/lib/mine", "--runtime-dir", "/run/mine"),
+        *("--key-dir", "/var/lib/keys", "--state-dir", "/var/lib/mine", "--runtime-dir", "/run/mine"),
     )
 
     until(lambda: managed_names(second), 10, "it is in the mesh")

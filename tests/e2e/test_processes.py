@@ -39,7 +39,7 @@ pytestmark = pytest.mark.root
 NET_ADMIN = 1 << 12
 CLEAN_ENVIRONMENT = {"PATH", "LANG"}
 
-HELPER_DESCRIPTORS = {"/etc/hosts": 1, "settings file": 1, "unix": 3, "netlink": 2}
+HELPER_DESCRIPTORS = {"/etc/hosts": 1, "settings file": 1, "blocked addresses": 1, "unix": 3, "netlink": 2}
 AGENT_DESCRIPTORS = {"seqpacket": 1, "unix": 3, "udp": 1, "tcp": 1, "epoll": 1, "/proc/self/net/if_inet6": 1}
 
 # The descriptors of each idle process, counted by kind. docs/internals/processes.md explains them. In the lab, the
@@ -96,6 +96,7 @@ def descriptors(pid: int) -> Counter[str]:
         else:
             target = re.sub(r"^/proc/\d+/", "/proc/self/", target)
             target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
+            target = "blocked addresses" if target.endswith(".blocked") else target
             found["epoll" if target == "anon_inode:[eventpoll]" else target] += 1
     return found
 

@@ -31,6 +31,7 @@ KNOWN_LINES: Final = (
     r"ERROR helper: stopping: interface \S+ was deleted",
     r"ERROR helper: stopping: another program changed the key of interface \S+",
     r"(DEBUG|ERROR) helper: (cannot repair the network settings|cannot remove everything): [A-Za-z /-]+",
+    r"WARNING helper: cannot record the blocked addresses for the next boot: [A-Za-z /-]+",
     r"WARNING helper: sandbox without [A-Za-z0-9 ,.()]+",
 )
 _LINE: Final = re.compile(rf"\d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d,\d\d\d ({'|'.join(KNOWN_LINES)})")

@@ -49,13 +49,13 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     leave out lines. Raises NoUnit."""
     name = name.removesuffix(".service")
     settings, helper = _load_settings(name), None
-    words, variables = _read_command(settings, edit)
+    words, variables = read_command(settings, edit)
     users = settings["User"]
     socket = extract_option("--helper-socket", words)[0] or variables.get("WESHER_HELPER_SOCKET")
     if socket:
         base, at, instance = name.partition("@")
         helper = _load_settings(f"{base}-privhelper{at}{instance}")
-        variables = {**_read_command(helper, edit)[1], "WESHER_LISTEN": socket, **variables}
+        variables = {**read_command(helper, edit)[1], "WESHER_LISTEN": socket, **variables}
         users = users and helper["User"] and f"{users}:{helper['User']}"
     if users:
         variables.setdefault("WESHER_USER", users)
@@ -127,7 +127,7 @@ def _call_systemd(*call: str) -> Any:
     return json.loads(answer)["data"][0]
 
 
-def _read_command(settings: _Settings, edit: Callable[[str], str]) -> tuple[list[str], dict[str, str]]:
+def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple[list[str], dict[str, str]]:
     """Return wesher's arguments and environment. Raises NoUnit if the service starts another program."""
     variables = dict(assignment.split("=", 1) for assignment in settings["Environment"])
     for path, is_optional in settings["EnvironmentFiles"]:

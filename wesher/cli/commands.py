@@ -98,24 +98,29 @@ def members(as_json: bool, runtime_dir: str, interface: str) -> None:
 def leave(runtime_dir: str, interface: str) -> None:
     """Leave the mesh and end the daemon.
 
-    The command returns when tunnels, routes and names are removed. The next start of the daemon joins the mesh again.
-    The command needs root or the agent's group. If the leave fails, the exit status is 1.
+    The command returns when tunnels, routes and names are removed. It needs root or the agent's group. If the leave
+    fails, the exit status is 1.
 
-    The members' overlay addresses stay closed, so that no packet for them leaves in clear. If root gives the command,
-    it also stops the helper and opens these addresses, even if no daemon answers.
+    As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
+    addresses. It does both even if no daemon answers.
     """
     addresses = import_module("wesher.launcher.wireguard.closed_addresses")  # only here, because the import takes time
+    next_boot = import_module("wesher.cli.next_boot").NextBoot.read(runtime_dir, interface)
+    failure = None
     try:
         send_command(Left, {}, runtime_dir, interface)
         done = "this node has left the mesh: tunnels, routes and hosts lines are removed, and the daemon ends"
     except KeyboardInterrupt:
         raise click.ClickException("interrupted, but the daemon still leaves the mesh; see its log") from None
     except UserError as error:
-        if not addresses.open_as_root(interface) or not isinstance(error, DaemonNotRunning):
-            raise
+        failure = error
         done = "no daemon answers; the tunnels are removed, and the members' overlay addresses are open again"
-    addresses.open_as_root(interface)
-    click.echo("\n".join([done, *addresses.describe_closed(interface)]))
+    was_enabled = next_boot.disable_service()
+    was_blocked = addresses.open_as_root(interface)
+    next_boot.forget_addresses()
+    if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
+        raise failure
+    click.echo("\n".join([done, *next_boot.describe(), *addresses.describe_closed(interface)]))
 
 
 @click.command()

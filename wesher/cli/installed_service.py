@@ -140,12 +140,10 @@ class InstalledService:
                     replace_settings()
                 except (OSError, StateError):
                     if was_running:
-                        _systemctl("start", "--no-block", self.name)
+                        systemctl("start", "--no-block", self.name)
                     raise
-            if self.unit.helper is not None:
-                _systemctl("try-restart", self.unit.helper["Id"])  # it may have other settings, or another host name
-            _systemctl("enable", "--quiet", self.name)
-            _systemctl("start", "--no-block", self.name)
+            systemctl("enable", "--quiet", self.name)
+            systemctl("start", "--no-block", self.name)
         except OSError as error:
             raise CommandError(
                 f"the settings or the state file cannot be written: {error.strerror}; correct that, and try again"
@@ -154,9 +152,9 @@ class InstalledService:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
 
     def _stop(self) -> bool:
-        """Stop the agent, and return whether it was running. The helper keeps the tunnels."""
+        """Stop the service, and return whether it was running. The nodes' addresses stay blocked."""
         now = read_service(self.name).settings
-        _systemctl("stop", self.name)
+        systemctl("stop", self.name)
         return now["ActiveState"] not in ("inactive", "failed")
 
     def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
@@ -175,10 +173,8 @@ def _get_option_name(variable: str) -> str:
     return "--" + variable.removeprefix("WESHER_").lower().replace("_", "-")
 
 
-def _systemctl(*arguments: str) -> None:
-    try:
-        done = run_program("systemctl", *arguments)
-    except OSError as error:
-        raise CommandError(f"systemctl {arguments[0]} has failed: {error.strerror}") from None
+def systemctl(*arguments: str) -> None:
+    """Raises CommandError if the command fails."""
+    done = run_program("systemctl", *arguments)
     if done.returncode != 0:
-        raise CommandError(f"systemctl {arguments[0]} has failed: {done.stderr.strip()}")
+        raise CommandError(f"systemctl {' '.join(arguments)} has failed: {done.stderr.strip()}")

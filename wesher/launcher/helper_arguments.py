@@ -9,6 +9,7 @@ are ignored, so one file can contain the options of both programs.
 from __future__ import annotations
 
 import argparse
+import hashlib
 import socket
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -28,6 +29,7 @@ from wesher.options import (
     find_unknown_variables,
     unquote_variables,
 )
+from wesher.version import VERSION
 
 _OPTIONS: Final = (*HELPER_OPTIONS, *LOG_OPTIONS)
 
@@ -50,6 +52,11 @@ class HelperArguments:
     key_dir: str
     log_level: str
     log_format: str
+
+    @property
+    def digest(self) -> str:
+        """A fingerprint of the version and all options, by which `wesher service refresh` recognises a change."""
+        return hashlib.sha256(ascii((VERSION, self)).encode("ascii")).hexdigest()
 
 
 def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> HelperArguments:

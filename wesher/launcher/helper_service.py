@@ -86,6 +86,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             user=user,
             link=wireguard,
             node_keys=node_keys,
+            key_dir=arguments.key_dir,
+            digest=arguments.digest,
             hosts_fd=hosts,
             log_fd=os.dup(2),
             log_level=arguments.log_level,

@@ -108,6 +108,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
                 user=plan.helper_user,
                 link=link_setup.set_up_link(plan.pinned, uapi, node_keys.private_key, keep=False),
                 node_keys=node_keys,
+                key_dir=plan.key_dir,
                 hosts_fd=hosts,
                 log_fd=output,
                 log_level=config.log_level,

@@ -233,7 +233,7 @@ def _is_state_file_name(name: str) -> bool:
 
 
 def _is_key_file_name(name: str) -> bool:
-    return name.endswith((".key", ".key.new", ".revoked"))
+    return name.endswith((".key", ".key.new", ".revoked", ".blocked"))
 
 
 def _is_socket_name(name: str) -> bool:

@@ -28,6 +28,7 @@ from wesher.launcher.privileges.seccomp_profiles import HELPER_PROFILE
 from wesher.launcher.processes import signals
 from wesher.launcher.processes.running_helper import publish_settings
 from wesher.launcher.processes.spawn import BASE_ENVIRONMENT, install_fds, open_dev_null, reopen_for_append
+from wesher.launcher.wireguard.blocking import restore_for_helper
 from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.wireguard_link import (
@@ -60,6 +61,7 @@ class HelperConfig:
     user: Credentials
     link: WireGuardLink
     node_keys: NodeKeys
+    key_dir: str
     hosts_fd: int | None
     log_fd: int
     log_level: str
@@ -73,6 +75,7 @@ class HelperConfig:
     child_pids: tuple[int, ...] = ()
     kept_open_fds: tuple[int, ...] = ()
     cluster_port: str = ""
+    digest: str = ""  # of a separate helper's options
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
@@ -97,6 +100,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     open_addresses(routing, config.pinned.interface, kept=config.pinned)
     remove_former_networks(routing, config.pinned, config.link.index)
     attach_loop_filter(routing, config.pinned, config.link.index)
+    record = restore_for_helper(routing, config.pinned, config.key_dir, config.user)
     others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]
     generic = open_generic_netlink() if config.link.uapi is None else None
     opened = {
@@ -107,6 +111,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
         "listener": _get_fileno(config.listener),
         "hosts": config.hosts_fd if config.pinned.etc_hosts else None,
         "revoked": config.node_keys.revoked_fd,
+        "blocked": record,
     }
     given_fds = {name: fd for name, fd in opened.items() if fd is not None}
     first = CONFIGURATION_FD + 1
@@ -163,6 +168,8 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         "overlay-net": pinned.overlay_net,
         "wireguard-port": pinned.wireguard_port,
         "hosts-suffix": pinned.hosts_suffix,
+        "key-dir": config.key_dir,
+        "digest": config.digest,
     }
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)

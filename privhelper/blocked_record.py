@@ -1,0 +1,63 @@
+"""The file that lists the blocked addresses (link.py), so that they can be blocked again after a reboot.
+
+The sandbox doesn't allow replacing a file, so the record is updated in place. Each address has a line of its own,
+padded to a size that divides a disk sector. A power cut may lose the latest change, but can't damage another line.
+"""
+
+import errno
+import os
+from collections.abc import Collection
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+
+LINE_BYTES: Final = 64
+MAX_BYTES: Final = 8 << 20  # 131,072 addresses
+
+
+class BlockedRecord:
+    """The record in the open file `fd`. Methods raise OSError."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        self._offsets: dict[Address, int] = {}
+        self._free: list[int] = []
+        self._seen: set[Address] = set()
+        self._is_dirty = False
+        content = os.pread(fd, MAX_BYTES, 0)
+        self._end = len(content) - len(content) % LINE_BYTES
+        for offset in range(0, self._end, LINE_BYTES):
+            try:
+                self._offsets[ip_address(content[offset : offset + LINE_BYTES].decode("ascii").strip())] = offset
+            except ValueError:
+                self._free.append(offset)
+
+    @property
+    def addresses(self) -> Collection[Address]:
+        return self._offsets.keys()
+
+    def update(self, blocked: Collection[Address]) -> None:
+        """Record `blocked`, and erase the addresses that have been unblocked since an earlier call. Any other address
+        stays, because the caller may not have read the routing table yet. The next call completes one that failed."""
+        current = set(blocked)
+        self._seen |= current
+        for address in (self._seen - current) & self._offsets.keys():
+            self._write("", self._offsets[address])
+            self._free.append(self._offsets.pop(address))
+        self._seen = current
+        for address in current.difference(self._offsets):
+            if not self._free:
+                self._free.append(self._end)
+                self._end += LINE_BYTES
+            self._write(str(address), self._free[-1])
+            self._offsets[address] = self._free.pop()
+        if self._is_dirty:
+            os.fdatasync(self._fd)
+            self._is_dirty = False
+
+    def _write(self, text: str, offset: int) -> None:
+        self._is_dirty = True
+        line = text.ljust(LINE_BYTES - 1).encode("ascii") + b"\n"
+        if offset >= MAX_BYTES or os.pwrite(self._fd, line, offset) < LINE_BYTES:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
