@@ -99,8 +99,8 @@ Version: $1
 Architecture: $(dpkg --print-architecture)
 Maintainer: $maintainer
 Installed-Size: $(find "$2" -type f -printf '%s\n' | awk '{ kib += int(($1 + 1023) / 1024) } END { print kib }')
-Depends: $interpreter, libc6 (>= $libc), libseccomp2, python3-prctl, passwd, systemd
-Recommends: dbus, iputils-ping, nftables, openssh-client, wireguard-tools
+Depends: $interpreter, libc6 (>= $libc), libseccomp2, python3-prctl, passwd, systemd, dbus
+Recommends: iputils-ping, nftables, openssh-client, wireguard-tools
 Suggests: wireguard-go
 Section: net
 Priority: optional

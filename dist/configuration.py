@@ -48,14 +48,10 @@ the command line wins.
 
 After a change, `sudo wesher check --unit wesher` shows whether the service can start with its options.
 
-## Which service to restart
+## Apply a change
 
-An option takes effect when its process starts again. The last column of each table names the process.
-
-| process | command | tunnels of this node |
-|---|---|---|
-| agent | `sudo systemctl restart wesher` | stay up |
-| helper, or both | `sudo systemctl restart wesher-privhelper` | stay up, unless this node's overlay address or WireGuard's port changes |
+Run `sudo systemctl restart wesher`. The tunnels stay up, unless the interface, the overlay address or WireGuard's port \
+changes. In containers, restart the process that the last column of each table names.
 
 The helper gives its options to the agent. If the agent is started with one of them too, both must have the same \
 value.
@@ -99,7 +95,7 @@ DETAILS: Final = {
     "metrics": "See [metrics](metrics.md).",
     "runtime-dir": "The socket is `INTERFACE.sock`.",
     "owner": "See [signed members](owner.md).",
-    "key-dir": "The file is `INTERFACE.key`. If it is lost, an owner must approve the node again.",
+    "key-dir": "The files are `INTERFACE.blocked` and `INTERFACE.key`. If the key is lost, an owner must approve the node again.",
     "log-level": "`warn` reports errors and members that fail. `info` also reports members that join, return or leave.",
     "node-name": f"{_ONLY_HELPER} `wesher` as one command always uses the host name.",
     "listen": _ONLY_HELPER,

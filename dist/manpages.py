@@ -221,7 +221,8 @@ def pages() -> dict[str, str]:
     """Return the manual pages by file name."""
     variable = "Each option is also an environment variable. If both are given, the command line wins."
     every = [".SH OPTIONS", variable]
-    commands = sorted(cli.commands.values(), key=lambda command: command.name or "")
+    documented = [command for command in cli.commands.values() if not command.hidden]
+    commands = sorted(documented, key=lambda command: command.name or "")
     return {
         "wesher.1": page(
             "wesher", [WESHER, COMMANDS], command_rows(commands), every, option_rows(DAEMON_OPTIONS), [WESHER_END]

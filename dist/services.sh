@@ -57,7 +57,7 @@ follow_installed() {
   has_systemd || return 0
   systemctl daemon-reload
   for unit in $(active 'wesher*.service'); do
-    [[ $unit == wesher-wireguard-go* ]] || is_not_ours "$unit" || units+=("$unit")
+    [[ $unit == wesher-wireguard-go* || $unit == wesher-block* ]] || is_not_ours "$unit" || units+=("$unit")
     [[ $unit != wesher-privhelper* ]] ||
       say "$unit is restarted: this node's own tunnels stay up; any traffic that it relays for others pauses briefly"
   done
@@ -75,14 +75,26 @@ end_services() {
   has_systemd || return 0
   mapfile -t helpers < <(active wesher-privhelper.{service,socket} 'wesher-privhelper@*'.{service,socket})
   ((!${#helpers[@]})) || systemctl stop "${helpers[@]}"
-  for unit in $(active wesher.service 'wesher@*.service') $(active 'wesher-wireguard-go*.service' 'wesher-gateway*.service'); do
+  for unit in $(active wesher.service 'wesher@*.service') \
+    $(active 'wesher-wireguard-go*.service' 'wesher-block*.service' 'wesher-gateway*.service'); do
     is_not_ours "$unit" || systemctl stop "$unit"
   done
+  unblock_addresses
   # otherwise systemd would still list a failed service after its removal
   systemctl reset-failed 'wesher-*' 'wesher@*' 2>/dev/null || true
   is_not_ours wesher.service || systemctl reset-failed wesher.service 2>/dev/null || true
   for unit in $(enabled_units); do
     is_not_ours "$unit" || systemctl --quiet disable "$unit"
+  done
+}
+
+# A stop leaves the nodes' addresses blocked. Each mesh has a record of them, named after its interface.
+unblock_addresses() {
+  local record
+  for record in /var/lib/wesher-priv{,-*}/*.blocked; do
+    [[ -e $record ]] || continue
+    WESHER_KEY_DIR=$(dirname "$record") "${prefix:-/usr}/bin/wesher" leave \
+      --interface "$(basename "$record" .blocked)" >/dev/null 2>&1 || true
   done
 }
 

@@ -14,6 +14,7 @@ and serves one agent after the other.
     the link or key is gone     exit 1, the same
 
 **Only STOP opens addresses.** It is a signal, so it comes from an administrator. No request of an agent does this.
+With `has_next`, not even STOP opens them: it may be part of a shutdown, while other services are still sending.
 RESTART is a signal, too, or another file has replaced the hosts file. The next helper takes the closed addresses over,
 and with `has_next` also the link with its key, peers and routes. So no packet is lost.
 """
@@ -40,7 +41,7 @@ class Lifetime:
 
     started: float
     linger: float | None
-    has_next: bool = False  # the service manager starts the next helper at once
+    has_next: bool = False  # a service manager holds the socket, and starts the next helper for the next agent
     has_agent: bool = False
     has_left: bool = False  # the agent has sent BYE, and there will be no other one
     is_stopping: bool = False
@@ -67,7 +68,8 @@ class Lifetime:
             case Cause.RESTART if self.has_next and not (self.has_left or self.is_stopping):
                 return replace(self, end_at=now, hands_over=True, is_stopping=True, has_left=True, reason="")
             case Cause.STOP | Cause.RESTART:
-                stopping = replace(self, is_stopping=True, opens=self.opens or cause is Cause.STOP)
+                opens = self.opens or (cause is Cause.STOP and not self.has_next)
+                stopping = replace(self, is_stopping=True, opens=opens)
                 if self.has_agent and not self.has_left and not self.is_stopping:
                     reason = f"the agent did not stop within {AGENT_WITHIN:.0f} s; the helper disconnects it"
                     return replace(stopping, end_at=now + AGENT_WITHIN, status=1, reason=reason)

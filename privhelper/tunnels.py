@@ -9,7 +9,7 @@ link or its key is gone.
 An address that had a tunnel is closed: it leads through a tunnel or nowhere (link.py). No request of an agent opens
 it. It is opened when
 
-    the administrator stops the helper, or configures a network there
+    the administrator leaves the mesh, stops a helper that was started by hand, or configures a network there
     it had no tunnel for CLOSED_FOR_S
     no packet ever came through its tunnel, and more than --max-peers later ones are closed for the same reason
 

@@ -59,6 +59,10 @@ class AgentConfig:
     """Options of the helper that were given to the agent, too, by name. The helper must have the same values."""
     has_owner: bool = False
     """Whether the mesh has an owner. The agent then needs a library that it must load before it enters its sandbox."""
+    is_service: bool = False
+    """Whether the agent is a service of its own, whose readiness other units may be waiting for."""
+    no_address_error: str = ""
+    """If set, the network didn't come up. The agent only sets the overlay address, and exits with this error."""
     routes: tuple[Route, ...] = ()
     """The networks behind this node."""
     socket_count: int = 2

@@ -458,9 +458,7 @@ def _write_step(step: str) -> str:
         return f"{by_hand} with {options}" if options else by_hand
     if action == "wireguard-go":
         return f"run `sudo systemctl enable --now wesher-wireguard-go{at}{instance}`"
-    # A start of the agent starts the helper. A restart of the helper does not start an agent that has ended.
-    services = [f"{name}{at}{instance}" for name in dict.fromkeys((base, base.removesuffix("-privhelper")))]
-    command = f"run `sudo systemctl {action} {' '.join(services[-1:] if action == 'start' else services)}`"
+    command = f"run `sudo systemctl {action} {base.removesuffix('-privhelper')}{at}{instance}`"
     found = re.findall(r"--(\S+)(?: (?!--)(\S+))?", options)
     settings = " and ".join(f"WESHER_{option.upper().replace('-', '_')}={value or 1}" for option, value in found)
     return f"write {settings} into /etc/default/wesher{at and '-'}{instance} and {command}" if options else command

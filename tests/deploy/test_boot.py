@@ -1,8 +1,9 @@
-"""A machine that boots. Its services start before it has an address, and before names can be resolved."""
+"""A machine that boots and shuts down. Its services start before it has an address, and before names resolve."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,60 @@ ip link set docker0 up
 """
 
 
+# Like sshd with ListenAddress, it fails without the overlay address.
+SERVER = """
+[Unit]
+After=wesher.service
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -c 'ip -4 address show dev wgoverlay | grep -q inet'
+[Install]
+WantedBy=multi-user.target
+"""
+
+# The link comes up only when wesher is already waiting for it.
+LATE_LINK = f"""
+[Service]
+ExecStart=sh -c 'until journalctl -b -u wesher | grep -q "for the network"; do sleep 0.1; done; \
+  until ip address add {ADDRESS}/24 dev host0; do sleep 0.1; done; ip link set host0 up'
+[Install]
+WantedBy=multi-user.target
+"""
+
+# It stands for the network's configuration, and notes what is blocked when that comes up and when it goes down.
+WITNESS = """
+[Unit]
+DefaultDependencies=no
+After=network-pre.target local-fs.target
+Wants=network.target
+Before=network.target shutdown.target
+Conflicts=shutdown.target
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -c 'ip route show type unreachable >/var/log/blocked-at-boot'
+ExecStop=sh -c 'ip route show type unreachable >/var/log/blocked-at-shutdown'
+[Install]
+WantedBy=multi-user.target
+"""
+
+# It needs another node by name when it starts, and for a while when it stops.
+CLIENT = """
+[Unit]
+After=wesher.service
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -c 'ping -c1 -w30 {name} && touch /var/log/reached-at-boot'
+ExecStop=sh -c 'ping -c3 -w30 {name} && touch /var/log/reached-at-shutdown'
+[Install]
+WantedBy=multi-user.target
+"""
+
+SUBNET = "172.20.7.0/24"
+
+
 def plug_in(machine: Machine, lan: Lab, port: str) -> None:
     """Connect the machine to the network, and give it an address."""
     lan.lan.ip(f"link add name {port} type veth peer name host0 netns {machine.pid}", f"link set {port} master lan up")
@@ -85,17 +140,20 @@ def test_a_machine_joins_the_mesh_after_each_boot(
         machine.write("/etc/default/wesher", "WESHER_JOIN=member.example\n")
         machine.write("/etc/credstore/wesher.cluster-key", CLUSTER_KEY_TEXT, "600")
         machine.run_ok("systemctl", "enable", "wesher-wireguard-go", "wesher")
+        machine.write("/etc/systemd/system/server.service", SERVER)
+        machine.run_ok("systemctl", "enable", "server")
         there = machine.layer()
 
     with factory.machine(releases, there) as machine:
         until(lambda: "this host has no address" in machine.journal(), 10, "it has no address, and says so")
+        assert machine.run("systemctl", "is-active", "server").out == "active\n"
         plug_in(machine, lan, "port100")
         until(lambda: "could not resolve" in machine.journal() or "could not join" in machine.journal(), 20, "nor name")
         machine.run_ok("sh", "-c", f"echo '{member.address} member.example' >> /etc/hosts")
         await_mesh(machine, member, "the first boot")
         key = public_key(machine)
-        there = machine.layer()
         lan.lan.ip("link set port100 nomaster")
+        there = machine.layer()
 
     with factory.machine(releases, there) as machine:
         plug_in(machine, lan, "port101")
@@ -104,3 +162,73 @@ def test_a_machine_joins_the_mesh_after_each_boot(
         assert machine.run_ok("sh", "-c", "grep -c 'managed automatically' /etc/hosts").strip() == "1"
         machine.run("systemctl", "stop", AGENT, HELPER)
         until(lambda: states(member)["node1"] == "left", 10, "what is switched off in order has left")
+
+
+def join(machine: Machine, lan: Lab, member: Node) -> str:
+    """Make the machine a node that accepts SUBNET, and return the other node's overlay address."""
+    plug_in(machine, lan, "port100")
+    machine.write("/etc/default/wesher", f"WESHER_JOIN={member.address}\nWESHER_ACCEPT_ROUTES={SUBNET}\n")
+    machine.write("/etc/credstore/wesher.cluster-key", CLUSTER_KEY_TEXT, "600")
+    machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go", "wesher")
+    await_mesh(machine, member, "it has joined")
+    return str(status(machine)["peers"][0]["overlay_addr"])
+
+
+@contextmanager
+def boot(factory: MachineFactory, releases: Path, disk: Layers, lan: Lab, port: str) -> Iterator[Machine]:
+    """Boot from `disk`, with a cable whose link is still down."""
+
+    def connect(pid: int) -> None:
+        lan.lan.ip(f"link add name {port} type veth peer name host0 netns {pid}", f"link set {port} master lan up")
+
+    machine = Machine(factory.directory(port), disk, releases, on_start=connect)
+    try:
+        yield machine
+    finally:
+        machine.kill()
+
+
+@pytest.mark.parametrize("end", ["power-cut", "shutdown"])
+def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered_after_it(
+    factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node, end: str
+) -> None:
+    units = {"late-link": LATE_LINK, "witness": WITNESS, "client": CLIENT.format(name=member.name)}
+    with factory.machine(releases, layers(SCRIPT)) as machine:
+        address = join(machine, lan, member)
+        for name, text in units.items():
+            machine.write(f"/etc/systemd/system/{name}.service", text)
+        machine.run_ok("systemctl", "enable", *units)
+        if end == "shutdown":
+            machine.shut_down()
+        else:
+            lan.lan.ip("link set port100 nomaster")
+    with boot(factory, releases, (machine.written_files, *machine.layers), lan, end) as machine:
+        assert "ordering cycle" not in machine.run_ok("journalctl", "--boot")
+        machine.shut_down()
+
+    notes = machine.written_files / "var/log"
+    for moment in ("boot", "shutdown"):
+        assert {line.split()[1] for line in (notes / f"blocked-at-{moment}").read_text().splitlines()} == {
+            address,
+            SUBNET,
+        }
+        assert (notes / f"reached-at-{moment}").exists()
+    until(lambda: states(member)["node1"] == "left", 10, "the shutdown was announced")
+
+
+def test_a_leave_outlasts_the_next_boot(
+    factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
+) -> None:
+    with factory.machine(releases, layers(SCRIPT)) as machine:
+        join(machine, lan, member)
+        assert "sudo systemctl enable --now wesher" in machine.run_ok("wesher", "leave")
+        assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
+        assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked") == ""
+        disk = machine.layer()
+
+    with factory.machine(releases, disk) as machine:
+        assert machine.run("systemctl", "is-active", AGENT, HELPER).out.split() == ["inactive", "inactive"]
+        assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
+        plug_in(machine, lan, "port101")
+        machine.run_ok("systemctl", "enable", "--now", "wesher")
+        await_mesh(machine, member, "the printed command rejoins")

@@ -221,7 +221,15 @@ def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> No
             with stopped(pid) as process:
                 assert process.call("openat", -100, b"/usr/bin/env\0", os.O_RDONLY, 0) == -13  # landlock: EACCES
     assert descriptors(main_pid(HELPER)) == Counter(
-        {"/dev/null": 2, "seqpacket": 2, "/etc/hosts": 1, "settings file": 1, "unix": 4, "netlink": 3}
+        {
+            "/dev/null": 2,
+            "seqpacket": 2,
+            "/etc/hosts": 1,
+            "settings file": 1,
+            "blocked addresses": 1,
+            "unix": 4,
+            "netlink": 3,
+        }
     )
 
 
@@ -248,8 +256,8 @@ def test_stopping_the_helper_leaves_the_mesh_and_removes_everything(peer: Node) 
 
 
 @pytest.mark.guards("F-86")
-def test_only_a_stop_of_the_helper_opens_addresses(peer: Node) -> None:
-    """A restart leaves each address closed, also for the moment without a helper."""
+def test_only_a_leave_unblocks_addresses(peer: Node) -> None:
+    """They stay blocked through a restart, even for the moment without a helper, and after a stop."""
     address = managed_names_here()[peer.name]
     monitor = services.start_program("ip", "-o", "monitor", "route")
     key = public_key()
@@ -259,9 +267,10 @@ def test_only_a_stop_of_the_helper_opens_addresses(peer: Node) -> None:
     await_mesh(peer)
 
     assert public_key() == key
-    assert "Deleted unreachable" not in monitor.stdout_text()
     run("systemctl", "stop", HELPER)
     assert get_property(HELPER, "Result") == "success"
+    assert "Deleted unreachable" not in monitor.stdout_text()
+    services.wesher("leave")
     until(lambda: f"Deleted unreachable {address}" in monitor.stdout_text(), 10, "the address is open")
     monitor.kill()
 
@@ -276,7 +285,7 @@ def test_the_units_keep_the_node_key_of_a_mesh_with_an_owner(peer: Node) -> None
     """With the first owner, the key of the link becomes the node key, and no ping is lost. The key outlasts a stop."""
     key, pinging = public_key(), Pinging(services.start_program, peer.name, every=0.2)
     services.configure(join=peer.address, bind_addr=services.ADDRESS, owner=Owner().option, unsigned="all")
-    run("systemctl", "restart", HELPER)
+    run("systemctl", "restart", AGENT)
     until(lambda: services.status()["cluster"]["alive"] == 2, 20, "in the mesh with an owner")
     assert (key, set()) == (public_key(), pinging.losses())
     file = Path("/var/lib/wesher-priv/wgoverlay.key")

@@ -5,8 +5,8 @@ next agent finds the tunnels as they were.
 
     asked to stop by               `wesher` with its own helper      the helper is a separate service
     the helper, which ends too     leave the mesh, then send BYE     the same
-    `wesher leave`                 the same                          the same
-    a signal to the agent          the same                          detach, but leave if the helper ends within 1 s
+    `wesher leave`, or SIGUSR1     the same                          the same
+    SIGTERM or SIGINT              the same                          detach, but leave if the helper ends within 1 s
 """
 
 from __future__ import annotations
@@ -93,7 +93,12 @@ from wesher.wire.extensions import AddressRequest, HandshakeRequest, KeyRequest,
 from wesher.wire.keyring import Keyring
 
 HELPER_STOP_TIMEOUT_S: Final = 1.0
-"""Seconds in which the helper can report that it is being stopped too. A shutdown sends a signal to both at once."""
+"""Seconds in which the helper can report that it is being stopped too. Container engines signal both at once."""
+
+JOIN_TIMEOUT_S: Final = 10.0
+"""How long a service delays its readiness for the first tunnel. The other nodes may all be down."""
+
+_JOIN_POLL_INTERVAL_S: Final = 0.05
 
 _NO_SUCH_PART: Final = 0xFFFF
 
@@ -360,6 +365,8 @@ class Agent:
         """Report to the service manager that the node is ready. If a watchdog would restart the service, report to it
         that the agent is alive, as long as gossip's timer runs. If the helper is the service, it reports that."""
         await self._peer_sync.synced.wait()
+        if self._config.is_service and not self._local_node.session.active_peers:
+            await self._wait_for_first_tunnel()
         self._service_manager.ready("in the mesh")
         while self._config.watchdog_interval:
             await self._gossip.wait_for_timer()
@@ -367,6 +374,15 @@ class Agent:
             if not self._config.has_separate_helper:
                 await self._helper.ask(GetActivePeers(_NO_SUCH_PART))  # a request with an empty answer
             await asyncio.sleep(self._config.watchdog_interval / 4)
+
+    async def _wait_for_first_tunnel(self) -> None:
+        """Return once a live member has its tunnel and its name, which units after wesher.service rely on."""
+        has_others = bool(self._config.join or self._known_nodes.nodes)
+        deadline = monotonic() + JOIN_TIMEOUT_S
+        while has_others and monotonic() < deadline:
+            if any(member.name in self._peer_sync.active_peers for member in self._node.get_live_others()):
+                return
+            await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
 
     async def _wait_for_helper_stop(self) -> bool:
         """Return whether the helper is being stopped too. Then the whole node ends, and must leave."""

@@ -93,6 +93,9 @@ async def _run(config: AgentConfig) -> int:
         await control.start(listener)
         file = StateFile(config.state_file)
         saved = read_state(config, file)
+        if config.no_address_error:
+            await _open_session_unless_stopped(config, saved, helper, stop)
+            raise StartError(config.no_address_error)
         config = await replace_announced_address(config, interfaces, saved)
         session = await _open_session_unless_stopped(config, saved, helper, stop)
         if session is None:

@@ -22,6 +22,7 @@ class StopRequest:
         self.on_reload: Callable[[], None] = lambda: None  # there is no agent yet that could reload
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, self.requested.set)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self.request_leave)  # KillSignal= of the unit
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _BLOCKED_SIGNALS)  # the launcher has blocked them
 

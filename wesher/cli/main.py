@@ -41,6 +41,7 @@ _MODULES: Final = {
     "members": "commands",
     "ping": "why_command",
     "revoke": "owner_commands",
+    "service": "service_command",
     "status": "commands",
     "why": "why_command",
     "wireguard-go": "daemon_command",

@@ -23,6 +23,7 @@ from wesher.agent.source_addr import find_default_route_sources
 from wesher.agent_config import AgentConfig
 from wesher.control_socket import connect_control_socket
 from wesher.launcher.files.key_file import read_key_file
+from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.privileges.credentials import SETUID, Credentials, has_capability
 from wesher.launcher.privileges.users import BadUsers, resolve_agent_user, resolve_users
@@ -60,7 +61,8 @@ def make_plan(
     for remark in list_environment_warnings(values, command_line_names):
         user_messages.warn(remark)
     check_option_conflicts(values, command_line_names)
-    bound = choose_bind_address(values)
+    is_service = is_split_layout(values) and "NOTIFY_SOCKET" in os.environ
+    bound, no_address_error = _await_bind_address(values) if is_service else (choose_bind_address(values), "")
     pinned = pin_options(values, bound)
     key = read_given_key(values, user_messages.warn)
     agent, helper = choose_users(values, command_line_names)
@@ -70,9 +72,10 @@ def make_plan(
             f"wesher runs already on interface {pinned.interface} ({path} answers); stop it, or give --interface"
         )
     config = make_agent_config(values, explicit_names, bound, key)
+    config = replace(config, is_service=is_service, no_address_error=no_address_error)
     open_sockets = partial(open_gossip_sockets, bound.bind, values["cluster-port"])
     metrics = values["metrics"]
-    if metrics is not None:
+    if metrics is not None and not no_address_error:
         config = replace(config, has_metrics_for_overlay=is_for_overlay(metrics, pinned.overlay_net))
         open_sockets = partial(open_with_metrics, open_sockets, metrics, pinned.overlay_net)
     return LaunchPlan(
@@ -85,6 +88,14 @@ def make_plan(
         state_dir=values["state-dir"],
         key_dir=values["key-dir"],
     )
+
+
+def _await_bind_address(values: Mapping[str, Any]) -> tuple[BindAddress, str]:
+    """Return the address and "", or else a loopback address on which nothing is served, and the error."""
+    try:
+        return wait_for_address(partial(choose_bind_address, values)), ""
+    except LaunchError as error:
+        return BindAddress(IPv4Address("127.0.0.1"), b""), str(error)
 
 
 def make_agent_config(

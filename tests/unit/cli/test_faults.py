@@ -55,11 +55,11 @@ def test_an_empty_text_is_no_fault() -> None:
 @pytest.mark.parametrize(
     ("service", "file", "restarted"),
     [
-        ("wesher", "wesher", "wesher"),
-        ("wesher-privhelper@a", "wesher-a", "wesher-privhelper@a wesher@a"),
+        ("wesher-privhelper", "wesher", "wesher"),
+        ("wesher-privhelper@a", "wesher-a", "wesher@a"),
     ],
 )
-def test_a_remedy_names_the_services_that_have_to_be_restarted(service: str, file: str, restarted: str) -> None:
+def test_a_remedy_names_the_service_that_has_to_be_restarted(service: str, file: str, restarted: str) -> None:
     fault = Fault.LARGE_PACKETS_LOST(mtu=1340)
     assert fault.remedy == "on both nodes, restart wesher with --mtu 1340"
     use_service(service)

@@ -91,6 +91,15 @@ def test_only_a_stop_by_the_administrator_opens_addresses(linger: float | None) 
         assert live(linger, *causes).opens is (STOP in causes)
 
 
+def test_nothing_opens_addresses_under_a_service_manager() -> None:
+    """A stop may be part of a shutdown, during which other services are still sending."""
+    for causes in HISTORIES:
+        lifetime = Lifetime(START, LINGER, has_next=True)
+        for number, cause in enumerate(causes, start=1):
+            lifetime = lifetime.after(cause, START + number)
+        assert not lifetime.opens
+
+
 def test_an_agent_can_neither_keep_a_stopped_helper_nor_end_a_listening_one_all_the_time() -> None:
     """After the first signal, the helper ends within ten seconds. Without one, it runs for two seconds at least."""
     for causes in HISTORIES:

@@ -19,6 +19,7 @@ import struct
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from glob import glob
 from typing import Annotated, Final
 
 from wesher import user_messages
@@ -73,6 +74,16 @@ def find_helper_service(interface: str) -> str:
     """Return the systemd service that runs the helper of `interface`, such as wesher-privhelper@lab, or ""."""
     helper = find_helper(interface)
     return "" if helper is None else helper.settings.get("service", "")
+
+
+def find_helper_of_service(service: str) -> RunningHelper | None:
+    """Return the helper that a systemd service such as wesher-privhelper@lab runs, whatever its interface is."""
+    _, at, instance = service.partition("@")
+    for path in glob(f"{SETTINGS_DIRECTORY}{at}{instance}/{_get_namespace_prefix()}*.json"):
+        content, pid = _read(path)
+        if pid is not None and ("service", service) in content.settings:
+            return RunningHelper(pid, dict(content.settings))
+    return None
 
 
 def list_hosts_files(interface: str) -> Sequence[str]:

@@ -1,0 +1,114 @@
+"""To its user, wesher is one service, although the agent and the helper have a unit each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.conftest import Layers
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.mesh import (
+    AGENT,
+    HELPER,
+    count_lost_packets,
+    main_pid,
+    overlay_address_of_peer,
+    public_key,
+    start_pair,
+    start_peer,
+    status,
+)
+from tests.deploy.releases import SCRIPT
+from tests.lab import until
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def machine(factory: MachineFactory, releases: Path, layers: Callable[..., Layers]) -> Iterator[Machine]:
+    """Return a machine whose service is running."""
+    with factory.machine(releases, layers(SCRIPT)) as made:
+        start_pair(made)
+        yield made
+
+
+def apply(machine: Machine, *settings: str) -> None:
+    machine.write("/etc/default/wesher", "".join(f"{line}\n" for line in settings))
+    machine.run_ok("systemctl", "restart", "wesher")
+
+
+def is_active(machine: Machine, unit: str) -> bool:
+    return machine.run("systemctl", "is-active", unit).out == "active\n"
+
+
+def is_blocked(machine: Machine, address: str) -> bool:
+    return address in machine.run_ok("ip", "route", "show", "type", "unreachable")
+
+
+def test_a_restart_applies_the_helpers_settings_without_losing_a_packet(machine: Machine) -> None:
+    start_peer(machine)
+    key, address = public_key(machine), overlay_address_of_peer(machine)
+    until(lambda: machine.run("ping", "-c1", "-W1", address).status == 0, 10, "the tunnel works")
+    machine.run_ok("systemd-run", "--unit=ping", "-p", "StandardOutput=file:/run/ping", "ping", "-i0.1", address)
+
+    apply(machine, "WESHER_MTU=1300", "WESHER_HOSTS_SUFFIX=lab")
+    assert machine.run_ok("cat", "/sys/class/net/wgoverlay/mtu") == "1300\n"
+    until(lambda: "peer.lab" in machine.run_ok("cat", "/etc/hosts"), 10, "the name has its suffix")
+    apply(machine)
+    assert machine.run_ok("cat", "/sys/class/net/wgoverlay/mtu") != "1300\n"
+
+    machine.run_ok("ping", "-c1", "-W5", address)
+    assert (public_key(machine), count_lost_packets(machine.run_ok("cat", "/run/ping"))) == (key, 0)
+
+
+def test_a_restart_applies_a_new_host_name_a_drop_in_and_a_new_interface(machine: Machine) -> None:
+    machine.run_ok("hostname", "renamed")
+    apply(machine)
+    assert status(machine)["node"]["name"] == "renamed"
+
+    machine.write(f"/etc/systemd/system/{HELPER}.d/port.conf", "[Service]\nEnvironment=WESHER_WIREGUARD_PORT=51000\n")
+    machine.run_ok("systemctl", "daemon-reload")
+    apply(machine)
+    assert machine.run_ok("wg", "show", "wgoverlay", "listen-port") == "51000\n"
+
+    apply(machine, "WESHER_INTERFACE=mesh0")
+    assert machine.run_ok("wg", "show", "interfaces") == "mesh0\n"
+    machine.run_ok("wesher", "status", "--interface", "mesh0")
+
+
+def test_the_helper_outlives_a_crash_a_plain_restart_and_a_mistake_in_the_settings(machine: Machine) -> None:
+    helper, agent = main_pid(machine, HELPER), main_pid(machine, AGENT)
+    machine.run_ok("kill", "-KILL", str(agent))
+    until(lambda: main_pid(machine, AGENT) not in (0, agent) and is_active(machine, AGENT), 20, "the agent is back")
+    apply(machine, "WESHER_RETAIN_FAILED=60")
+
+    machine.write("/etc/default/wesher", "WESHER_MTU=large\n")
+    assert machine.run("systemctl", "restart", "wesher").status != 0
+    assert main_pid(machine, HELPER) == helper
+
+
+def test_restarting_the_helper_brings_back_an_agent_that_had_failed(machine: Machine) -> None:
+    machine.write("/etc/default/wesher", "WESHER_CLUSTER_PORT=many\n")
+    assert machine.run("systemctl", "restart", "wesher").status != 0
+    machine.write("/etc/default/wesher", "WESHER_MTU=1300\n")
+    machine.run_ok("systemctl", "restart", HELPER)
+    until(lambda: is_active(machine, AGENT), 20, "the agent runs")
+
+
+def test_a_stop_ends_both_units_and_only_uninstalling_unblocks_the_addresses(machine: Machine) -> None:
+    start_peer(machine)
+    address = overlay_address_of_peer(machine)
+    until(lambda: is_blocked(machine, address), 10, "the peer has its routes")
+
+    machine.run_ok("systemctl", "stop", "wesher")
+    assert machine.run_ok("wg", "show", "wgoverlay", "peers") == ""
+    until(lambda: main_pid(machine, HELPER) == 0, 10, "the helper has exited")
+    machine.run_ok("systemctl", "start", "wesher")
+    machine.run_ok("systemctl", "stop", HELPER)
+    assert (is_active(machine, AGENT), is_blocked(machine, address)) == (False, True)
+
+    assert SCRIPT.uninstall(machine).status == 0
+    assert not is_blocked(machine, address)
+    assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked") == ""
