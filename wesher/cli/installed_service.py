@@ -21,6 +21,7 @@ from wesher.cli.answers import NodeStatus
 from wesher.cli.control_client import CommandError, ControlSocketError, DaemonNotRunning, get, locate_control_socket
 from wesher.cli.join_settings import prepare_file, remove_written
 from wesher.cli.output import replace_unprintable
+from wesher.cli.systemctl import systemctl
 from wesher.launcher.files.directories import act_as
 from wesher.launcher.privileges.credentials import Credentials
 from wesher.launcher.privileges.users import BadUsers, resolve_agent_user
@@ -129,7 +130,7 @@ class InstalledService:
         and with these cluster keys unless they are None.
 
         If one of the files cannot be written, both stay as they are. Ctrl-C waits until everything is done. Raises
-        CommandError.
+        UserError.
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
@@ -171,10 +172,3 @@ class InstalledService:
 
 def _get_option_name(variable: str) -> str:
     return "--" + variable.removeprefix("WESHER_").lower().replace("_", "-")
-
-
-def systemctl(*arguments: str) -> None:
-    """Raises CommandError if the command fails."""
-    done = run_program("systemctl", *arguments)
-    if done.returncode != 0:
-        raise CommandError(f"systemctl {' '.join(arguments)} has failed: {done.stderr.strip()}")

@@ -7,7 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from wesher.cli.control_client import CommandError
-from wesher.cli.installed_service import InstalledService, systemctl
+from wesher.cli.installed_service import InstalledService
+from wesher.cli.systemctl import systemctl
 from wesher.launcher.processes.running_helper import find_helper
 from wesher.launcher.wireguard.blocking import erase_record
 from wesher.options import KEY_DIR_OPTION
@@ -34,7 +35,7 @@ class NextBoot:
         return cls(interface, key_dir, service)
 
     def disable_service(self) -> bool:
-        """If this is root, disable and stop the service. Return whether that disabled it. Raises CommandError."""
+        """If this is root, disable and stop the service. Return whether that disabled it. Raises UserError."""
         if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
             return False
         systemctl("disable", "--quiet", self.service.name)

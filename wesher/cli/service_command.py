@@ -10,8 +10,7 @@ import click
 
 from wesher import user_messages
 from wesher.check.unit import NoUnit, read_command, read_service
-from wesher.cli.control_client import CommandError
-from wesher.cli.installed_service import systemctl
+from wesher.cli.systemctl import systemctl
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.processes.running_helper import find_helper_of_service
 from wesher.launcher.wireguard.blocking import block_at_boot
@@ -34,7 +33,7 @@ def block() -> None:
     try:
         block_at_boot(arguments.pinned, arguments.key_dir)
     except OSError as error:
-        raise CommandError(f"cannot block the addresses of the mesh: {error.strerror}") from None
+        raise user_messages.UserError(f"cannot block the addresses of the mesh: {error.strerror}") from None
 
 
 @service.command()
