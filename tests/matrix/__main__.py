@@ -25,8 +25,8 @@ def main() -> int:
     parser.add_argument("patterns", nargs="*", metavar="ROWS", help="such as office, '*/reboot' or owner/upgrade/db1")
     parser.add_argument("--list", action="store_true", help="only print the names of the rows")
     parser.add_argument("--again", action="store_true", help="also run the rows that have passed")
-    # A guide mostly waits, so several fit on one core.
-    parser.add_argument("--jobs", type=int, default=4 * (os.cpu_count() or 1), help="how many guides run at once")
+    # A guide mostly waits, so two fit on one core. With more, the machines would slow down each other's boots.
+    parser.add_argument("--jobs", type=int, default=2 * (os.cpu_count() or 1), help="how many guides run at once")
     options = parser.parse_args()
     for pattern in options.patterns:
         if not any(row.matches(pattern) for row in list_rows()):
