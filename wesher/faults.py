@@ -343,6 +343,10 @@ class Fault(Enum):
         "no member answers ({failures})",
         "start one, and open its TCP port {port}, or run `sudo wesher invite` on another member, and use the new token",
     )
+    NO_ROUTE_TO_CONTACTS = (
+        "this machine has no {version} route to any member in the token ({failures})",
+        "connect it to the network; if it only has the other IP version, create the token on a member that has both",
+    )
     NO_PRIVATE_CONTACT_ANSWERS = (
         "no member answers ({failures})",
         "if these are addresses of another network, run there `sudo wesher invite --at ADDRESS` with the public "

@@ -25,6 +25,7 @@ import msgpack  # type: ignore[import-untyped, unused-ignore]  # no type informa
 
 from wesher.options import (
     describe_value,
+    is_dns_name,
     parse_hosts_suffix,
     parse_node_name,
     parse_overlay_net,
@@ -43,8 +44,8 @@ _OTHER_CHARACTERS: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
 
 
 class TokenContact(NamedTuple):
-    """A member to join, with an address at which machines reach it. A member can have several, the most public one
-    first. Its port is the cluster port."""
+    """A member to join, with an address or a DNS name at which machines reach it. A member can have several, the most
+    public one first. Its port is the cluster port."""
 
     name: str
     address: str
@@ -61,6 +62,11 @@ class Invitation:
     wireguard_port: int
     hosts_suffix: str = ""
     owners: tuple[bytes, ...] = ()
+
+    @property
+    def dns_names(self) -> list[str]:
+        """The contacts that stay valid when a member's address changes."""
+        return [contact.address for contact in self.contacts if is_dns_name(contact.address)]
 
 
 def encode_token(invitation: Invitation) -> str:
@@ -129,7 +135,10 @@ def _parse(fields: Any) -> Invitation:
 
 
 def _parse_address(text: str) -> str:
-    """Return an address without a zone. A zone could have line breaks, and so further settings for `wesher join`."""
+    """Return a DNS name, or an address without a zone. A zone could have line breaks, and so further settings for
+    `wesher join`."""
+    if is_dns_name(text):
+        return text
     if "%" in text:
         raise ValueError
     return str(ip_address(text))

@@ -225,6 +225,12 @@ def _parse_contact(text: str) -> Contact:
     return Contact(text, 0)
 
 
+def is_dns_name(text: str) -> bool:
+    """Return whether `text` is a host name with a domain, which can mean the same host everywhere. The last label must
+    begin with a letter, or a mistyped address would pass."""
+    return len(text) <= 253 and re.fullmatch(r"([A-Za-z0-9_-]{1,63}\.)+[A-Za-z][A-Za-z0-9-]{0,62}", text) is not None
+
+
 def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
     """Return an address and a TCP port, such as `overlay:17946`, `127.0.0.1:17946` or `[::1]:17946`."""
     try:

@@ -110,5 +110,29 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
             until(partial(pings, other, name), 30, f"{name} answers")
 
 
+@pytest.mark.cures("NO_ROUTE_TO_CONTACTS")
+def test_a_machine_with_only_ipv6_joins_a_server_that_has_both_and_learns_its_dns_name(
+    factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
+) -> None:
+    with Lab(0) as lab, ExitStack() as stack:
+        server, six = (stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in range(2))
+        ports = Port(lab, server, "server", 1), Port(lab, six, "six", 2)
+        lab.lan.ip(*(f"link set {port.port} master lan" for port in ports))
+        ports[0].ip("address add 45.33.1.10/24 dev eth0", "route add default dev eth0")
+        ports[1].ip("address add 2a01:4f8:1::66/64 dev eth0 nodad", "route add ::/0 dev eth0")
+        server.run_ok("systemctl", "enable", "--now", "wesher")
+        assert "this machine has no IPv4 route" in join(six, invite(server)[0]).err
+
+        ports[0].ip("address add 2a01:4f8:1::10/64 dev eth0 nodad", "route add ::/0 dev eth0")
+        until(lambda: invite(server)[1] == ["45.33.1.10", "2a01:4f8:1::10"], 30, "the token has both addresses")
+        assert join(six, invite(server)[0]).status == 0
+
+        six.run_ok("sh", "-c", "echo 2a01:4f8:1::10 server.example.org >>/etc/hosts")
+        assert join(six, invite(server, "--at", "server.example.org")[0]).status == 0
+        assert "\nWESHER_JOIN=server.example.org\n" in six.run_ok("cat", SETTINGS)
+        assert "server.example.org" in invite(six)[1]
+        until(partial(pings, server, "six"), 30, "six answers")
+
+
 def knows_all(machine: Machine) -> bool:
     return [peer["state"] for peer in status(machine)["peers"]] == ["alive"] * 3

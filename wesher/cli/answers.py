@@ -17,7 +17,7 @@ from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
 from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
-from wesher.options import parse_cluster_key, parse_overlay_net, parse_owners
+from wesher.options import is_dns_name, parse_cluster_key, parse_overlay_net, parse_owners
 from wesher.swim.io import Endpoint
 from wesher.text import Name
 from wesher.wire.limits import MAX_NAME_BYTES
@@ -51,6 +51,12 @@ def _read_network(text: str) -> Network:
 def _read_endpoint(text: str) -> Endpoint:
     host, _, port = text.rpartition(":")
     return Endpoint(_read_address(host.strip("[]")), _read_port(int(port)))
+
+
+def _read_dns_name(text: str) -> str:
+    if not is_dns_name(text):
+        raise ValueError("not a DNS name")
+    return text
 
 
 def _read_owners(text: str) -> str:
@@ -396,6 +402,7 @@ class InvitationData:
     owner: Annotated[str, _read_owners] = ""
     name: MemberName | None = None
     hidden: bool = False
+    dns_names: tuple[Annotated[str, _read_dns_name], ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,12 +21,14 @@ from wesher.cli.daemon_requests import send_query, socket_options
 from wesher.faults import qualify_commands, use_service
 from wesher.invitation import Invitation, TokenContact, encode_token
 from wesher.launcher.processes.running_helper import find_helper_service
-from wesher.options import parse_advertise_addr, parse_owners
+from wesher.options import is_dns_name, parse_advertise_addr, parse_owners
 from wesher.text import Name
 
 
 @click.command()
-@click.option("--at", metavar="ADDRESS", default="", help="Name this public address of this machine in the token.")
+@click.option(
+    "--at", metavar="HOST", default="", help="Put this public address or DNS name of this machine into the token."
+)
 @socket_options
 def invite(runtime_dir: str, interface: str, at: str) -> None:
     """Print a token with which another machine joins the mesh.
@@ -37,6 +39,9 @@ def invite(runtime_dir: str, interface: str, at: str) -> None:
     If all these members have private addresses, the command asks for the public address of this machine. Without a
     terminal, it does not ask. Then give --at if machines in other networks shall join.
 
+    If this machine's public address can change, pass its DNS name with --at. Machines that join with the token look it
+    up whenever they lose contact, and pass it on in their own tokens.
+
     The settings are those with which the helper was started. If the helper runs in another container, set the same
     variables for this command, such as WESHER_OVERLAY_NET.
     """
@@ -44,12 +49,15 @@ def invite(runtime_dir: str, interface: str, at: str) -> None:
     use_service(find_helper_service(interface))
     configured = ConfiguredSettings(interface)
     overlay_net = configured.get("overlay-net", answer.overlay_net)
-    contacts = [(one.name, one.addr) for one in answer.contacts]
+    contacts: list[tuple[Name, Address | str]] = [(one.name, one.addr) for one in answer.contacts]
     public_addr = _parse_address(at, overlay_net)
-    if not (public_addr or answer.hidden) and _are_private(contacts) and os.isatty(0) and os.isatty(1):
+    lacks_address = not (public_addr or answer.hidden or answer.dns_names) and _are_private(contacts)
+    if lacks_address and os.isatty(0) and os.isatty(1):
         public_addr = _ask_for_address(contacts[0][1], overlay_net)
     if public_addr is not None:
         contacts = [*dict.fromkeys([(answer.name or contacts[0][0], public_addr), *contacts])]
+    # A name in --join may be any member's, but `wesher join` doesn't rely on the names of contacts.
+    contacts = [*dict.fromkeys([*contacts, *((contacts[0][0], name) for name in answer.dns_names)])]
     invitation = Invitation(
         cluster_key=answer.cluster_key,
         contacts=tuple(TokenContact(name.raw, str(addr)) for name, addr in contacts),
@@ -74,18 +82,24 @@ def invite(runtime_dir: str, interface: str, at: str) -> None:
         if answer.hidden:
             remedy = "first start a member that they can reach"
         network = f"This token works only in the network of {contacts[0][1]}"
+        if any(not is_private(one.addr) for one in answer.contacts):
+            network += " and over IPv6"
         click.echo(f"{network}. For machines elsewhere, {remedy}.", err=True)
 
 
-def _are_private(contacts: Sequence[tuple[Name, Address]]) -> bool:
-    return all(is_private(addr) for _, addr in contacts)
+def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
+    """Return whether no contact is public. An IPv6 address next to private IPv4 ones doesn't count, because many
+    machines have no IPv6."""
+    addresses = [addr for _, addr in contacts if not isinstance(addr, str)]
+    versions = {addr.version for addr in addresses}
+    return len(addresses) == len(contacts) and all(is_private(one) for one in addresses if one.version == min(versions))
 
 
-def _ask_for_address(known: Address, overlay_net: Network) -> Address | None:
+def _ask_for_address(known: Address | str, overlay_net: Network) -> Address | str | None:
     """Return the public address that the user types, or None."""
     click.echo(f"Other members reach this machine at {known}, which is a private address.")
     parse = partial(_parse_address, overlay_net=overlay_net)
-    found: Address | None = click.prompt(
+    found: Address | str | None = click.prompt(
         "In a cloud, give its public address, which you use for ssh. Elsewhere, press Enter",
         default="",
         show_default=False,
@@ -94,15 +108,17 @@ def _ask_for_address(known: Address, overlay_net: Network) -> Address | None:
     return found
 
 
-def _parse_address(text: str, overlay_net: Network) -> Address | None:
-    """Return the address that the user has given, or None if the text is empty. Raises BadParameter, after which
+def _parse_address(text: str, overlay_net: Network) -> Address | str | None:
+    """Return the user's address or DNS name, or None if the text is empty. Raises BadParameter, after which
     `click.prompt` asks again."""
     if not text.strip():
         return None
+    if is_dns_name(text.strip()):
+        return text.strip()
     try:
         address = parse_advertise_addr(text.strip())
     except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--at") from None
+        raise click.BadParameter(f"{error}, or a DNS name with its domain", param_hint="--at") from None
     if address in overlay_net:
         raise click.BadParameter(
             f"{address} is inside the overlay, which only members reach; give the address for ssh", param_hint="--at"

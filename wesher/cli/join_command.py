@@ -11,6 +11,7 @@ only the last step happens.
 from __future__ import annotations
 
 import base64
+import errno
 import os
 import time
 from collections.abc import Iterator, Sequence
@@ -114,10 +115,13 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     saved = service.load_state()
     is_same_mesh = _has_key(saved, key)
-    if is_same_mesh and (_report_approval(service) or _report_tunnel(service)):
+    former = read_text(service.settings_file)
+    if not host and (read_variables(remove_written(former)).get("WESHER_JOIN") or service.get_option("WESHER_JOIN")):
+        variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
+    has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
+    if is_same_mesh and not has_new_names and (_report_approval(service) or _report_tunnel(service)):
         return
     status = service.read_status() if is_same_mesh else None
-    former = read_text(service.settings_file)
     if not host:  # a machine that has left its mesh may get another owner
         written = remove_written(former) if saved.cluster_key is None else former
         pinned = read_variables(written).get("WESHER_OWNER") or service.get_option("WESHER_OWNER")
@@ -143,9 +147,9 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
 
 
 def _list_shared_settings(invitation: Invitation) -> dict[str, str]:
-    """Return the settings of the mesh. WESHER_JOIN is empty, because an earlier `join` may have written other hosts."""
+    """Return the settings of the mesh. WESHER_JOIN has only DNS names, because the state file keeps the addresses."""
     return {
-        "WESHER_JOIN": "",
+        "WESHER_JOIN": ",".join(invitation.dns_names),
         "WESHER_OVERLAY_NET": invitation.overlay_net,
         "WESHER_CLUSTER_PORT": str(invitation.cluster_port),
         "WESHER_WIREGUARD_PORT": str(invitation.wireguard_port),
@@ -217,6 +221,8 @@ def _look_at_mesh(
             _refuse(Fault.NOT_WESHER(endpoint=hosts[view.failures.index(NOT_WESHER)]))
         reasons = {number: os.strerror(number) for number in view.failures} | {UNRESOLVED: "unknown name"}
         failures = [f"{host}: {reasons[number]}" for host, number in zip(hosts, view.failures, strict=True)]
+        if set(view.failures) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(set(map(_get_version, hosts))) == 1:
+            _refuse(Fault.NO_ROUTE_TO_CONTACTS(version=_get_version(hosts[0]), failures=abbreviate_list(failures)))
         are_private = all(map(_is_private_address, hosts))
         fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if are_private else Fault.NO_CONTACT_ANSWERS
         _refuse(fault(failures=abbreviate_list(failures), port=contacts[0].port))
@@ -228,6 +234,14 @@ def _look_at_mesh(
     if view.unreached is not None:
         _refuse(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
     return view
+
+
+def _get_version(host: str) -> str:
+    """Return what a machine needs to reach `host`."""
+    try:
+        return f"IPv{ip_address(host).version}"
+    except ValueError:
+        return "IP"
 
 
 def _is_private_address(host: str) -> bool:

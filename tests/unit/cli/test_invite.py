@@ -50,8 +50,8 @@ def read_contacts(token: str) -> list[tuple[str, str]]:
 def test_on_a_terminal_the_operator_gives_the_public_address(invitation: dict[str, Any], terminal: Terminal) -> None:
     """It comes first in the token. After a wrong answer, the command says what is wrong, and asks again."""
     until(lambda: terminal.has_drawn(f"at {PRIVATE}, which is a private address.".encode(), QUESTION), 20, "a question")
-    terminal.type("db1.example")
-    until(lambda: terminal.has_drawn(b"'db1.example' is no IP address; give ", QUESTION), 20, "a second question")
+    terminal.type("db1")
+    until(lambda: terminal.has_drawn(b"'db1' is no IP address; give ", QUESTION), 20, "a second question")
     terminal.type("10.59.73.60")
     until(lambda: terminal.has_drawn(b"10.59.73.60 is inside the overlay", QUESTION), 20, "a third question")
     terminal.type(f" {PUBLIC} ")
@@ -116,11 +116,33 @@ def test_a_script_gives_the_address_with_an_option(ask_daemon: Run, invitation: 
     assert read_contacts(ask_daemon("invite", "--at", PUBLIC)[1]) == [("db1", PUBLIC), ("web1", PRIVATE)]
 
 
+def test_a_token_carries_dns_names(ask_daemon: Run, invitation: dict[str, Any]) -> None:
+    """That of --at comes first. Those through which this node has joined are passed on."""
+    code, token, hints = ask_daemon("invite", "--at", "home.example.org")
+    assert (code, read_contacts(token)) == (0, [("db1", "home.example.org"), ("db1", PRIVATE)])
+    assert "works only" not in hints
+    invitation["dns_names"] = ["hub.example.org"]
+    assert decode_token(ask_daemon("invite")[1]).dns_names == ["hub.example.org"]
+
+
+def test_a_public_ipv6_address_does_not_replace_the_public_ipv4_one(
+    ask_daemon: Run, invitation: dict[str, Any]
+) -> None:
+    invitation["contacts"].append({"name": "db1", "addr": "2a01:4f8::1"})
+    assert f"works only in the network of {PRIVATE} and over IPv6." in ask_daemon("invite")[2]
+
+
 @pytest.mark.parametrize(
     ("address", "reason"),
     [
-        ("db1.example", "'db1.example' is no IP address; give the one at which others reach this node"),
-        ("127.0.0.1", "127.0.0.1 is no address at which others reach this node; give another one"),
+        (
+            "203.0.113",
+            "'203.0.113' is no IP address; give the one at which others reach this node, or a DNS name with its domain",
+        ),
+        (
+            "127.0.0.1",
+            "127.0.0.1 is no address at which others reach this node; give another one, or a DNS name with its domain",
+        ),
         ("10.59.73.60", "10.59.73.60 is inside the overlay, which only members reach; give the address for ssh"),
     ],
 )
