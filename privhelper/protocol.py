@@ -19,6 +19,8 @@ The last two exist only in a mesh with an owner. There, the answer to HELLO has 
 name in --unsigned, and the record of a peer ends with its certificate. So a message has at most 348 peers. The answer
 to HELLO also has a record for each network of --accept-routes. The record of a peer has a bit for each of them.
 
+A peer's record in SET_PEERS can order a reset: the helper removes the peer and adds it again, which ends its session.
+
 The flag MORE means that another part follows. A reply has the flag REPLY. If it also has FAILED, its record is an
 errno: the kernel, WireGuard or the hosts file refused a change. The request may then be carried out in part.
 
@@ -29,6 +31,7 @@ every length is exact. Only a broken or hostile agent sends anything else. That 
 The agent numbers its requests 1, 2, 3 … (mod 2**32). A reply has the number of its request, and an event has 0.
 """
 
+import dataclasses
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -110,6 +113,8 @@ class Peer:
     certificate: bytes = b""  # 64 bytes in a mesh with an owner, zeros if the peer has none; empty in other meshes
     relay_port: int = 0  # not 0: the endpoint is the overlay address of a relay, which forwards packets at this port
     networks: int = 0  # bit n: the peer leads to network n of --accept-routes
+    is_reset: bool = dataclasses.field(default=False, compare=False)
+    """Whether WireGuard must drop its session and whatever endpoint it has learned. This is an order, and no state."""
 
     def __hash__(self) -> int:
         """Return the hash of the public key only, because hashing the addresses takes long."""
@@ -145,7 +150,7 @@ PART: Final = struct.Struct("!H")
 ATTEMPT: Final = struct.Struct("!B")
 ERRNO: Final = struct.Struct("!H")
 VERDICT: Final = struct.Struct("!BB")
-# public key | endpoint family, bytes | overlay family, bytes | name length, bytes | relay port | networks | zero |
+# public key | endpoint family, bytes | overlay family, bytes | name length, bytes | relay port | networks | reset |
 # certificate
 PEER: Final = struct.Struct("!32sB16sB16sB64sHHB0s")
 SIGNED_PEER: Final = struct.Struct("!32sB16sB16sB64sHHB64s")  # in a mesh with an owner
@@ -267,16 +272,19 @@ def address_in(family: int, field: bytes) -> Address:
 def pack_peer(peer: Peer) -> bytes:
     endpoint, overlay, name = peer.endpoint, peer.overlay_addr, text_field(peer.name)
     addresses = endpoint.version, endpoint.packed, overlay.version, overlay.packed
-    return PEER.pack(peer.public_key, *addresses, *name, peer.relay_port, peer.networks, 0, b"") + peer.certificate
+    return (
+        PEER.pack(peer.public_key, *addresses, *name, peer.relay_port, peer.networks, peer.is_reset, b"")
+        + peer.certificate
+    )
 
 
 @lru_cache(maxsize=2 * MAX_PEERS_LIMIT)  # the agent always sends all peers, and mostly only one has changed
 def peer_in(record: tuple[Any, ...]) -> Peer:
-    key, family, endpoint, overlay_family, overlay, length, name, relay_port, networks, zero, certificate = record
-    if zero:
+    key, family, endpoint, overlay_family, overlay, length, name, relay_port, networks, reset, certificate = record
+    if reset > 1:
         raise Violation(ViolationCode.PADDING)
     addresses = address_in(family, endpoint), address_in(overlay_family, overlay)
-    return Peer(key, *addresses, text_in(length, name), certificate, relay_port, networks)
+    return Peer(key, *addresses, text_in(length, name), certificate, relay_port, networks, bool(reset))
 
 
 def pack_status(reading: PeerStatus | Network) -> bytes:

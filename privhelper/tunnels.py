@@ -19,9 +19,9 @@ So members that somebody has invented cannot fill the routing table, and cannot 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -64,6 +64,7 @@ class Tunnels:
     _is_down: bool = False
     _own_address: Address | None = None
     _wanted: Sequence[Peer] = ()
+    _resets: Collection[bytes] = ()  # the public keys of the peers whose sessions have yet to be ended
     _has_set: bool = False  # an agent has sent a wanted set
     _in_force: dict[bytes, Peer] = field(default_factory=dict)  # the active peers by public key
     _held: Mapping[bytes, AllowedIps] | None = None
@@ -109,7 +110,9 @@ class Tunnels:
     def set_peers(self, wanted: Sequence[Peer]) -> list[Verdicts]:
         """Make tunnels to the acceptable peers of `wanted`, and to no others. Return both verdicts on each of
         `wanted`."""
-        self._wanted, self._has_set, self._writes_names = wanted, True, False
+        self._resets = {peer.public_key for peer in wanted if peer.is_reset}
+        self._wanted = [replace(peer, is_reset=False) if peer.is_reset else peer for peer in wanted]
+        self._has_set, self._writes_names = True, False
         return self._converge()
 
     def write_hosts(self) -> HostsResult:
@@ -247,7 +250,7 @@ class Tunnels:
         around = self.link.surroundings()  # read again, because a network may have come since the last set
         verdicts = self._judge(around)
         settled = self._wanted, verdicts, around
-        if settled == self._settled:
+        if settled == self._settled and not self._resets:
             return verdicts
         self._settled = None
         judged = list(zip(self._wanted, verdicts, strict=True))
@@ -272,11 +275,11 @@ class Tunnels:
         """Make `accepted` the only peers, with their routes."""
         peers = self._in_force = {peer.public_key: peer for peer in accepted}
         ips = {key: self.pinned.allowed_ips(peer) for key, peer in peers.items()}
-        is_any_relayed_anew = any(peer.relay_port and self._moved(peer) for peer in accepted)
-        if self._held is None or is_any_relayed_anew or any(ips.get(key) != held for key, held in self._held.items()):
+        if self._held is None or self._resets or any(ips.get(key) != held for key, held in self._held.items()):
             self._check_device()  # with a peer, WireGuard forgets its numbers
         held = self._held or {}
-        gone = [key for key in held if key not in peers or self._needs_new_session(peers[key])]
+        # The only way to end a session is to remove the peer and add it again.
+        gone = [key for key in held if key not in peers or key in self._resets]
         current = {key: held[key] for key in held.keys() - gone}
         changed = [p for k, p in peers.items() if current.get(k) != ips[k] or self._moved(p)]
         placed = [p.public_key for p in changed if p.public_key in current and not self._moved(p)]
@@ -288,24 +291,20 @@ class Tunnels:
                 self._unused[address] = self._readings[key].rx_bytes if key in current else 0
             # If this fails, its endpoint is unknown.
             if key not in placed and (former := self.placed.pop(key, None)) is not None:
-                self._former[key] = LEARNED if peer.relay_port else former[0]
+                self._former[key] = LEARNED if peer.relay_port or former[0] == peer.endpoint else former[0]
         # The routes come first. Otherwise packets to a new relay's overlay address could leave outside of its tunnel.
         self.link.route(self._addresses())
         if gone or changed:
             self._held = None
             self.device.apply(gone, changed, placed)
             self._held = ips
+        self._resets = ()
         self.placed = {key: (peer.endpoint, peer.relay_port) for key, peer in peers.items()}
 
     def _moved(self, peer: Peer) -> bool:
         """Return whether the device must be given the peer's endpoint, because it is new or has changed."""
         given = self.placed.get(peer.public_key, ())
         return peer.endpoint != LEARNED and given not in (None, (peer.endpoint, peer.relay_port))
-
-    def _needs_new_session(self, peer: Peer) -> bool:
-        """Return whether the peer moves to a relay that WireGuard does not use for it yet. A relay can only forward
-        sessions whose handshake it has seen, and the only way to end a session is to remove the peer and add it."""
-        return bool(peer.relay_port) and self._moved(peer) and self._readings[peer.public_key].endpoint != peer.endpoint
 
     def _addresses(self) -> set[Address]:
         return {peer.overlay_addr for peer in self._in_force.values()}

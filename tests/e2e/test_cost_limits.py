@@ -31,7 +31,7 @@ IDLE_S = 20
     [
         pytest.param(COMMAND.format("status"), 160, {"asyncio", "cryptography", "landlockpy"}, id="status"),
         pytest.param(COMMAND.format("agent"), 260, {"asyncio", "h11", "msgpack", "privhelper.server"}, id="launcher"),
-        pytest.param(AGENT, 330, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        pytest.param(AGENT, 340, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )
 def test_a_process_imports_only_what_it_needs(imports: str, most: int, never: set[str]) -> None:

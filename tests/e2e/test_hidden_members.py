@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, await_mesh, managed_names, start, status
+from tests.e2e.mesh import await_mesh, managed_names, start, status
 from tests.e2e.owned_mesh import OWNED, approve, start_signed
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
@@ -44,13 +44,6 @@ def way(node: Node, other: Node) -> str:
     """Return the address to which the node sends its packets for another one, or the name of the relay."""
     (peer,) = (peer for peer in status(node)["peers"] if peer["name"] == other.name)
     return str(peer["relay"] or peer["endpoint"])
-
-
-def last_handshake(node: Node, other: Node) -> int:
-    """Return the Unix time at which the node's current session with another one began."""
-    key = other.run("wg", "show", INTERFACE, "public-key").stdout.strip()
-    lines = node.run("wg", "show", INTERFACE, "latest-handshakes").stdout.splitlines()
-    return int(dict(line.split() for line in lines)[key])
 
 
 def count(text: str, nodes: Sequence[Node]) -> int:
@@ -189,13 +182,11 @@ def test_hidden_members_survive_each_restart_of_the_only_public_one(lab: Lab) ->
     services = start_split(public)
     join(public, [laptop, desk])
 
-    session = last_handshake(laptop, desk)
     for stop in (signal.SIGKILL, signal.SIGTERM):
         services.agent.signal(stop)
         services.agent.wait(10)
         services.agent = start_agent(public)
         until(lambda: laptop.ping(desk.name), 30, "the relay works again")
-        assert last_handshake(laptop, desk) == session, "the relay has forgotten the session"
 
     services.kill()
     start_split(public)

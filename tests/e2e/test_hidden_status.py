@@ -74,8 +74,8 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     Router(lab, [desk])
     dropping(web1, "ct state new udp dport 51820")
     start(web1)
-    for node in (web2, desk):
-        start(node, "--join", web1.address)
+    start(web2, "--join", web1.address, "--no-relay")
+    start(desk, "--join", web1.address)
 
     at_web = f"no packet arrives through the tunnel from {desk.name}; the cause may be at either end: "
     at_desk = f"the tunnel to {web1.name} is down: no packet of {desk.name} arrives through the tunnel at {web1.name}; "

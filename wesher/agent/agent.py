@@ -35,6 +35,7 @@ from wesher.agent.key_rotation import KeyRotation
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.local_node import LocalNode, encode_own_metadata
 from wesher.agent.log_limit import LogRateLimit
+from wesher.agent.member_addresses import MemberAddresses
 from wesher.agent.member_log import MemberLog
 from wesher.agent.network_probe import NetworkProbe
 from wesher.agent.network_report import NetworkReport
@@ -59,7 +60,7 @@ from wesher.agent_config import AgentConfig
 from wesher.faults import Fault, read_fault
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden
+from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden, is_same_node
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.own_address import MoveBackoff, choose_first_incarnation
 from wesher.mesh.ownership import Ownership
@@ -67,6 +68,7 @@ from wesher.mesh.retention import RetainedPeers, restore_saved_peers
 from wesher.mesh.saved_state import SavedState, StateError
 from wesher.swim.config import SwimConfig
 from wesher.swim.event import (
+    AddressesChanged,
     ClockSkewDetected,
     KeyRecordReceived,
     LeaveFinished,
@@ -78,7 +80,7 @@ from wesher.swim.event import (
     MemberSuspected,
     MemberUpdated,
     NameConflictDetected,
-    NeighboursChanged,
+    PingMissed,
     PingsMissed,
     PushPullFinished,
     ReportRequested,
@@ -137,7 +139,7 @@ class Agent:
         self._name_problem = ""  # the fault if members know another node by this node's name
         self._reload_task: asyncio.Task[None] | None = None
         today = seconds_since_2020()
-        own = saved.get_local_node(session.pinned.node_name)
+        self._saved_own = own = saved.get_local_node(session.pinned.node_name)
         # A claim must be on the disk before it is announced.
         self._is_claim_saved = own is not None and AddressClaim(own.attempt, own.claim_time) == session.claim
         # This node, its peers, and as many members again without a tunnel, so that `wesher status` can name them.
@@ -170,6 +172,7 @@ class Agent:
             seniority=known_nodes.seniority,
             is_admitted=ownership.is_admitted,
             is_hidden=is_hidden,
+            is_same_node=is_same_node,
         )
         self._gossip = gossip = GossipTransport(node, *sockets, self._on_event)
         self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
@@ -183,8 +186,9 @@ class Agent:
         self._address_announcer = AddressAnnouncer(
             config, interfaces, node, gossip, local_node, known_nodes, self._on_host_address_changed, rng
         )
+        addresses = MemberAddresses(node.identity, session.pinned.accepted_networks)
         self._discovery = MemberDiscovery(
-            config, node, local_node, known_nodes, rng, self._outer_address.ask_before_join
+            config, node, local_node, known_nodes, rng, addresses, self._outer_address.ask_before_join
         )
         self._leave_command = LeaveCommand(node, gossip, helper, stop)
         # The parts that use the helper.
@@ -192,7 +196,7 @@ class Agent:
         self._retained.adopt(restore_saved_peers(saved.nodes, session.pinned, alive_since=today - config.retain_failed))
         self._retained.adopt(session.active_peers.values())
         gateways = NetworkGateways(node, known_nodes, session.pinned.accept_routes, config.routes)
-        self._peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways)
+        self._peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, known_nodes)
         self._statement_exchange = StatementExchange(
             node, gossip, local_node, known_nodes, helper, self._peer_sync, self._member_log, rng
         )
@@ -241,6 +245,7 @@ class Agent:
             events=self._events,
             network_report=NetworkReport(node, self._peer_sync.gateways, self._network_probe, self._events),
             started_at=monotonic(),
+            contacts=config.join,
         )
 
     def on_helper_event(self, event: Event) -> None:
@@ -251,6 +256,7 @@ class Agent:
             case Event.RELOAD:
                 self.reload()
             case Event.REPAIRED:
+                self._peer_sync.paths.reopen()  # if WireGuard had another port, peers have learned that one
                 self._peer_sync.request_sync(resend=True)
 
     def reload(self) -> None:
@@ -285,11 +291,12 @@ class Agent:
     async def _run_node(self) -> None:
         if self._config.is_relay:
             self._start_relay()
+        self._outer_address.restore(self._saved_own)
         if not self._is_claim_saved:
             await self._local_node.save()
         await self._network_probe.ask_all()  # so the first message has the networks
-        # Members ping a hidden node through its tunnels. After a restart, it does not know yet that it is hidden. From
-        # an answer, they would learn its own address, and take it for another node with this name.
+        # Members ping a hidden node through its tunnels. If it has lost its state, it does not know yet that it is
+        # hidden. From an answer, they would learn its own address, and take it for another node with this name.
         self._gossip.ignored_ip = self._local_node.session.address
         await self._gossip.start()
         log.debug("%s is %s", ascii(self._node.identity.name), self._local_node.session.address)
@@ -299,7 +306,7 @@ class Agent:
             await self._run_until_stopped(
                 [
                     self._peer_sync.run(),
-                    self._peer_sync.ways.run(),
+                    self._peer_sync.paths.run(),
                     self._address_conflict_resolver.run(),
                     self._go_session_renewal.run(),
                     self._key_rotation.run(),
@@ -400,12 +407,13 @@ class Agent:
         clock_problem = self._clock_skew.describe_problem(monotonic())
         owner_problems = self._statement_exchange.problems
         members, active_names = self._node.members(), self._peer_sync.active_peers
+        neighbours = [member.name for member in members if self._node.locate(member) != member.endpoint]
         problems = [
             self._name_problem,
             self._address_conflict_resolver.problem,
             self._address_announcer.problem,
             self._reachability.describe_problem(self._node.identity, monotonic()),
-            find_missing_relay(self._node.identity, members, self._node.neighbours, monotonic()),
+            find_missing_relay(self._node.identity, members, neighbours, monotonic()),
             self._local_node.session.pinned.chooses_peers
             and self._peer_sync.synced.is_set()
             and find_missing_public_peer(self._node.identity, members, active_names),
@@ -437,11 +445,7 @@ class Agent:
         self._go_session_renewal.on_event(event)
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
-                self._peer_sync.request_sync()
-                self._outer_address.on_member_changed(event.member)
-                self._address_conflict_resolver.on_members_changed()
-                self._local_node.on_members_changed()
-                self._discovery.on_members_changed()
+                self._on_member_changed(event)
             case MemberForgotten(name):
                 self._known_nodes.forget(name)
                 self._retained.forget(name)
@@ -461,7 +465,9 @@ class Agent:
             case LocalNodeSuspected():
                 self._reachability.on_local_node_suspected(self._node.identity.endpoint, monotonic())
                 self._outer_address.ask_soon()
-                self._peer_sync.ways.open_now()
+                self._peer_sync.paths.reopen()
+            case PingMissed(name):
+                self._peer_sync.paths.doubt(name)
             case PingsMissed():
                 self._outer_address.ask_soon()
             case ClockSkewDetected(name):
@@ -480,8 +486,8 @@ class Agent:
                 self._statement_exchange.on_statements_received(statements)
             case KeyRecordReceived(record):
                 self._key_rotation.on_key_record_received(record)
-            case NeighboursChanged():
-                self._peer_sync.request_sync()
+            case AddressesChanged():
+                self._on_addresses_changed()
             case ReportRequested(AddressRequest() as request):
                 self._outer_address.on_address_request(request)
             case ReportRequested(KeyRequest() as request, source):
@@ -493,6 +499,22 @@ class Agent:
             case _:
                 pass
 
+    def _on_member_changed(self, event: MemberJoined | MemberUpdated | MemberGone | MemberEvicted) -> None:
+        self._peer_sync.request_sync()
+        self._outer_address.on_member_changed(event.member)
+        self._address_conflict_resolver.on_members_changed()
+        self._local_node.on_members_changed()
+        self._discovery.on_members_changed()
+        if isinstance(event, MemberJoined):
+            self._peer_sync.paths.doubt(event.member.name)
+        elif isinstance(event, MemberGone):
+            self._discovery.on_member_gone(event.member)
+
+    def _on_addresses_changed(self) -> None:
+        self._peer_sync.request_sync()
+        if self._node.get_live_others():  # else they are about to join, and a save now would postpone theirs
+            self._local_node.save_soon()
+
     def _on_push_pull_finished(self, event: PushPullFinished) -> None:
         # The node that came first keeps the name. This one does not end, because the first one may be this node at an
         # earlier address.
@@ -500,13 +522,17 @@ class Agent:
         self._name_problem = "" if owner is None else Fault.NAME_TAKEN.encode(owner.ip, name)
         if self._name_problem and self._allow_log(self._name_problem):
             log.error("%s", read_fault(self._name_problem))
+        if event.responder:
+            self._known_nodes.record_addresses({event.responder: event.endpoint.ip})
+            self._outer_address.on_joined(event.endpoint.ip)
+            self._peer_sync.paths.doubt(event.responder)
         self._retained.on_push_pull(monotonic())
         self._events.check_problems()
         self._peer_sync.request_sync()
 
     def _on_host_address_changed(self) -> None:
         self._outer_address.ask_soon()
-        self._peer_sync.ways.open_now()
+        self._peer_sync.paths.reopen()
         self._peer_sync.request_sync()
 
     def _allow_log(self, what: object) -> bool:

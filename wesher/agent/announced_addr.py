@@ -36,6 +36,8 @@ from wesher.swim.node import Node
 
 MIN_CHECK_INTERVAL_S: Final = 1.0  # seconds between two checks of the address
 
+ALTERNATE_CHECK_INTERVAL_S: Final = 10.0
+
 MAX_CONFIRMATIONS: Final = 6  # checks before a node gives up an address at which members reach it
 
 RESOLVE_TIMEOUT_S: Final = 2.0
@@ -148,6 +150,7 @@ class AddressAnnouncer:
         self._search_at = monotonic()
         # The address of --advertise-addr may belong to a router.
         self._is_own = config.is_announced_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
+        self._check_alternate()
 
     async def run(self) -> None:
         """Check the address whenever gossip's timer runs, but at most every second, because an idle node should wake up
@@ -157,6 +160,8 @@ class AddressAnnouncer:
             await self._gossip.wait_for_timer()
             if monotonic() >= due:
                 self._check()
+                if monotonic() >= self._alternate_checked_at + ALTERNATE_CHECK_INTERVAL_S:
+                    self._check_alternate()
                 self._search_link()
                 due = monotonic() + MIN_CHECK_INTERVAL_S
 
@@ -184,6 +189,21 @@ class AddressAnnouncer:
         if found is not None and self._confirmations >= (self._patience if is_reached else 2):
             self._confirmations = 0
             self._announce(found, is_held=is_held)
+
+    def _check_alternate(self) -> None:
+        """Advertise this host's public address in the other IP version. Only members can tell a translated one
+        (outer_address.py), so that stays as long as the host has a private one."""
+        identity, self._alternate_checked_at = self._node.identity, monotonic()
+        if not self._config.is_announced_addr_automatic or self._config.bind_iface:
+            return
+        found = next((ip for ip in find_default_route_sources() if ip.version != identity.own_ip.version), None)
+        known = identity.alternate_ip
+        if found is not None and is_private(found):
+            is_translated = known is not None and known.version == found.version == 4
+            found = known if is_translated else None
+        if found != known:
+            identity.alternate_ip = found
+            self._local_node.announce()
 
     def _search_link(self) -> None:
         """Look for members on this node's link, if none is live. They may all have new addresses."""
@@ -221,4 +241,5 @@ class AddressAnnouncer:
         else:
             identity.local_ip = address
             self._local_node.announce()
+        self._check_alternate()
         self._on_changed()

@@ -22,11 +22,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Address
 from wesher.agent.bind_addr import is_private
-from wesher.mesh.metadata import decode_or_none
 from wesher.swim.io import Endpoint
-from wesher.swim.member import Identity, Member
+from wesher.swim.member import Identity
 
 MAX_ROUTE_LOOKUPS: Final = 32
 """The number of members for which the kernel is asked for a source address, even if there are more."""
@@ -83,26 +82,6 @@ def is_same_link(one: Address, other: Address) -> bool:
     """Return whether both addresses are in one /24 (IPv4) or /64 (IPv6), and so probably on one link."""
     bits = 24 if one.version == 4 else 64
     return one.version == other.version and (int(one) ^ int(other)) >> (one.max_prefixlen - bits) == 0
-
-
-def list_local_addresses(
-    members: Collection[Member], own: Address, accepted: Iterable[Network] = ()
-) -> dict[str, Address]:
-    """Return the local addresses of other members by name, but none with the number of this host's `own` one.
-
-    A member also answers at an address in an `accepted` network, but there the way goes through a tunnel to a gateway.
-    The helper refuses such an endpoint. If this host is in that network itself, it has a direct way.
-
-    A public address elsewhere belongs to a member with a firewall. If this host has one too, pings that both send open
-    both firewalls. Then the member answers, but they let no tunnel through."""
-    found = {member.name: meta.local_addr for member in members if (meta := decode_or_none(member.meta)) is not None}
-    elsewhere = [network for network in accepted if own not in network]
-    return {
-        name: ip
-        for name, ip in found.items()
-        if ip is not None and ip.version == own.version and ip != own and (is_private(ip) or is_same_link(ip, own))
-        if not any(ip in network for network in elsewhere)
-    }
 
 
 def find_best_source(

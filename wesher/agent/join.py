@@ -19,14 +19,16 @@ from ipaddress import ip_address
 from random import Random
 from typing import Final
 
-from wesher.agent.clock import wait_for_event
+from wesher.agent.clock import monotonic, wait_for_event
 from wesher.agent.local_node import LocalNode
 from wesher.agent.statement_exchange import REQUEST_INTERVAL_S
 from wesher.faults import Fault
 from wesher.mesh.backoff import Backoff
+from wesher.mesh.metadata import decode_or_none
 from wesher.options import Contact
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.text import abbreviate_list
 
@@ -67,6 +69,8 @@ class ClusterJoin:
         self._self_contacts: dict[Contact, Endpoint] = {}
         self._missing: dict[Contact, Sequence[Endpoint]] = {}
         self.contact_fault = Fault.ACCEPTED  # what is wrong after the last attempt if this node is still alone
+        self.resolved: set[Endpoint] = set()  # the contacts' endpoints as of the last attempt
+        self._attempted_at = monotonic()
         self._retry_requested = asyncio.Event()
 
     @property
@@ -149,16 +153,19 @@ class ClusterJoin:
         return f"{contact.host}:{contact.port}" if has_other_port else contact.host
 
     async def _pause(self, seconds: float) -> None:
-        await wait_for_event(self._retry_requested, seconds)
+        """Wait until `seconds` after the last attempt began. Otherwise a silent contact would add its timeout."""
+        await wait_for_event(self._retry_requested, max(0.0, self._attempted_at + seconds - monotonic()))
         self._retry_requested.clear()
 
     def _list_live_endpoints(self) -> set[Endpoint]:
         """Return the endpoints of the other live members."""
-        return {member.endpoint for member in self._node.get_live_others()}
+        members = self._node.get_live_others()
+        return {at for member in members for at in (*list_endpoints(member), self._node.locate(member))}
 
     async def _try_contacts(self, *, but_members: bool = False) -> tuple[dict[Endpoint, PushPullFinished], list[str]]:
         """Resolve the contacts, and do a push/pull with each. `but_members` leaves out those that are live members.
         Return the result for each endpoint, and a line for each contact that was not resolved."""
+        self._attempted_at = monotonic()
         resolved: dict[Contact, list[Endpoint]] = {}
         unresolved: dict[Contact, str] = {}
         for contact in self._sample_contacts():
@@ -170,6 +177,7 @@ class ClusterJoin:
                 unresolved[contact] = "not a host name"
         members = self._list_live_endpoints() if but_members else set()
         others = dict.fromkeys(at for found in resolved.values() for at in found if not self._is_own(at))
+        self.resolved = set(others)
         dialled = [at for at in others if at not in members]
         answers = dict(zip(dialled, await asyncio.gather(*map(self._local_node.join, dialled)), strict=True))
         for contact, found in resolved.items():
@@ -186,6 +194,13 @@ class ClusterJoin:
         contacts = self._get_contacts()
         is_short = len(contacts) <= MAX_CONCURRENT_CONTACTS
         return contacts if is_short else self._rng.sample(contacts, MAX_CONCURRENT_CONTACTS)
+
+
+def list_endpoints(member: Member) -> list[Endpoint]:
+    """Return the public endpoints of a member: one, or one for each IP version."""
+    meta = decode_or_none(member.meta)
+    alternate = None if meta is None else meta.alternate_addr
+    return [member.endpoint] if alternate is None else [member.endpoint, Endpoint(alternate, member.port)]
 
 
 async def resolve(host: str, port: int) -> list[Endpoint]:

@@ -63,6 +63,7 @@ def encode_own_metadata(
     certificate: bytes | None,
     local_ip: Address | None = None,
     networks: Sequence[AnnouncedNetwork] = (),
+    alternate_ip: Address | None = None,
     *,
     is_relay: bool,
 ) -> bytes:
@@ -74,7 +75,7 @@ def encode_own_metadata(
     version = VERSION[:MAX_VERSION_CHARS]
     claim = replace(session.claim, flags=RELAY_FLAG * is_relay | CHOOSY_FLAG * session.pinned.chooses_peers)
     own = session.address, session.pinned.public_key, meta_format, claim
-    return encode(NodeMeta(*own, keys, version, certificate, local_ip, tuple(networks)))
+    return encode(NodeMeta(*own, keys, version, certificate, local_ip, tuple(networks), alternate_ip))
 
 
 class LocalNode:
@@ -109,6 +110,7 @@ class LocalNode:
         self._gossip = gossip
         self._file = file
         self._known_nodes = known_nodes
+        self._recorded: set[tuple[str, Address]] = set()
         self._changed = asyncio.Event()
         self._format_timer: asyncio.TimerHandle | None = None
         self.fetch_key: Callable[[Endpoint], Awaitable[bool]] | None = None
@@ -163,6 +165,9 @@ class LocalNode:
         )
         self._gossip.process_output()
 
+    def save_soon(self) -> None:
+        self._changed.set()
+
     def _set_keys(self, keys: ClusterKeys, open_keys: Sequence[bytes]) -> None:
         """Let the node use the keys. In a mesh with an owner, no member gets a record of a key."""
         self._node.set_keys(open_keys, () if self.ownership.has_owner else keys.records, keys.closed_keys)
@@ -171,14 +176,22 @@ class LocalNode:
         """Write the state file, with new `keys` or with the present ones. Return whether this succeeded."""
         keys = keys or self.keys
         self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
+        # An address that still counts as working must not replace one at which the member has answered since.
+        working = set(self._node.working_addresses.items())
+        self._known_nodes.record_addresses(dict(working - self._recorded))
+        self._recorded = working
         self._known_nodes.evict(self.ownership.revoked)
         me, claim = self._node.me, self.session.claim
         identity = self._node.identity
         address = str(me.endpoint.ip) if identity.is_reached and identity.local_ip is None else ""
+        translated = "" if identity.local_ip is None or identity.is_hidden else str(identity.endpoint.ip)
+        own = SavedLocalNode(
+            me.name, me.incarnation, claim.attempt, claim.claim_time, address, translated, identity.is_hidden
+        )
         state = SavedState(
             cluster_key=keys.primary.key,
             nodes=self._known_nodes.nodes,
-            local_node=SavedLocalNode(me.name, me.incarnation, claim.attempt, claim.claim_time, address),
+            local_node=own,
             meta_format=self._meta_format.requested_format,
             keys=keys,
             ended_incarnations=tuple(self._node.get_ended_incarnations()),
@@ -286,5 +299,6 @@ class LocalNode:
             self.ownership.certificate,
             local_ip,
             self.networks,
+            None if is_hidden else self._node.identity.alternate_ip,
             is_relay=self._gossip.relay is not None and not is_hidden,
         )

@@ -1,4 +1,5 @@
-"""The search for missing members: each remembered member is tried again until it answers or is forgotten.
+"""The search for missing members: each remembered member is tried at all its known addresses, until it
+answers or is forgotten.
 
 One answer is enough to heal the whole mesh: a member that is wrongly considered failed refutes that by gossip.
 """
@@ -6,11 +7,11 @@ One answer is enough to heal the whole mesh: a member that is wrongly considered
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from ipaddress import ip_address
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
+from privhelper.addressing import Address
 from wesher.agent.clock import monotonic, wait_for_event
 from wesher.agent.local_node import LocalNode
 from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
@@ -27,22 +28,25 @@ MIN_CHECK_INTERVAL_S: Final = 0.2
 
 
 class Reconnector:
-    """Updates `known_nodes` from the members of `node`, and tries to reach remembered nodes that are not alive."""
+    """Updates `known_nodes` from the members of `node`, and tries to reach remembered nodes that are not alive.
+    `list_addresses` returns the addresses at which to look for one."""
 
     def __init__(
         self,
         node: Node,
         local_node: LocalNode,
         known_nodes: KnownNodes,
-        schedule: RetrySchedule,
+        schedule: RetrySchedule[Endpoint],
         seconds_since_2020: Callable[[], int],
+        list_addresses: Callable[[SavedNode], Iterable[Address]],
     ) -> None:
         self._node = node
         self._local_node = local_node
         self._known_nodes = known_nodes
         self._schedule = schedule
         self._seconds_since_2020 = seconds_since_2020
-        self._under_way: dict[str, asyncio.Task[None]] = {}
+        self._list_addresses = list_addresses
+        self._under_way: dict[Endpoint, asyncio.Task[None]] = {}
         self._changed = asyncio.Event()
 
     def on_members_changed(self) -> None:
@@ -62,35 +66,39 @@ class Reconnector:
                 self._known_nodes.observe(
                     self._node.members(), self._seconds_since_2020(), self._node.get_answered_keys()
                 )
-                absent = self._find_absent_nodes()
-                longest = {name: _get_longest_wait(node) for name, node in absent.items()}
                 room = MAX_CONCURRENT_EXCHANGES - len(self._under_way)
-                for name in self._schedule.take_due(longest, self._under_way, room, monotonic()):
-                    self._under_way[name] = asyncio.create_task(self._try(absent[name]))
+                for to in self._schedule.take_due(self._find_targets(), self._under_way, room, monotonic()):
+                    self._under_way[to] = asyncio.create_task(self._try(to))
                 await self._wait_until_due()
                 await asyncio.sleep(MIN_CHECK_INTERVAL_S)
         finally:
             for task in self._under_way.values():
                 task.cancel()
 
-    def _find_absent_nodes(self) -> dict[str, SavedNode]:
-        """Return the remembered nodes that are not alive, unless this node or a live member has their address now.
-        Nobody looks for an evicted node, and such a node looks for nobody."""
+    def _find_targets(self) -> dict[Endpoint, float]:
+        """Return the endpoints of the absent nodes, each with the longest delay between two tries, in seconds. Skip
+        those that this node or a live member has now. Nobody looks for an evicted node, and it looks for nobody."""
         if self._local_node.ownership.is_evicted:
             return {}
         live = [member for member in self._node.members() if member.is_live]
         names, endpoints = {member.name for member in live}, {member.endpoint for member in live}
-        return {
-            node.name: node
-            for node in self._known_nodes.nodes
-            if node.last_state is not LastState.EVICTED
-            and node.name not in names
-            and self._endpoint(node) not in endpoints
-        }
+        targets: dict[Endpoint, float] = {}
+        for node in self._known_nodes.nodes:
+            if node.last_state is not LastState.EVICTED and node.name not in names:
+                for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
+                    if to not in endpoints:
+                        targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
+        return targets
 
-    async def _try(self, node: SavedNode) -> None:
-        await self._local_node.join(self._endpoint(node))
-        del self._under_way[node.name]
+    def _get_longest_delay(self, node: SavedNode) -> float:
+        """A node leaves at every reboot, and calls the others when it is back. But it cannot call a hidden node, which
+        therefore has to keep trying."""
+        will_call = node.last_state is LastState.LEFT and not self._node.identity.is_hidden
+        return MAX_DELAY_AFTER_LEAVE_S if will_call else MAX_DELAY_S
+
+    async def _try(self, to: Endpoint) -> None:
+        await self._local_node.join(to)
+        del self._under_way[to]
         self._changed.set()
 
     async def _wait_until_due(self) -> None:
@@ -101,10 +109,3 @@ class Reconnector:
             else inf
         )
         await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
-
-    def _endpoint(self, node: SavedNode) -> Endpoint:
-        return make_endpoint(ip_address(node.gossip_addr).packed, self._node.identity.port)
-
-
-def _get_longest_wait(node: SavedNode) -> float:
-    return MAX_DELAY_AFTER_LEAVE_S if node.last_state is LastState.LEFT else MAX_DELAY_S

@@ -27,7 +27,7 @@ from wesher.agent.tunnels.helper_protocol import OperationFailure, Revoke
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.faults import Fault, list_names, read_fault
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none, read_public_key
+from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
 from wesher.mesh.statements import Statements
 from wesher.swim.node import Node
 from wesher.wire.extensions import SignedStatement
@@ -201,8 +201,11 @@ class StatementExchange:
             log.info("an owner has signed this node")
 
     async def _ask_member(self) -> None:
-        """If this node waits for its certificate, ask a random member."""
+        """If this node waits for its certificate, ask a random member, preferably a public one that it reaches:
+        without a certificate, it has no tunnels."""
         members = self._node.get_live_others()
+        members = [member for member in members if not is_hidden(member.endpoint.ip, member.meta)] or members
+        members = [member for member in members if member.name in self._node.working_addresses] or members
         if members and self._ownership.needs_approval:
             await self._local_node.join(self._rng.choice(members).endpoint)
         self._log_own_problem()  # LocalNode may have found the certificate

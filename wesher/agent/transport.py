@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
@@ -78,7 +78,7 @@ class GossipTransport:
         self._timer_ran = asyncio.Event()
         self.relay: PacketRelay | None = None
         self._relay_interface = 0
-        self._hidden_members: Mapping[Address, bytes] = {}
+        self._peer_addrs: Collection[Address] = ()
         self._overlay_addr: Address | None = None
         self._arrivals: dict[Address, Address] = {}
         """The address of this host at which each sender's datagrams have just arrived. Answers must come from there.
@@ -91,10 +91,10 @@ class GossipTransport:
         anybody could send packets with the address of a member."""
         self.relay, self._relay_interface = relay, interface
 
-    def set_hidden_members(self, keys: Mapping[Address, bytes], own_addr: Address) -> None:
-        """Set the public keys of the hidden members by their overlay addresses, and this node's own overlay address.
-        Tunnels accept packets only from there, even if gossip is bound to another address."""
-        self._hidden_members, self._overlay_addr = keys, own_addr
+    def set_tunnels(self, peer_addrs: Collection[Address], own_addr: Address) -> None:
+        """Set the overlay addresses of the peers and of this node. Tunnels accept packets only from there, even if
+        gossip is bound to another address."""
+        self._peer_addrs, self._overlay_addr = peer_addrs, own_addr
 
     def set_relay_clients(self, active_peers: Iterable[Peer]) -> None:
         """If this node relays, let it serve every peer that it reaches without a relay of its own."""
@@ -302,7 +302,7 @@ class GossipTransport:
         mapped = self._udp.family == socket.AF_INET6 and to.ip.version == 4
         host = f"::ffff:{to.ip}" if mapped else str(to.ip)
         source = self._arrivals.get(to.ip)
-        if self._overlay_addr is not None and to.ip in self._hidden_members:
+        if self._overlay_addr is not None and to.ip in self._peer_addrs:
             source = self._overlay_addr
         ancillary = [] if source is None else [_make_source(source)]
         if to.ip in ALL_ON_LINK.values():

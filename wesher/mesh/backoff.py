@@ -7,7 +7,7 @@ tried at all because an attacker can forge a leave."""
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -15,11 +15,13 @@ if TYPE_CHECKING:
 
 INITIAL_DELAY_S: Final = 0.5
 DELAY_FACTOR: Final = 1.5
-MAX_DELAY_S: Final = 12.0
-"""Seconds from the beginning of one try to the beginning of the next, up to 18 with jitter."""
+MAX_DELAY_S: Final = 8.0
+"""Seconds from the beginning of one try to the beginning of the next, up to 12 with jitter."""
 
 MAX_DELAY_AFTER_LEAVE_S: Final = 300.0
 """Seconds. A quarter of an hour after its leave, a member is tried about every five minutes."""
+
+_Target = TypeVar("_Target")
 
 
 class Backoff:
@@ -41,38 +43,38 @@ class Backoff:
         self._delay = INITIAL_DELAY_S
 
 
-class RetrySchedule:
+class RetrySchedule(Generic[_Target]):
     """The times at which absent members are tried again. Times are in seconds on a monotonic clock of the caller."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
-        self._backoffs: dict[str, Backoff] = {}
-        self._due_at: dict[str, float] = {}
+        self._backoffs: dict[_Target, Backoff] = {}
+        self._due_at: dict[_Target, float] = {}
 
-    def get_next_due_time(self, in_progress: Collection[str]) -> float:
+    def get_next_due_time(self, in_progress: Collection[_Target]) -> float:
         """Return when the next member must be tried, except those `in_progress`; inf if there is none."""
-        return min((at for name, at in self._due_at.items() if name not in in_progress), default=inf)
+        return min((at for target, at in self._due_at.items() if target not in in_progress), default=inf)
 
     def take_due(
-        self, max_delays: Mapping[str, float], in_progress: Collection[str], limit: int, now: float
-    ) -> list[str]:
-        """Return at most `limit` names of members to try now, in the order of `max_delays`. Schedule their next tries.
+        self, max_delays: Mapping[_Target, float], in_progress: Collection[_Target], limit: int, now: float
+    ) -> list[_Target]:
+        """Return at most `limit` members to try now, in the order of `max_delays`. Schedule their next tries.
 
         `max_delays` has all absent members, each with its longest delay. If a member was not in it at the last call,
         its delays begin with the shortest. A try that is still `in_progress` is not repeated before it ends."""
-        for name in self._due_at.keys() - max_delays.keys():
-            del self._due_at[name], self._backoffs[name]
-        for name, longest in max_delays.items():
-            if name not in self._due_at:
-                self._backoffs[name] = Backoff(self._rng, longest)
-                self._due_at[name] = now + self._backoffs[name].get_next_delay()
-        due = [name for name in max_delays if name not in in_progress and self._due_at[name] <= now][:limit]
-        for name in due:
-            self._due_at[name] = now + self._backoffs[name].get_next_delay()
+        for target in self._due_at.keys() - max_delays.keys():
+            del self._due_at[target], self._backoffs[target]
+        for target, longest in max_delays.items():
+            if target not in self._due_at:
+                self._backoffs[target] = Backoff(self._rng, longest)
+                self._due_at[target] = now + self._backoffs[target].get_next_delay()
+        due = [target for target in max_delays if target not in in_progress and self._due_at[target] <= now][:limit]
+        for target in due:
+            self._due_at[target] = now + self._backoffs[target].get_next_delay()
         return due
 
     def retry_now(self, now: float) -> None:
         """Let `take_due` return all members now, and again after short delays."""
-        for name, backoff in self._backoffs.items():
+        for target, backoff in self._backoffs.items():
             backoff.reset()
-            self._due_at[name] = now
+            self._due_at[target] = now

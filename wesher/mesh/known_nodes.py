@@ -88,6 +88,16 @@ class KnownNodes:
         if any(member.is_live for member in others):
             self._forget_expired({member.name for member in others}, now)
 
+    def record_addresses(self, working: Mapping[str, Address]) -> None:
+        """Remember the addresses at which these nodes have answered, except those inside their tunnels."""
+        for name, ip in working.items():
+            node = self._nodes.get(name)
+            if node is not None and ip != read_overlay_addr(node.meta) and node.proven_addr != str(ip):
+                self._nodes[name] = replace(node, proven_addr=str(ip))
+
+    def get(self, name: str) -> SavedNode | None:
+        return self._nodes.get(name)
+
     def get_metadata(self, members: Iterable[Member]) -> dict[str, bytes]:
         """Return the last metadata of these members and of all remembered nodes, by name."""
         remembered = {name: node.meta or b"" for name, node in self._nodes.items()}
@@ -129,7 +139,10 @@ def _make_saved_node(member: Member, known: SavedNode | None, now: int, key: byt
     meta = member.meta or (known.meta if known is not None else None)  # a Go node has none at first
     answered = key is not None or (known is not None and known.has_answered)
     name = fingerprint(key) if key else known.working_key if known is not None else b""
-    return SavedNode(member.name, str(member.endpoint.ip), meta, seen, _LAST_STATES[member.state], answered, name)
+    # `wesher join` saves a contact without metadata, at the address at which it has answered.
+    proven = "" if known is None else known.proven_addr or (known.gossip_addr if known.meta is None else "")
+    state = _LAST_STATES[member.state]
+    return SavedNode(member.name, str(member.endpoint.ip), meta, seen, state, answered, name, proven)
 
 
 def _correct_last_alive(seen: int | None, now: int) -> int:

@@ -20,6 +20,7 @@ ignores a peer with the other form. This module reads both forms, and writes the
                         one, because a cloud or a router translates addresses, or because the node is hidden
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
     kind 5              the networks behind the node (announced_networks.py)
+    kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
 Bit 0 of the flags means that the node relays packets between hidden members (agent/packet_relay.py). Bit 1 means that
 the node makes tunnels only to some members (--peers).
@@ -40,7 +41,7 @@ from __future__ import annotations
 import base64
 import re
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
@@ -62,7 +63,13 @@ RELAY_FLAG, CHOOSY_FLAG = 1, 2  # in the flags of a claim
 
 _EXTENSION_VERSION = 1
 _EXTENSION = struct.Struct(">BBBI")
-_CERTIFICATE_KIND, _LOCAL_ADDR_KIND, _VERSION_KIND, _NETWORKS_KIND = 2, 3, 4, 5  # kinds of fields
+_CERTIFICATE_KIND, _LOCAL_ADDR_KIND, _VERSION_KIND, _NETWORKS_KIND, _ALTERNATE_ADDR_KIND = (
+    2,
+    3,
+    4,
+    5,
+    6,
+)  # kinds of fields
 _VERSION_TEXT = re.compile(rf"[0-9A-Za-z.+~_-]{{1,{MAX_VERSION_CHARS}}}")
 _U8_MAX, _U32_MAX = 0xFF, 0xFFFF_FFFF
 
@@ -131,6 +138,7 @@ class NodeMeta:
                             it has no owner
         local_addr          the node's address in its own network; None if it announces this one for all
         networks            the networks behind the node
+        alternate_addr      its public address in the other IP version; None if it has none
 
     Other values raise ValueError."""
 
@@ -143,6 +151,7 @@ class NodeMeta:
     certificate: bytes | None = None
     local_addr: IPv4Address | IPv6Address | None = None
     networks: tuple[AnnouncedNetwork, ...] = ()
+    alternate_addr: IPv4Address | IPv6Address | None = None
 
     def __post_init__(self) -> None:
         if len(self.key_fingerprints) > MAX_ANNOUNCED_KEYS or any(
@@ -159,6 +168,7 @@ class NodeMeta:
             self.certificate,
             self.local_addr,
             self.networks or None,
+            self.alternate_addr,
         )
         if self.claim is None and further != (None,) * len(further):
             raise ValueError("only a node with a claim announces its keys, version, certificate, address and networks")
@@ -229,6 +239,7 @@ def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
         (_LOCAL_ADDR_KIND, None if meta.local_addr is None else meta.local_addr.packed),
         (_VERSION_KIND, version or None),
         (_NETWORKS_KIND, encode_networks(meta.networks) if meta.networks else None),
+        (_ALTERNATE_ADDR_KIND, None if meta.alternate_addr is None else meta.alternate_addr.packed),
     ]
     fields = b"".join(bytes([kind, len(value)]) + value for kind, value in found if value is not None)
     fingerprints = bytes([len(keys)]) + b"".join(keys) if keys or fields else b""
@@ -269,6 +280,11 @@ def read_public_key(data: bytes | None) -> bytes | None:
     return None if meta is None else meta.public_key
 
 
+def is_same_node(one: bytes, other: bytes) -> bool:
+    """Return whether two sets of metadata have the same public key."""
+    return read_public_key(one) == read_public_key(other) is not None
+
+
 def has_claim(data: bytes) -> bool:
     """Return whether the metadata have a claim, and so are not from a Go node."""
     meta = decode_or_none(data)
@@ -294,8 +310,8 @@ def _decode(data: bytes) -> NodeMeta:
     overlay_addr, form = _parse_overlay_addr(fields.get("OverlayAddr"))
     extension = fields.get("Wesher")
     claim = _parse_claim(extension)
-    others = _parse_keys_and_fields(extension, overlay_addr.version) if claim is not None else ()
-    return NodeMeta(overlay_addr, _parse_public_key(fields.get("PubKey")), form, claim, *others)
+    meta = NodeMeta(overlay_addr, _parse_public_key(fields.get("PubKey")), form, claim)
+    return _add_keys_and_fields(meta, extension) if claim is not None and isinstance(extension, bytes) else meta
 
 
 def _parse_overlay_addr(value: GobValue | None) -> tuple[IPv4Address | IPv6Address, MetaFormat]:
@@ -356,28 +372,29 @@ def _parse_claim(value: GobValue | None) -> AddressClaim | None:
     return AddressClaim(attempt, claim_time, flags)
 
 
-def _parse_keys_and_fields(
-    value: GobValue | None, ip_version: int
-) -> tuple[tuple[bytes, ...], str | None, bytes | None, IPv4Address | IPv6Address | None, tuple[AnnouncedNetwork, ...]]:
-    """Return the fingerprints, which follow the claim, the version, the certificate, the local address and the networks
-    behind the node. If there are too many fingerprints, or if they are cut off, return nothing."""
-    assert isinstance(value, bytes)  # noqa: S101 - the caller has read a claim from it
-    number, *_ = value[_EXTENSION.size :] or b"\0"
+def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
+    """Return `meta` with the fingerprints and fields that follow the claim. If there are too many fingerprints, or if
+    they are cut off, add nothing."""
+    number, *_ = extension[_EXTENSION.size :] or b"\0"
     begins, ends = _EXTENSION.size + 1, _EXTENSION.size + 1 + number * FINGERPRINT_SIZE
-    if number > MAX_ANNOUNCED_KEYS or len(value) < ends:
-        return (), None, None, None, ()
-    keys = tuple(value[at : at + FINGERPRINT_SIZE] for at in range(begins, ends, FINGERPRINT_SIZE))
-    fields = _parse_fields(value[ends:])
+    if number > MAX_ANNOUNCED_KEYS or len(extension) < ends:
+        return meta
+    fields = _parse_fields(extension[ends:])
     version, certificate = fields.get(_VERSION_KIND, b"").decode("latin-1"), fields.get(_CERTIFICATE_KIND)
     is_signature = certificate is not None and len(certificate) in (0, SIGNATURE_SIZE)
-    packed = fields.get(_LOCAL_ADDR_KIND, b"")
-    return (
-        keys,
-        version if _VERSION_TEXT.fullmatch(version) else None,
-        certificate if is_signature else None,
-        _parse_address(packed) if len(packed) in (4, 16) else None,
-        decode_networks(fields.get(_NETWORKS_KIND, b""), ip_version),
+    return replace(
+        meta,
+        key_fingerprints=tuple(extension[at : at + FINGERPRINT_SIZE] for at in range(begins, ends, FINGERPRINT_SIZE)),
+        version=version if _VERSION_TEXT.fullmatch(version) else None,
+        certificate=certificate if is_signature else None,
+        local_addr=_parse_address_field(fields.get(_LOCAL_ADDR_KIND, b"")),
+        networks=decode_networks(fields.get(_NETWORKS_KIND, b""), meta.overlay_addr.version),
+        alternate_addr=_parse_address_field(fields.get(_ALTERNATE_ADDR_KIND, b"")),
     )
+
+
+def _parse_address_field(packed: bytes) -> IPv4Address | IPv6Address | None:
+    return _parse_address(packed) if len(packed) in (4, 16) else None
 
 
 def _parse_fields(data: bytes) -> dict[int, bytes]:

@@ -26,7 +26,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from ipaddress import ip_address
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 
 from wesher.bounded_json import check_limits
@@ -48,6 +49,8 @@ zero bits. A part of a key has no padding. Text in another field does not match,
 and quotes."""
 
 _PARTLY_KNOWN_REMARK = "wesher ignores a part that this version does not know"
+
+_read_address = lru_cache(maxsize=MAX_NODES)(ip_address)  # each change of the members reads those of all
 
 _Json: TypeAlias = "bool | int | float | str | list[_Json] | dict[str, _Json] | None"
 _T = TypeVar("_T")
@@ -80,6 +83,7 @@ class SavedNode:
     last_alive_at    in seconds since 2020 (u32); None if unknown, as in Go's files
     has_answered     whether it ever answered a ping at its address
     working_key      the fingerprint of the cluster key under which it answered last; empty if unknown
+    proven_addr      the last address outside the overlay at which it has answered this node, as text; empty if none
     """
 
     name: str
@@ -89,6 +93,7 @@ class SavedNode:
     last_state: LastState = LastState.ALIVE
     has_answered: bool = False
     working_key: bytes = b""
+    proven_addr: str = ""
 
     def __post_init__(self) -> None:
         _check_name(self.name)
@@ -99,6 +104,10 @@ class SavedNode:
             raise ValueError("a node's address has no zone")
         ip_address(self.gossip_addr)
 
+    @property
+    def proven_ip(self) -> IPv4Address | IPv6Address | None:
+        return _read_address(self.proven_addr) if self.proven_addr else None
+
 
 @dataclass(frozen=True, slots=True)
 class SavedLocalNode:
@@ -108,6 +117,8 @@ class SavedLocalNode:
     attempt, claim_time      the claim to the overlay address, as in metadata.AddressClaim
     gossip_addr              the address at which members have this node, as text. It is empty after a leave, and if no
                              member has reached this node
+    translated_addr          the public address that a cloud or a router translates to this host's; empty if none
+    is_hidden                whether members could not open connections to this node
     """
 
     node_name: str
@@ -115,6 +126,8 @@ class SavedLocalNode:
     attempt: int
     claim_time: int
     gossip_addr: str = ""
+    translated_addr: str = ""
+    is_hidden: bool = False
 
     def __post_init__(self) -> None:
         _check_name(self.node_name)
@@ -198,6 +211,7 @@ def _node_object(node: SavedNode) -> dict[str, object]:
             {"Seen": node.last_alive_at, "Last": node.last_state.value}
             | ({"Answered": True} if node.has_answered else {})
             | ({"Key": node.working_key.hex()} if node.working_key else {})
+            | ({"Proven": node.proven_addr} if node.proven_addr else {})
         )
     return found
 
@@ -209,6 +223,8 @@ def _own_object(own: SavedLocalNode) -> dict[str, str | int]:
         "Attempt": own.attempt,
         "ClaimTime": own.claim_time,
         **({"Addr": own.gossip_addr} if own.gossip_addr else {}),
+        **({"Translated": own.translated_addr} if own.translated_addr else {}),
+        **({"Hidden": True} if own.is_hidden else {}),
     }
 
 
@@ -355,8 +371,8 @@ def _parse_node(entry: Any) -> SavedNode:
     with suppress(ValueError):  # without a valid last state, the address can still be used
         seen, last = _read_fields(ours, seen=int, last=str)
         state = next((known for known in LastState if known.value == last), LastState.ALIVE)
-        key = _parse_fingerprint(ours.get("key"))
-        return SavedNode(name, addr, node.meta, seen, state, ours.get("answered") is True, key)
+        key, proven = _parse_fingerprint(ours.get("key")), _parse_address(ours.get("proven"))
+        return SavedNode(name, addr, node.meta, seen, state, ours.get("answered") is True, key, proven)
     return node
 
 
@@ -373,7 +389,8 @@ def _parse_local_node(entry: Any) -> SavedLocalNode:
     its overlay address."""
     fields = _read_fields(entry, nodename=str, incarnation=int, attempt=int, claimtime=int)
     name, incarnation, attempt, claim_time = fields
-    return SavedLocalNode(name, incarnation, attempt, claim_time, _parse_address(entry.get("addr")))
+    own, translated = _parse_address(entry.get("addr")), _parse_address(entry.get("translated"))
+    return SavedLocalNode(name, incarnation, attempt, claim_time, own, translated, entry.get("hidden") is True)
 
 
 def _parse_address(value: object) -> str:

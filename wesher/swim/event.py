@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 
 from wesher.swim.io import Endpoint
@@ -114,6 +114,8 @@ class PushPullFinished:
     has_other_key: bool = False
     """True if the answer was a well-formed encrypted message that none of this node's keys decrypts. Silence and
     garbage say nothing about keys: a captive portal produces both."""
+    responder: str = field(default="", compare=False)
+    """The name of the member that seems to have answered a join. This is a hint, and no proof."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,9 +167,15 @@ class ReportRequested:
 
 
 @dataclass(frozen=True, slots=True)
-class NeighboursChanged:
-    """A member answers at its local address now, or does not any more (`Node.neighbours`). Or this node has another
-    address, so that others may be its neighbours."""
+class AddressesChanged:
+    """`Node.working_addresses` has changed, or this node has another address, so that others may be its neighbours."""
+
+
+@dataclass(frozen=True, slots=True)
+class PingMissed:
+    """A member has just stopped answering pings itself, although others still reach it."""
+
+    name: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +201,8 @@ Event = (
     | StatementsReceived
     | ViewQueryFinished
     | ReportRequested
-    | NeighboursChanged
+    | AddressesChanged
+    | PingMissed
     | PingsMissed
     | LeaveFinished
 )

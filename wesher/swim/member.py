@@ -27,6 +27,7 @@ class Identity:
     """The last other address of this host at which a member has reached this node."""
     local_ip: IPv4Address | IPv6Address | None = None
     """This host's own address, if it announces another one: a cloud translates `addr`, or the node is hidden."""
+    alternate_ip: IPv4Address | IPv6Address | None = None  # its public address in the IP version that `addr` is not
     is_hidden: bool = False  # others cannot open a connection to this host, so `addr` is the overlay address
     is_moving: bool = False  # members may still check whether this node has left its former address
 
@@ -75,7 +76,9 @@ class Identity:
 
         If this node has announced its local address before, it still gets packets there. Those for the new address also
         arrive there if a cloud translates it, but they come from outside. A ping without source fields is for any
-        address: it comes from a neighbour (neighbours.py)."""
+        address: it has taken a detour (address_book.py)."""
+        if local_ip is not None and local_ip == self.alternate_ip and not ping.source_node:
+            return False
         if not ping.node or local_ip is None or local_ip != self.local_ip:
             return bool(ping.node) and self.is_former_ip(local_ip)
         is_from_inside = source_ip is not None and source_ip.is_private

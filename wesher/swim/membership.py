@@ -32,7 +32,7 @@ from wesher.swim.event import (
     UnsignedNodeIgnored,
 )
 from wesher.swim.forgetting import ForgetDecision, ForgetStore, decide_forget
-from wesher.swim.io import make_endpoint
+from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import (
     Decision,
@@ -67,7 +67,7 @@ _UINT32_MODULUS: Final = 1 << 32
 class Membership:
     """The table of members, and all that changes it. New events are added to the list `events`. `is_admitted` returns
     whether the node with this name and these metadata may be a member, and `is_hidden` whether the member with this
-    address and these metadata is hidden."""
+    address and these metadata is hidden. `is_same_node` returns whether two sets of metadata are one node's."""
 
     _config: SwimConfig
     _identity: Identity
@@ -81,6 +81,7 @@ class Membership:
     _events: list[Event]
     _is_admitted: Callable[[str, bytes], bool]
     _is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool]
+    _is_same_node: Callable[[bytes, bytes], bool]
 
     def __post_init__(self) -> None:
         self._suspicions: dict[str, Suspicion] = {}
@@ -307,6 +308,10 @@ class Membership:
                 is_self and make_endpoint(message.addr, message.port) in self._identity.former_endpoints
             ):
                 pass  # an old message about this node's former address
+            case Decision.CONFLICT if known is not None and not is_self and self._has_moved(known, message):
+                # This node has missed the leave. Assuming one is safe, because anybody could forge it.
+                self._on_dead(Dead(known.incarnation, known.name, known.name), now)
+                self._name_takeovers.add(message, now)
             case Decision.CONFLICT:
                 assert known is not None  # noqa: S101 - an unknown name has no conflict
                 self._events.append(NameConflictDetected(known, make_endpoint(message.addr, message.port)))
@@ -326,6 +331,17 @@ class Membership:
                 self._accept(message, known, now)
             case _:
                 pass
+
+    def _has_moved(self, known: Member, message: Alive) -> bool:
+        is_newer = known.is_live and message.incarnation > known.incarnation
+        return is_newer and self._is_same_node(known.meta, message.meta)
+
+    def on_answer_from(self, source: Endpoint, message: Alive, now: float) -> None:
+        """Accept the new address of a member that is gone, if it reports that at its old one. A probe would never find
+        that address silent: a server keeps its private address when it learns its public one."""
+        known = self._members.get(message.node)
+        if known is not None and not known.is_live and known.endpoint == source:
+            self._on_alive(message, now, is_owner_gone=True)
 
     def _try_admit(self, alive: Alive, now: float) -> bool:
         """Return whether there is a place for a new member. If the table is full, the member must first answer a ping.
@@ -464,9 +480,19 @@ class Membership:
         if now >= self._dead_replies_since + DEAD_REPLY_INTERVAL_S:
             self._dead_reply_names.clear()
             self._dead_replies_since = now
-        if message.node not in self._dead_reply_names:
-            self._dead_reply_names.add(message.node)
-            self._outbox.send_only(make_endpoint(message.addr, message.port), reply)
+        if message.node in self._dead_reply_names:
+            return
+        self._dead_reply_names.add(message.node)
+        to = make_endpoint(message.addr, message.port)
+        self._outbox.send_only(to, reply)
+        if message.incarnation == reply.incarnation and self._members.get(message.node) is None:
+            # Others know it alive. Without its tunnel there may be no path from here, but they pass a suspicion on.
+            for member in self._members.sample(1, self._is_public_other):
+                self._outbox.send_only(member.endpoint, Suspect(reply.incarnation, reply.node, self._identity.name))
+
+    def _is_public_other(self, member: Member) -> bool:
+        is_other = member.is_live and member.name != self._identity.name
+        return is_other and not self._is_hidden(member.endpoint.ip, member.meta)
 
     def _probe_name_owner(self, name: str, now: float) -> None:
         """Probe the old address of a name that another one announces. If the name is not in the table any more, accept

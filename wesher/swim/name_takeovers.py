@@ -7,7 +7,8 @@ the new address only once. So the takeover is kept, and the old address is probe
 
 After a death, the same rule applies. The packet of the probe includes the death, so that a live member can refute it.
 While the known member still counts as alive, the takeover waits. A takeover does not shorten this wait. Otherwise an
-attacker could get a name as soon as its owner misses one probe.
+attacker could get a name as soon as its owner misses one probe. Only an announcement with the member's own
+WireGuard key counts as a leave that this node has missed.
 
 If a member comes back at its own endpoint with the other form of an IPv4 address (4 or 16 bytes), it answers the probe
 of the old one itself. If it does not refute the leave before a second answer, the takeover is accepted.

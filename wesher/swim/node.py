@@ -19,15 +19,17 @@ from ipaddress import IPv4Address, IPv6Address
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.config import SwimConfig, push_pull_interval
 from wesher.swim.ended_incarnations import EndedIncarnations
 from wesher.swim.event import (
+    AddressesChanged,
     Event,
     KeyRecordReceived,
     LeaveFinished,
     LocalNodeUpdated,
-    NeighboursChanged,
+    PingMissed,
     PingsMissed,
     PushPullFinished,
     StatementsReceived,
@@ -38,7 +40,6 @@ from wesher.swim.leaving import LeaveBroadcast
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.membership import Membership
-from wesher.swim.neighbours import MAX_MISSED_PINGS, Neighbours
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
 from wesher.swim.prober import Prober
@@ -106,6 +107,7 @@ class Node:
     seniority              see admission.py
     is_admitted            returns whether a node with this name and these metadata may be a member
     is_hidden              returns whether a member with this address and these metadata is hidden
+    is_same_node           returns whether two sets of metadata are from the same node
 
     prober.py explains `round_trips` and `missed_pings`."""
 
@@ -125,6 +127,7 @@ class Node:
         seniority: Callable[[], Mapping[str, int]] = dict,
         is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
         is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool] = lambda *_: False,
+        is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
     ) -> None:
         self.config = config
         self.keyring = keyring
@@ -136,15 +139,14 @@ class Node:
         self._events: list[Event] = []
         self._members = Members(rng)
         self._admission = AdmissionControl(self._members, seniority, config.max_members)
-        self._neighbours = Neighbours(self._members, self._admission)
-        self._neighbour_ips = self._neighbours.ips
-        self._outbox = Outbox(config, keyring, nonce, self._members, self._neighbours)
+        self._address_book = AddressBook(self._members, self._admission)
+        self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book)
         self._prober = Prober(
             config,
             identity,
             self._members,
             self._outbox,
-            self._neighbours,
+            self._address_book,
             self._admission,
             self.counters,
             rng,
@@ -171,6 +173,7 @@ class Node:
             self._events,
             is_admitted,
             is_hidden,
+            is_same_node,
         )
         self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
         self._link_answer_at = now
@@ -191,9 +194,9 @@ class Node:
 
     def drain_events(self) -> list[Event]:
         """Return the events since the last call, in order."""
-        if self._neighbour_ips is not self._neighbours.ips:
-            self._neighbour_ips = self._neighbours.ips
-            self._events.append(NeighboursChanged())
+        if self._address_book.has_changed:
+            self._address_book.has_changed = False
+            self._events.append(AddressesChanged())
         events = list(self._events)
         self._events.clear()
         return events
@@ -244,13 +247,13 @@ class Node:
         return self._membership.is_takeover_pending(name)
 
     @property
-    def neighbours(self) -> Mapping[str, IPv4Address | IPv6Address]:
-        """The local addresses of the members that answer there, by name (neighbours.py)."""
-        return self._neighbours.ips
+    def working_addresses(self) -> Mapping[str, IPv4Address | IPv6Address]:
+        """The address at which each member currently answers this node's pings, by name (address_book.py)."""
+        return self._address_book.working
 
     def locate(self, member: Member) -> Endpoint:
-        """Return the endpoint at which this node reaches a member: the announced one, or that of a neighbour."""
-        return self._neighbours.locate(member.endpoint)
+        """Return the endpoint to which this node sends the gossip for a member."""
+        return self._address_book.locate(member.endpoint)
 
     @property
     def health_score(self) -> int:
@@ -346,13 +349,13 @@ class Node:
         if not self._leave_broadcast.has_begun and addr != self.identity.addr:
             self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
             self._membership.announce_address(self.me.meta if meta is None else meta, direct_recipients, now)
-            self._events.append(NeighboursChanged())
             self._events.append(LocalNodeUpdated())
+            self._events.append(AddressesChanged())
 
-    def set_local_addresses(self, ips: Mapping[str, IPv4Address | IPv6Address]) -> None:
-        """Set the local addresses of other members, by name. Find out which of them answer there."""
-        for name in self._neighbours.set_candidates(ips):
-            self._prober.ping_local_address(name)
+    def set_addresses(self, candidates: Mapping[str, Sequence[IPv4Address | IPv6Address]]) -> None:
+        """Set the addresses at which members may be reached, the best first, and try the new ones (address_book.py)."""
+        for name in self._address_book.set_candidates(candidates):
+            self._prober.try_addresses(name)
 
     def announce_on_link(self) -> None:
         """Announce this node to all hosts on its link. Members that hear it do a push/pull with this node."""
@@ -510,26 +513,44 @@ class Node:
                 if isinstance(step, ProbeFailed):
                     self._hasten_push_pull(now)
                 self._membership.on_probe_step(step, now)
+            if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == 1:
+                self._events.append(PingMissed(step.probe.name))
             if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == MAX_MISSED_PINGS:
                 self._events.append(PingsMissed())
 
     def _on_stream_results(self, results: Iterable[StreamResult], now: float) -> None:
+        answer = None
         for result in results:
             if isinstance(result, PushPull):
-                self._merge(result, now)
+                self._merge(answer := result, now)
             else:
+                if isinstance(result, PushPullFinished) and answer is not None:
+                    self._follow_responder(answer, result.endpoint, now)
+                    self._outlive_death(answer)
                 if isinstance(result, PushPullFinished) and result.join and not result.failure:
                     self._hasten_push_pull(now)
                 if isinstance(result, PushPullFinished) and result.failure == NO_ANSWER and not result.is_unreadable:
                     self._report_closed_port(result.endpoint)
                 self._events.append(result)
 
+    def _follow_responder(self, answer: PushPull, source: Endpoint, now: float) -> None:
+        """Nodes of wesher list themselves first."""
+        own = make_gossip_message(answer.nodes[0], self.identity) if answer.nodes else None
+        if isinstance(own, Alive) and self._address_book.locate(source) == source:
+            self._membership.on_answer_from(source, own, now)
+
+    def _outlive_death(self, answer: PushPull) -> None:
+        """Raise this hidden node's incarnation if a member doesn't list it. The member may have buried it with the
+        present one, and cannot say so, because the tunnel is gone."""
+        if self.identity.is_hidden and all(entry.name != self.identity.name for entry in answer.nodes):
+            self.update_meta(self.me.meta)
+
     def _report_closed_port(self, endpoint: Endpoint) -> None:
         """Inform a member whose host does not answer when this node opens a stream. A firewall may let in only answers
         by now. Then the member answers pings, but others cannot open a tunnel to it. If the host refuses the stream,
         the member has only ended. Its next run would refute this, and a Go member would log a warning."""
         for member in self._others():
-            if member.endpoint == endpoint and member.state is NodeState.ALIVE:
+            if member.endpoint == endpoint == self.locate(member) and member.state is NodeState.ALIVE:
                 self._outbox.send_only(endpoint, Suspect(member.incarnation, member.name, self.identity.name))
 
     def _merge(self, exchange: PushPull, now: float) -> None:

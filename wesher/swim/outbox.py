@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
+from wesher.swim.address_book import AddressBook
 from wesher.swim.broadcast import BroadcastQueue
 from wesher.swim.config import SwimConfig, retransmit_limit
 from wesher.swim.io import Action, Connect, Endpoint, SendDatagram, SendStream
 from wesher.swim.member import Identity
 from wesher.swim.members import Members
-from wesher.swim.neighbours import Neighbours
 from wesher.swim.push_pull import make_push_pull
 from wesher.wire.codec import encode
 from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList, encode_extensions
@@ -32,10 +32,15 @@ class Outbox:
     """The actions that are due on the network, and the broadcasts that wait for a packet."""
 
     def __init__(
-        self, config: SwimConfig, keyring: Keyring, nonce: Callable[[], bytes], members: Members, neighbours: Neighbours
+        self,
+        config: SwimConfig,
+        keyring: Keyring,
+        nonce: Callable[[], bytes],
+        members: Members,
+        address_book: AddressBook,
     ) -> None:
         self.broadcasts = BroadcastQueue()
-        self._neighbours = neighbours
+        self._address_book = address_book
         self._config = config
         self._keyring = keyring
         self._nonce = nonce
@@ -58,15 +63,17 @@ class Outbox:
         self._actions.append(action)
 
     def make_ping(self, seq_no: int, name: str, sender: Identity) -> Ping:
-        """Return a ping for a member. Without source fields, the ack of a neighbour comes back the same way. With them,
-        a member that has moved sees that the ping is for its former address (`Identity.is_for_former_address`)."""
+        """Return a ping for a member. Without source fields, an ack returns along the detour that the ping took. With
+        them, a member that has moved recognizes a ping for its former address (`Identity.is_for_former_address`)."""
         member = self._members.get(name)
-        is_near = name in self._neighbours.ips and member is not None and member.is_live
-        return Ping(seq_no, name, *(() if is_near else sender.get_source_fields()))
+        is_detour = (
+            member is not None and member.is_live and self._address_book.locate(member.endpoint) != member.endpoint
+        )
+        return Ping(seq_no, name, *(() if is_detour else sender.get_source_fields()))
 
     def connect(self, stream: int, to: Endpoint) -> None:
         """Open a stream to the member that announces `to`."""
-        self._actions.append(Connect(stream, self._neighbours.locate(to)))
+        self._actions.append(Connect(stream, self._address_book.locate(to)))
 
     def broadcast(self, name: str, message: Message) -> None:
         """Queue a message about the member `name`. It replaces a queued one about the same member."""
@@ -99,6 +106,11 @@ class Outbox:
         """Send these messages in one packet, without queued messages."""
         self._send_packet(to, [encode(message) for message in messages])
 
+    def send_exactly(self, to: Endpoint, *messages: Message) -> None:
+        """Like `send_only`, but to `to` itself, even if its member is otherwise reached at another address."""
+        packet = encrypt_packet([encode(message) for message in messages], self._keyring, self._nonce())
+        self._actions.append(SendDatagram(to, packet))
+
     def send_stream(self, stream: int, message: StreamMessage, key: bytes | None = None) -> int:
         """Send one message on an open stream. `key` selects the key for the encryption; None means the primary key.
         Return the number of bytes."""
@@ -123,7 +135,7 @@ class Outbox:
 
     def _send_packet(self, to: Endpoint, parts: Sequence[bytes]) -> None:
         packet = encrypt_packet(parts, self._keyring, self._nonce())
-        self._actions.append(SendDatagram(self._neighbours.locate(to), packet))
+        self._actions.append(SendDatagram(self._address_book.locate(to), packet))
 
     def _get_retransmit_limit(self) -> int:
         return retransmit_limit(self._config.retransmit_mult, len(self._members))

@@ -13,13 +13,13 @@ from ipaddress import IPv4Address, IPv6Address
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.awareness import Awareness
 from wesher.swim.config import SwimConfig
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
-from wesher.swim.neighbours import MAX_MISSED_PINGS, Neighbours
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, Relay, StreamPing
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 MAX_RELAYS: Final = 128  # pings that this node may relay at the same time
 
 MAX_INFORMED_ADDRESSES: Final = 4  # that get a longer answer to the pings of one hidden member, in each probe interval
+
+MAX_TAKEOVER_SCALE: Final = 3  # the most by which a bad health score lengthens the probe of a former address
 
 _UINT32_MODULUS: Final = 1 << 32
 
@@ -44,7 +46,7 @@ class Prober:
     _identity: Identity
     _members: Members
     _outbox: Outbox
-    _neighbours: Neighbours
+    _address_book: AddressBook
     _admission: AdmissionControl
     _counters: Counter[str]
     _rng: Random
@@ -93,6 +95,7 @@ class Prober:
         self.round_trips.pop(name, None)
         self.missed_pings.pop(name, None)
         self.working_keys.pop(name, None)
+        self._address_book.drop(name)
 
     def probe_name_owner(self, member: Member, now: float) -> None:
         """Probe a member that is gone, because another address announces its name (name_takeovers.py). The packet
@@ -126,7 +129,7 @@ class Prober:
     def on_ack(self, seq_no: int, source: Endpoint, now: float) -> list[ProbeStep]:
         """End the probe that an ack over UDP answers, and return its result. If the ack answers a relayed ping, send an
         ack to the requester."""
-        self._neighbours.on_ack(seq_no)
+        self._address_book.on_ack(seq_no)
         relay = self._relays.pop(seq_no, None)
         if relay is not None and now < relay.deadline:
             self._outbox.send_only(relay.requester, Ack(relay.seq_no))
@@ -146,12 +149,12 @@ class Prober:
         """Return whether a probe waits for the ack with this number."""
         return seq_no in self._probes
 
-    def ping_local_address(self, name: str) -> None:
-        """Find out whether a member is a neighbour, if that is possible and not known."""
-        if (to := self._neighbours.find_unknown(name)) is not None:
+    def try_addresses(self, name: str) -> None:
+        """Ping a member at the other addresses that are worth a try."""
+        for to in self._address_book.list_worth_trying(name):
             seq_no = self._new_seq_no()
-            self._neighbours.add_ping(name, seq_no)
-            self._outbox.send_only(to, Ping(seq_no, name))
+            self._address_book.add_ping(name, to.ip, seq_no)
+            self._outbox.send_exactly(to, Ping(seq_no, name))
 
     def on_nack(self, seq_no: int) -> None:
         """Record that a relay is there, but has no ack from the member."""
@@ -160,7 +163,7 @@ class Prober:
             probe.nacks += 1
 
     def _probe_round_robin(self, member: Member, now: float) -> None:
-        self.ping_local_address(member.name)
+        self.try_addresses(member.name)
         probe = self._start_probe(ProbePurpose.ROUND_ROBIN, member, now)
         ping = self._make_ping(probe.seq_no, member.name)
         if member.state is NodeState.SUSPECT:
@@ -172,7 +175,10 @@ class Prober:
 
     def _start_probe(self, purpose: ProbePurpose, member: Member, now: float) -> Probe:
         seq_no = self._new_seq_no()
-        deadline = now + self.awareness.scale(self._config.probe_interval * self._config.probe_overlap)
+        length = self._config.probe_interval * self._config.probe_overlap
+        deadline = now + self.awareness.scale(length)
+        if purpose is ProbePurpose.NAME_TAKEOVER:  # a member's move often cuts this node off, which ruins its score
+            deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length)
         relays_at = now + self._config.probe_timeout
         key = self._outbox.primary_key
         probe = Probe(purpose, member.name, member.incarnation, seq_no, relays_at, deadline, now, key)
@@ -207,6 +213,7 @@ class Prober:
             return self._finish_answered(probe)
         if probe.purpose is ProbePurpose.ROUND_ROBIN:
             self.awareness.apply(probe.get_awareness_delta())
+            self._on_probe_missed(probe.name)
         return ProbeFailed(probe)
 
     def _finish_answered(self, probe: Probe) -> ProbeStep:
@@ -218,10 +225,15 @@ class Prober:
         """Record whether a live member has answered a ping itself over UDP."""
         if answered_directly:
             self.missed_pings.pop(name, None)
+            self._address_book.on_probe_answered(name)
         # If the member was forgotten meanwhile, a new count would stay for ever.
         elif self._members.get(name) is not None:
             self.missed_pings[name] += 1
-            self._neighbours.on_missed_pings(name, self.missed_pings[name])
+            self._on_probe_missed(name)
+
+    def _on_probe_missed(self, name: str) -> None:
+        self._address_book.on_probe_missed(name)
+        self.try_addresses(name)
 
     def _update_admission(self, probe: Probe, *, answered: bool) -> None:
         member = self._members.get(probe.name)
@@ -235,7 +247,7 @@ class Prober:
     def _is_from_member(self, name: str, source: Endpoint) -> bool:
         """Return whether the member `name` sent a packet. The port is not compared, because a NAT can change it."""
         member = self._members.get(name)
-        return member is not None and source.ip in (member.endpoint.ip, self._neighbours.ips.get(name))
+        return member is not None and source.ip in (member.endpoint.ip, self._address_book.working.get(name))
 
     # --- pings from other members
 
@@ -244,9 +256,9 @@ class Prober:
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
-        self._outbox.send_only(
-            self._get_reply_endpoint(ping, source), Ack(ping.seq_no), *self._inform_hidden(ping, source)
-        )
+        to = self._get_reply_endpoint(ping, source)
+        send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
+        send(to, Ack(ping.seq_no), *self._inform_hidden(ping, source))
 
     def _inform_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
         """Return the message for a hidden member that this node does not know as alive. Such a member cannot be reached
@@ -298,8 +310,11 @@ class Prober:
                 self._outbox.send_only(relay.requester, Nack(relay.seq_no))
 
     def _get_reply_endpoint(self, request: Ping | IndirectPing, source: Endpoint) -> Endpoint:
-        """Return where an answer goes: to the source fields if they name a member or the sender, else to `source`."""
+        """Return where an answer goes: to the source fields if they name a member or the sender, else to `source`. If
+        the member has sent from one of its own addresses, `source` is better, because NAT may have changed the port."""
         if not request.source_addr or not request.source_port:
+            return source
+        if self._address_book.is_candidate(request.source_node, source.ip):
             return source
         announced = make_endpoint(request.source_addr, request.source_port)
         known = self._members.get(request.source_node)

@@ -112,7 +112,10 @@ class Streams:
         if stream is None:
             self._counters["too many streams"] += 1
             return [ViewQueryFinished(to, "too many streams", request=request)]
-        self._outbox.connect(stream, to)
+        if isinstance(request, AddressRequest):  # the answer depends on the path that the question takes
+            self._outbox.add_action(Connect(stream, to))
+        else:
+            self._outbox.connect(stream, to)
         return []
 
     def start_ping(self, wanted: StreamPing, now: float) -> None:
@@ -333,7 +336,15 @@ class Streams:
             return [ViewQueryFinished(exchange.endpoint, failure, *view, unreadable, request, address=address)]
         owner = None if answer is None else self._find_name_owner(answer)
         is_join = exchange.purpose is StreamPurpose.JOIN
-        return [PushPullFinished(exchange.endpoint, is_join, failure, unreadable, owner, has_other_key)]
+        responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
+        return [PushPullFinished(exchange.endpoint, is_join, failure, unreadable, owner, has_other_key, responder)]
+
+
+def _find_responder(answer: PushPull, dialled: Endpoint) -> str:
+    """Return the name of the member that has sent `answer`. If nobody advertises the dialled address, that is probably
+    the first entry, because nodes of wesher list themselves first."""
+    names = (entry.name for entry in answer.nodes if make_endpoint(entry.addr, 0).ip == dialled.ip)
+    return next(names, answer.nodes[0].name if answer.nodes else "")
 
 
 def _handle_reply(exchange: ActiveStream, message: StreamMessage) -> str:

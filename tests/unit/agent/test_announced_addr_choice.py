@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 
 import pytest
 
-from tests.unit.mesh import members
 from wesher.agent.announced_addr_choice import (
     MAX_ROUTE_LOOKUPS,
     Host,
     choose_address,
     find_best_source,
-    list_local_addresses,
 )
-from wesher.mesh.metadata import AddressClaim, decode_or_none, encode
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity
 
@@ -283,29 +279,3 @@ def test_the_best_source_address_has_no_nat_and_the_preferred_ip_version(routes,
     usable = [ip_address(text) for text in ("192.168.1.9", "203.0.114.9", "2a01::9")]
     found = find_best_source([[], [member(target) for target in routes]], sources.get, usable, version=version)
     assert found == (best and ip_address(best))
-
-
-@pytest.mark.parametrize(
-    ("own", "local", "is_listed"),
-    [
-        ("192.168.1.10", "192.168.1.11", True),
-        ("192.168.1.10", "10.0.0.5", True),
-        ("192.168.1.10", "192.168.1.10", False),  # another network with the same numbers
-        ("84.57.3.10", "84.57.3.11", True),
-        ("84.57.3.10", "84.57.4.10", False),  # both have firewalls, which pings open, but tunnels do not
-        ("192.168.1.10", "fd00::1", False),
-    ],
-)
-def test_a_neighbour_has_a_private_address_or_is_on_this_link(own, local, is_listed):
-    meta = decode_or_none(members.metadata("b", claim=AddressClaim(0, 1)))
-    other = members.member("b", meta=encode(replace(meta, local_addr=ip_address(local))))
-    assert list_local_addresses([other], ip_address(own)) == ({"b": ip_address(local)} if is_listed else {})
-
-
-@pytest.mark.parametrize(("own", "is_listed"), [("192.168.1.10", False), ("192.168.7.10", True)])
-def test_a_member_in_an_accepted_network_is_a_neighbour_only_of_hosts_there(own, is_listed):
-    """From elsewhere, it answers through a gateway. Its tunnel cannot go through another tunnel."""
-    meta = decode_or_none(members.metadata("b", claim=AddressClaim(0, 1)))
-    other = members.member("b", meta=encode(replace(meta, local_addr=ip_address("192.168.7.11"))))
-    found = list_local_addresses([other], ip_address(own), [ip_network("192.168.7.0/24")])
-    assert bool(found) is is_listed

@@ -15,6 +15,7 @@ from tests.lab import bound
 from tests.unit.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.discovery import MemberDiscovery
 from wesher.agent.join import MAX_CONCURRENT_CONTACTS, ClusterJoin, _find_contact_fault
+from wesher.agent.member_addresses import MemberAddresses
 from wesher.mesh.backoff import Backoff
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
@@ -227,7 +228,8 @@ def list_problems(
     nodes = tuple(SavedNode(address, address, meta) for address in remembered)
     known = KnownNodes(nodes, own_name="me", forget_after=60, max_nodes=10, now=0)
     config = SimpleNamespace(bind_addr="0.0.0.0", join=[Contact("node-b", 0)] if has_join else [])
-    discovery = MemberDiscovery(config, make_node("me", endpoint(1)), Dialler(), known, Random(0))
+    node = make_node("me", endpoint(1))
+    discovery = MemberDiscovery(config, node, Dialler(), known, Random(0), MemberAddresses(node.identity))
     discovery._cluster_join = joining
     return discovery.list_problems(is_refusal_explained=is_refusal_explained)
 

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
-from privhelper.protocol import Backend, HostsResult, Op, Peer
+from privhelper.protocol import Backend, HostsResult, Op, Peer, PeerStatus
 from tests.unit.agent.test_packet_relay import make_initiation, new_index
 from tests.unit.mesh.members import POLICY, hide, member
 from wesher.agent.packet_relay import PacketRelay
@@ -45,6 +45,9 @@ class RefusingHelper:
         self.sets = 0
         self.accepted = accepted
 
+    async def read_status(self) -> list[PeerStatus]:
+        return []
+
     async def ask_all(self, requests: Sequence[Request]) -> list[Reply]:
         """Return the verdict on each peer."""
         self.sets += 1
@@ -67,15 +70,20 @@ def make_peer_sync(
     identity = Identity("me", bytes(4), 7946)
     node, ownership = (
         SimpleNamespace(
-            rank_members=lambda: members, neighbours={}, identity=identity, set_local_addresses=lambda _: None
+            rank_members=lambda: members,
+            members=lambda: members,
+            get_live_others=list,
+            working_addresses={},
+            identity=identity,
+            set_addresses=lambda _: None,
         ),
         SimpleNamespace(revoked=frozenset(), is_evicted=False),
     )
     local_node = SimpleNamespace(session=session, ownership=ownership)
-    gossip = SimpleNamespace(relay=relay, set_hidden_members=lambda *_: None, process_output=lambda: None)
+    gossip = SimpleNamespace(relay=relay, set_tunnels=lambda *_: None, process_output=lambda: None)
     gossip.set_relay_clients = partial(GossipTransport.set_relay_clients, gossip)
     known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
-    return PeerSync(helper, node, local_node, retained, gossip, NetworkGateways(node, known_nodes))
+    return PeerSync(helper, node, local_node, retained, gossip, NetworkGateways(node, known_nodes), known_nodes)
 
 
 def test_the_refusal_of_a_remembered_member_is_reported_when_the_member_is_alive() -> None:
@@ -116,14 +124,14 @@ def test_the_relay_serves_public_and_hidden_peers_but_no_address_without_a_tunne
     assert initiate("liar") == ()
 
 
-def test_a_peer_that_moves_to_a_relay_gets_a_first_packet(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_was_reset_gets_a_first_packet(monkeypatch: pytest.MonkeyPatch) -> None:
     """The helper has ended its session. Until there is a new one, this node drops whatever the peer sends."""
     moved: list[Peer] = []
     monkeypatch.setattr(peer_sync, "send_first_packets", lambda _node, _new, _count, peers: moved.extend(peers))
     peers = make_peer_sync(RefusingHelper(), [], RetainedPeers(300.0, lambda _: False))
     (direct,) = select_peers([member("a")], POLICY, {}).peers
     first, second = (replace(direct, endpoint=ip_address(f"10.0.0.{last}"), relay_port=7946) for last in (1, 2))
-    for peer in (direct, first, first, second, direct):
+    for peer in (direct, replace(first, is_reset=True), first, replace(second, is_reset=True), direct):
         peers._process_verdicts([peer], [(PeerVerdict.ACCEPTED, HostsVerdict.DISABLED)])
     assert moved == [first, second]
 

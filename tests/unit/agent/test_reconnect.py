@@ -6,11 +6,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from dataclasses import replace
+from ipaddress import ip_address
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 
+from privhelper.addressing import Address
 from tests.lab import bound
 from tests.unit.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.reconnect import MAX_CONCURRENT_EXCHANGES, Reconnector
@@ -57,6 +59,10 @@ def make_saved_node(number: int, name: str | None = None) -> SavedNode:
     return SavedNode(name or f"n{number}", str(endpoint(number).ip), None, TODAY)
 
 
+def list_addresses(node: SavedNode) -> list[Address]:
+    return [ip_address(node.gossip_addr)]
+
+
 def list_dialled(
     *remembered: SavedNode,
     until: Callable[[list[Endpoint]], bool],
@@ -73,7 +79,7 @@ def list_dialled(
             node.receive_datagram(encrypt_packet([encode(message)], node.keyring, bytes(12)), endpoint(number), START)
         known_nodes = KnownNodes(remembered, own_name="me", forget_after=60, max_nodes=1000, now=TODAY)
         dialler = Dialler(silent)
-        reconnector = Reconnector(node, dialler, known_nodes, RetrySchedule(NoDelay()), lambda: TODAY)
+        reconnector = Reconnector(node, dialler, known_nodes, RetrySchedule(NoDelay()), lambda: TODAY, list_addresses)
         task = asyncio.create_task(reconnector.run())
         async with asyncio.timeout(bound(30)):
             while not until(dialler.dialled):
@@ -143,7 +149,7 @@ def test_retry_now_tries_all_missing_nodes_at_once():
             [make_saved_node(2), make_saved_node(3)], own_name="me", forget_after=60, max_nodes=1000, now=TODAY
         )
         dialler = Dialler()
-        reconnector = Reconnector(node, dialler, known_nodes, RetrySchedule(NeverDue()), lambda: TODAY)
+        reconnector = Reconnector(node, dialler, known_nodes, RetrySchedule(NeverDue()), lambda: TODAY, list_addresses)
         task = asyncio.create_task(reconnector.run())
         for _ in range(100):
             await asyncio.sleep(0)

@@ -137,7 +137,7 @@ def test_the_longest_metadata_of_a_gateway_have_room_in_a_message(address: Addre
     """It has eight single addresses behind it, and each other field too."""
     keys, networks = (b"aaaa",) * MAX_ANNOUNCED_KEYS, MOST_NETWORKS[address.version]
     own = address, KEY, form, AddressClaim(3, 2**32 - 1, 255)
-    meta = NodeMeta(*own, keys, "1.2.3+sixteen.ch", bytes(64), address, networks)
+    meta = NodeMeta(*own, keys, "1.2.3+sixteen.ch", bytes(64), address, networks, V6 if address == V4 else V4)
     assert len(encode(meta)) <= MAX_SENT_META_BYTES
     assert decode(encode(meta)) == meta
 

@@ -81,7 +81,16 @@ STATUS = PeerStatus(KEY, IPv4Address("192.0.2.7"), 1_700_000_000, 5, 6)
 NEVER = PeerStatus(KEY, None, 0, 0, 0)
 
 # Offsets in a peer's record.
-ENDPOINT_FAMILY, ENDPOINT, OVERLAY_FAMILY, OVERLAY, NAME_LENGTH, NAME, NETWORKS, ZERO = 32, 33, 49, 50, 66, 67, 133, 135
+ENDPOINT_FAMILY, ENDPOINT, OVERLAY_FAMILY, OVERLAY, NAME_LENGTH, NAME, NETWORKS, RESET = (
+    32,
+    33,
+    49,
+    50,
+    66,
+    67,
+    133,
+    135,
+)
 
 
 def request_code(data: bytes) -> str:
@@ -352,7 +361,7 @@ def test_an_attempt_above_15_is_refused(attempt: int) -> None:
         ("set_peers", NAME + 5, b"\n", "text"),
         ("set_peers", NAME + 6, b"x", "padding"),
         ("set_peers", NAME + 63, b"x", "padding"),
-        ("set_peers", ZERO, b"\x01", "padding"),
+        ("set_peers", RESET, b"\x02", "padding"),
     ],
 )
 def test_a_request_with_one_corrupted_field_is_refused(name: str, offset: int, new: bytes, code: str) -> None:
@@ -432,7 +441,7 @@ def test_the_switches_of_the_policy_are_one_byte(
         ("policy", SUFFIX + 5, b"x", "padding"),
         ("policy", SUFFIX + 65, b"\x01", "padding"),
         ("policy", DEVICE + 107, b"\x01", "padding"),
-        ("in_force", ZERO, b"\x01", "padding"),
+        ("in_force", RESET, b"\x02", "padding"),
         ("in_force", ENDPOINT_FAMILY, b"\x05", "address"),
         ("own_address", 0, b"\x00", "address"),
         ("own_address", 0, b"\x05", "address"),

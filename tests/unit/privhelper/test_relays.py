@@ -68,19 +68,17 @@ def test_each_new_endpoint_gets_to_the_device(first: Peer, last: Peer) -> None:
 @pytest.mark.parametrize("actual", [A.endpoint, B.overlay_addr, C.overlay_addr])
 @pytest.mark.parametrize("last", WAYS)
 @pytest.mark.parametrize("first", WAYS)
-def test_a_session_ends_only_when_it_moves_to_a_relay_that_has_not_carried_it(
-    first: Peer, last: Peer, actual: Address
-) -> None:
-    """WireGuard may have followed the peer to the `actual` endpoint. The peer keeps its route and its name."""
+def test_a_session_ends_only_when_the_agent_resets_it(first: Peer, last: Peer, actual: Address) -> None:
+    """WireGuard may have followed the peer to the `actual` endpoint. The peer keeps its route and its name, and a later
+    check does not repeat the reset."""
     helper = Helper().configured(first, B, C)
     helper.device.peers[A.public_key] = actual
-    helper.pop_steps()
     helper.send(SetPeers((last, B, C)))
-    steps = helper.pop_steps()
-    if last.relay_port and last != first and last.endpoint != actual:
-        assert steps == [("remove", A.public_key), ("set", last)]
-    else:
-        assert ("remove", A.public_key) not in steps
+    assert ("remove", A.public_key) not in helper.pop_steps()
+    helper.send(SetPeers((replace(last, is_reset=True), B, C)))
+    assert helper.pop_steps() == [("remove", A.public_key), ("set", last)]
+    helper.tunnels.check()
+    assert [step for step in helper.pop_steps() if step[0] != "read"] == []
 
 
 @pytest.mark.parametrize("works", [A.endpoint, C.overlay_addr])

@@ -278,7 +278,7 @@ def test_a_forgotten_live_member_is_informed_and_comes_back_with_a_higher_incarn
     assert send_forget_messages(node, FORGET_B) == ["b"]
     node.receive_datagram(sealed(alive("b", 2, NOW)), endpoint(2), START)
     assert node.drain_events() == []
-    assert list(take_packets(node)) == [(endpoint(2), (Dead(NOW, "b", "a"),))]
+    assert list(take_packets(node)) == [(endpoint(2), (Dead(NOW, "b", "a"),)), (endpoint(3), (Suspect(NOW, "b", "a"),))]
     node.receive_datagram(sealed(alive("b", 2, NOW + 1)), endpoint(2), START)
     assert [type(event) for event in node.drain_events()] == [MemberJoined]
     node.receive_datagram(sealed(Dead(NOW + 1, "b", "c")), STRANGER, START)

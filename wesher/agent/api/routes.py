@@ -12,7 +12,7 @@ from __future__ import annotations
 import base64
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -25,6 +25,7 @@ from wesher.agent.api.topology import TopologyQuery, build_graph
 from wesher.agent.bind_addr import is_private
 from wesher.agent.clock import monotonic, seconds_since_2020
 from wesher.agent.events import EventHistory
+from wesher.agent.join import list_endpoints
 from wesher.agent.key_rotation import KeyRotation
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.local_node import LocalNode
@@ -37,7 +38,7 @@ from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.faults import Fault
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden
-from wesher.options import describe_value
+from wesher.options import Contact, describe_value, is_dns_name
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import MIN_VALID_TIME_S
@@ -46,6 +47,7 @@ from wesher.text import escape_name
 from wesher.wire.messages import NodeState
 
 MAX_CONTACTS: Final = 5  # addresses in a token, which must fit into one line
+MAX_DNS_NAMES: Final = 2
 
 log = logging.getLogger("agent")
 
@@ -69,6 +71,7 @@ class ControlApi:
     events: EventHistory
     network_report: NetworkReport
     started_at: float
+    contacts: Sequence[Contact] = ()  # those of --join
 
     def get_routes(self) -> dict[str, QueryHandler]:
         """Return the handler of each query by its path."""
@@ -156,6 +159,9 @@ class ControlApi:
             "name": identity.name,
             "hidden": identity.is_hidden,
             "contacts": [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, others)],
+            "dns_names": [host for host, port in self.contacts if is_dns_name(host) and port in (0, identity.port)][
+                :MAX_DNS_NAMES
+            ],
             "overlay_net": str(pinned.overlay_net),
             "cluster_port": self.node.identity.port,
             "wireguard_port": pinned.wireguard_port,
@@ -239,9 +245,11 @@ def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple
 
     A hidden member is no contact, because a new machine has no tunnel to it yet. Only if there is no other member, a
     hidden node gives the address in its own network. If a cloud translates this node's address, new machines in the
-    same cloud may need the private one."""
-    reachable = [(one.name, one.endpoint.ip) for one in members if not is_hidden(one.endpoint.ip, one.meta)]
+    same cloud may need the private one, and machines with only the other IP version need its alternate one."""
+    visible = [one for one in members if not is_hidden(one.endpoint.ip, one.meta)]
+    reachable = [(one.name, at.ip) for one in visible for at in list_endpoints(one)]
     others = sorted(reachable, key=lambda contact: is_private(contact[1]))
-    own = [identity.own_ip] if identity.is_hidden else dict.fromkeys((identity.endpoint.ip, identity.own_ip))
+    public = (identity.endpoint.ip, identity.own_ip, identity.alternate_ip)
+    own = [identity.own_ip] if identity.is_hidden else [ip for ip in dict.fromkeys(public) if ip is not None]
     found = others if identity.is_hidden and others else [*((identity.name, ip) for ip in own), *others]
     return found[:MAX_CONTACTS]

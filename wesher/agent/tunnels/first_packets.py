@@ -34,18 +34,19 @@ MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
 """The same for peers that have moved to a relay. When a relay fails, the next one gets the handshakes of all pairs.
 Busy tunnels start theirs at once, so only idle ones wait."""
 
-MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/ways.py)
+MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/paths.py)
 
 
 def send_first_packets(
-    local_node: LocalNode, new_peers: Collection[Peer], peer_count: int, moved_peers: Collection[Peer] = ()
+    local_node: LocalNode, new_peers: Collection[Peer], peer_count: int, reset_peers: Collection[Peer] = ()
 ) -> None:
-    """Schedule a packet to each of `new_peers`, and to each of `moved_peers`, whose sessions ended when they moved to a
-    relay. `peer_count` is the number of all peers, and lengthens the delays."""
+    """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions.
+    `peer_count` is the number of all peers, and lengthens the delays."""
     for peer in new_peers:
         _schedule(local_node, peer, MAX_JITTER_PER_PEER_S * peer_count)
-    for peer in moved_peers:
-        _schedule(local_node, peer, min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S))
+    for peer in reset_peers:
+        jitter_s = min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S) if peer.relay_port else 0.0
+        _schedule(local_node, peer, jitter_s)
 
 
 def _schedule(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:

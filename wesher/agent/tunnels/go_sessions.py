@@ -97,7 +97,7 @@ class GoSessionRenewal:
         if not members:
             return
         if self._node.identity.is_hidden:
-            self._peer_sync.reset_sessions(await self._find_silent([peers[member.name] for member in members]))
+            self._peer_sync.paths.reset(await self._find_silent([peers[member.name] for member in members]))
             return
         for member in members:
             self._node.request_ping(member, Endpoint(self._local_node.session.address, DISCARD_PORT))

@@ -210,7 +210,7 @@ def build_set_requests(
     """Return the requests after which the helper has the peers `wanted`; none if it has them already. `applied` are the
     helper's peers, None if they are unknown. The whole set is always sent, so the next one repairs a missed change. In
     a mesh with an owner, fewer peers fit into a part."""
-    if applied is not None and tuple(applied) == tuple(wanted):
+    if applied is not None and tuple(applied) == tuple(wanted) and not any(peer.is_reset for peer in wanted):
         return []
     size = protocol.MAX_SIGNED_PART if has_owner else MAX_PART
     slices = [tuple(wanted[start : start + size]) for start in range(0, len(wanted), size)] or [()]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
 from typing import Final
@@ -19,13 +19,14 @@ from wesher.agent.clock import EPOCH_2020, monotonic, seconds_since_2020, wait_f
 from wesher.agent.local_node import LocalNode
 from wesher.agent.log_limit import LogRateLimit
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.first_packets import send_first_packets, send_into_tunnel
+from wesher.agent.tunnels.first_packets import send_first_packets
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import HostsWritten, OperationFailure, Reply, Verdicts, build_set_requests
 from wesher.agent.tunnels.network_gateways import NetworkGateways
-from wesher.agent.tunnels.tunnel_ways import TunnelWays
+from wesher.agent.tunnels.tunnel_paths import TunnelPaths
 from wesher.faults import Fault, read_fault
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
@@ -48,7 +49,7 @@ class PeerSync:
     active_peers    the peers that the helper has accepted, by name
     refused         the members without a tunnel, or without a line in the hosts file
     failures        the requests that the helper could not carry out
-    ways            the choice of their endpoints
+    paths           the choice of their endpoints
     gateways        the choice of the members that lead to accepted networks
     hosts_result    whether the hosts file was written, or why not; None if the helper has not reported it yet"""
 
@@ -60,13 +61,14 @@ class PeerSync:
         retention: RetainedPeers,
         gossip: GossipTransport,
         gateways: NetworkGateways,
+        known_nodes: KnownNodes,
     ) -> None:
         self.active_peers: dict[str, Peer] = dict(local_node.session.active_peers)
         self.refused: tuple[Refusal, ...] = ()
         self.failures: tuple[OperationFailure, ...] = ()
         self.hosts_result: HostsResult | None = None
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
-        self.ways = TunnelWays(node, local_node, helper, gossip, self.request_sync)
+        self.paths = TunnelPaths(node, local_node, helper, gossip, known_nodes, self.request_sync)
         self.gateways = gateways
         self._helper = helper
         self._node = node
@@ -75,7 +77,6 @@ class PeerSync:
         self._retained_peers: tuple[Peer, ...] = ()
         self._last_applied: tuple[Peer, ...] | None = None
         self._resend_count = 0
-        self._keys_to_reset: set[bytes] = set()
         self._keys_with_handshake: frozenset[bytes] = frozenset()
         self._handshakes_read_at = -inf
         self._is_contested = False
@@ -115,15 +116,9 @@ class PeerSync:
             self._resend_count += 1
         self._changed.set()
 
-    def reset_sessions(self, peers: Iterable[Peer]) -> None:
-        """Start a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
-        self._keys_to_reset.update(peer.public_key for peer in peers)
-        if self._keys_to_reset:
-            self.request_sync()
-
     def on_member_suspected(self, member: Member) -> None:
         """Choose again if the member may be a relay or a gateway of this node."""
-        self.ways.on_member_suspected(member)
+        self.paths.on_member_suspected(member)
         if self.gateways.accepted:
             self.request_sync()
 
@@ -132,7 +127,8 @@ class PeerSync:
         while True:
             await wait_for_event(self._changed, self._compute_timeout())
             self._changed.clear()
-            await self._sync()
+            async with self.paths.lock:
+                await self._sync()
 
     def _compute_timeout(self) -> float | None:
         times = [at for at in (self._retention.next_change(), self.gateways.next_change()) if at is not None]
@@ -145,10 +141,8 @@ class PeerSync:
     async def _sync(self) -> None:
         selection = await self._choose_peers()
         pinned = self._local_node.session.pinned
-        await self.ways.locate_tunnels(selection.peers, self._rejected_names)
-        peers = self.ways.choose(selection.peers, self.active_peers, self._rejected_names)
+        peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
-        reset = await self._remove_for_reset(peers)
         requests = build_set_requests(
             self._last_applied, peers, write_hosts=pinned.etc_hosts, has_owner=bool(pinned.owners)
         )
@@ -161,26 +155,12 @@ class PeerSync:
                     self._last_applied = peers
             else:
                 asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self.request_sync)
-        for peer in reset:
-            send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
-        self.ways.report_active_peers(self.active_peers.values())
+        self.paths.on_applied(self.active_peers)
         # Refusals of retained peers are not reported, but kept, so that the helper is not asked again.
         kept = {peer.name for peer in self._retained_peers}
         self._log_refusals(
             (*selection.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
         )
-
-    async def _remove_for_reset(self, peers: Sequence[Peer]) -> list[Peer]:
-        """Apply `peers` without those that are due for a reset, and return these. Removing a peer is the only way to
-        end its session. Its address stays blocked until the next set adds it again."""
-        keys, self._keys_to_reset = self._keys_to_reset, set()
-        removed = [peer for peer in peers if peer.public_key in keys]
-        if removed:
-            self._last_applied = None
-            kept = [peer for peer in peers if peer.public_key not in keys]
-            has_owner = bool(self._local_node.session.pinned.owners)
-            await self._helper.ask_all(build_set_requests(None, kept, write_hosts=False, has_owner=has_owner))
-        return removed
 
     async def _choose_peers(self) -> PeerSelection:
         """Return the wanted peers. Read the handshakes only if they may decide, and not often."""
@@ -226,21 +206,14 @@ class PeerSync:
 
     def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[tuple[int, int]]) -> None:
         judged = list(zip(peers, verdicts, strict=True))
-        before = {(peer.public_key, peer.overlay_addr): peer.endpoint for peer in self.active_peers.values()}
+        before = {(peer.public_key, peer.overlay_addr) for peer in self.active_peers.values()}
         self.active_peers = {peer.name: peer for peer, (verdict, _) in judged if verdict == PeerVerdict.ACCEPTED}
-        new: list[Peer] = []
-        moved: list[Peer] = []
-        for peer in self.active_peers.values():
-            endpoint = before.get((peer.public_key, peer.overlay_addr))
-            if endpoint is None:
-                new.append(peer)
-            elif peer.relay_port and peer.endpoint != endpoint:
-                moved.append(peer)
-        send_first_packets(self._local_node, new, len(self.active_peers), moved)
+        new = [peer for peer in self.active_peers.values() if (peer.public_key, peer.overlay_addr) not in before]
+        reset = [peer for peer in self.active_peers.values() if peer.is_reset]
+        send_first_packets(self._local_node, new, len(self.active_peers), reset)
         acceptable = (PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY)
         rejected_names = {p.name for p, (v, _) in judged if v not in acceptable}
-        is_replaceable = self._is_over_capacity or self.gateways.accepted or self._node.identity.is_hidden
-        if is_replaceable and rejected_names != self._rejected_names:
+        if rejected_names != self._rejected_names:
             self.request_sync()  # other members can have their places, lead to their networks, or relay
         self._rejected_names = frozenset(rejected_names)
         self._helper_refusals = tuple(

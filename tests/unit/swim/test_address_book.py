@@ -1,4 +1,4 @@
-"""Members that answer at their local addresses."""
+"""The address at which a node reaches each member."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ LOCAL = ip_address("172.31.16.10")
 
 def make_neighbour(node: Node, name: str) -> None:
     """Let the node ping the member at its local address, and answer the ping."""
-    node.set_local_addresses({name: LOCAL})
-    ((to, ping),) = take_messages(node, Ping)
+    node.set_addresses({name: [LOCAL, find_member(node, name).endpoint.ip]})
+    (to, ping), _ = take_messages(node, Ping)
     assert to == Endpoint(LOCAL, PORT)
     node.receive_datagram(sealed(Ack(ping.seq_no)), to, START)
 
@@ -41,7 +41,7 @@ def test_gossip_uses_the_local_address_of_a_neighbour() -> None:
 def test_each_probe_also_tries_the_local_address_again() -> None:
     """The first ping there can get lost."""
     node = make_node_with("b")
-    node.set_local_addresses({"b": LOCAL})
+    node.set_addresses({"b": [LOCAL, endpoint(2).ip]})
     node.drain_actions()
     assert wait_for_ping(node)[1] == Endpoint(LOCAL, PORT)
 
@@ -56,6 +56,29 @@ def test_a_neighbour_that_does_not_answer_is_reached_at_its_announced_address_ag
             node.receive_stream(StreamConnected(number), now)
             for ping in [message for _, message in take_stream_actions(node) if isinstance(message, Ping)]:
                 node.receive_stream(StreamData(number, stream(Ack(ping.seq_no))), now)
+    assert node.locate(find_member(node, "b")) == endpoint(2)
+
+
+def test_a_worse_address_is_tried_only_after_a_missed_ping_and_left_when_the_better_one_is_back() -> None:
+    node, fallback = make_node_with("b"), Endpoint(LOCAL, PORT)
+    node.set_addresses({"b": [endpoint(2).ip, LOCAL]})
+    answering, pinged = endpoint(2), set()
+
+    def run(until: float) -> None:
+        while (now := node.get_timer()) < START + until:
+            node.handle_timer(now)
+            while pings := take_messages(node, Ping):
+                pinged.update(to for to, _ in pings)
+                for ping in (ping for to, ping in pings if to == answering):
+                    node.receive_datagram(sealed(Ack(ping.seq_no)), answering, now)
+
+    run(until=5)
+    assert pinged == {endpoint(2)}
+    answering = fallback
+    run(until=8)
+    assert node.locate(find_member(node, "b")) == fallback
+    answering = endpoint(2)
+    run(until=10)
     assert node.locate(find_member(node, "b")) == endpoint(2)
 
 
@@ -75,6 +98,6 @@ def test_members_that_are_gone_leave_no_data() -> None:
     names = [f"invented-{number}" for number in range(50)]
     node = make_node_with(*names)
     for name in names:
-        node.set_local_addresses({name: LOCAL})
+        node.set_addresses({name: [LOCAL]})
     assert len(take_messages(node, Ping)) == 50
-    assert len(node._neighbours._pings) == 1
+    assert len(node._address_book._pings) == 1

@@ -7,13 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.protocol import PeerStatus
 from tests.unit.mesh.members import POLICY, hide, member, metadata
 from tests.unit.swim.single_node import make_node_with, sealed
 from tests.unit.swim.virtual_network import START, endpoint
-from wesher.agent.tunnels import tunnel_ways
-from wesher.agent.tunnels.tunnel_ways import SUSPECT_RELAY_S, TunnelWays
-from wesher.mesh.metadata import RELAY_FLAG, AddressClaim, read_overlay_addr
+from wesher.agent.tunnels import tunnel_paths
+from wesher.agent.tunnels.tunnel_paths import SUSPECT_RELAY_S, TunnelPaths
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
 from wesher.mesh.peer_selection import select_peers
 from wesher.swim.member import Member
 from wesher.wire.messages import Suspect
@@ -27,20 +28,7 @@ def make_relay(name: str) -> Member:
 @pytest.mark.guards("F-96")
 def test_a_hidden_member_is_no_relay() -> None:
     """The helper would refuse it, and the tunnel would have to wait for the next relay."""
-    node = make_node_with()
-    node.identity.is_hidden = True
-    liar, relay, other = members = [hide(make_relay("a-liar")), make_relay("relay"), hide(make_relay("other"))]
-    for one in members:
-        node.receive_datagram(sealed(one.as_alive()), endpoint(2), START)
-    session = SimpleNamespace(
-        pinned=SimpleNamespace(public_key=bytes(32), accepted_networks=[]), address=POLICY.own_address
-    )
-    gossip = SimpleNamespace(set_hidden_members=lambda *_: None, process_output=lambda: None)
-    ways = TunnelWays(node, SimpleNamespace(session=session), None, gossip, lambda: None)
-    peers = select_peers(members, POLICY, {}).peers
-    chosen: dict[str, Peer] = {peer.name: peer for peer in ways.choose(peers, {peer.name: peer for peer in peers})}
-    assert chosen[other.name].endpoint == read_overlay_addr(relay.meta)
-    assert chosen[liar.name].endpoint == read_overlay_addr(relay.meta)
+    assert Client(bytes(32), "a-liar").choose_relay() == "r1"
 
 
 class Client:
@@ -49,15 +37,21 @@ class Client:
     def __init__(self, own_key: bytes, in_use: str) -> None:
         self.node = make_node_with()
         self.node.identity.is_hidden = True
-        self.members = {one.name: one for one in (make_relay("r1"), make_relay("r2"), hide(member("peer")))}
+        self.members = {
+            one.name: one
+            for one in (hide(make_relay("a-liar")), make_relay("r1"), make_relay("r2"), hide(make_relay("peer")))
+        }
         for one in self.members.values():
             self.node.receive_datagram(sealed(one.as_alive()), endpoint(2), START)
         self.peers = {peer.name: peer for peer in select_peers(list(self.members.values()), POLICY, {}).peers}
         status = PeerStatus(self.peers["peer"].public_key, self.peers[in_use].overlay_addr, 0, 0, 0)
         helper = SimpleNamespace(read_status=lambda: asyncio.sleep(0, [status]))
-        session = SimpleNamespace(pinned=SimpleNamespace(public_key=own_key, accepted_networks=[]))
+        session = SimpleNamespace(
+            pinned=SimpleNamespace(public_key=own_key, accepted_networks=[]), active_peers=self.peers
+        )
+        known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
         gossip = SimpleNamespace(process_output=lambda: None)
-        self.ways = TunnelWays(self.node, SimpleNamespace(session=session), helper, gossip, lambda: None)
+        self.paths = TunnelPaths(self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None)
 
     def suspect(self, name: str) -> None:
         """Let gossip report at START that the member does not answer."""
@@ -67,8 +61,7 @@ class Client:
     def choose_relay(self) -> str | None:
         """Return the name of the relay that the node chooses for the peer."""
         peers = list(self.peers.values())
-        asyncio.run(self.ways.locate_tunnels(peers, ()))
-        (chosen,) = (peer for peer in self.ways.choose(peers, self.peers) if peer.name == "peer")
+        (chosen,) = (peer for peer in asyncio.run(self.paths.choose(peers)) if peer.name == "peer")
         return next((peer.name for peer in peers if peer.overlay_addr == chosen.endpoint), None)
 
 
@@ -89,9 +82,9 @@ def test_both_ends_leave_a_silent_relay_before_gossip_declares_it_dead(
     """So the time does not grow with the mesh, and it does not matter which end has something to send."""
     client = Client(own_key, "r1")
     client.suspect("r1")
-    monkeypatch.setattr(tunnel_ways, "monotonic", lambda: START + SUSPECT_RELAY_S - 0.1)
+    monkeypatch.setattr(tunnel_paths, "monotonic", lambda: START + SUSPECT_RELAY_S - 0.1)
     assert client.choose_relay() == "r1"
-    monkeypatch.setattr(tunnel_ways, "monotonic", lambda: START + SUSPECT_RELAY_S)
+    monkeypatch.setattr(tunnel_paths, "monotonic", lambda: START + SUSPECT_RELAY_S)
     assert client.choose_relay() == "r2"
     client.suspect("r2")
     assert client.choose_relay() is not None, "a suspect relay is better than none"

@@ -1,0 +1,234 @@
+"""The path of each tunnel. The clock and WireGuard's counters are the test's; tests/sim/world has whole meshes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_address
+
+import pytest
+
+from privhelper.addressing import Address
+from privhelper.protocol import LEARNED, Peer, PeerStatus
+from wesher.mesh.paths import (
+    FIRST_RETRY_DELAY_S,
+    HIGHER_KEY_DELAY_S,
+    OPENING_DELAY_S,
+    REST_S,
+    Path,
+    Paths,
+    Reach,
+    RelayPeer,
+)
+from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
+
+LOWER, HIGHER = b"\x01" * 32, b"\xff" * 32
+PUBLIC, LOCAL, OTHER = map(ip_address, ("44.0.0.2", "192.168.1.20", "44.0.9.9"))
+PEER = Peer(b"\x80" * 32, PUBLIC, ip_address("10.59.0.2"), "peer")
+R1, R2 = (Peer(bytes([n]) * 32, ip_address(f"44.0.{n}.1"), ip_address(f"10.59.{n}.1"), f"r{n}") for n in (3, 4))
+VIA_R1, VIA_R2 = (Path(relay.overlay_addr, 7946) for relay in (R1, R2))
+
+ANSWERING = Reach([PUBLIC], PUBLIC, PUBLIC, {4}, is_live=True)
+HIDDEN = Reach([LOCAL], None, None, {4}, is_live=True)
+
+
+class Node:
+    """A node with the tunnel to PEER and to two relays. Packets pass on the paths in `working`."""
+
+    def __init__(self, reach: Reach, *, key: bytes = LOWER, is_hidden: bool = False) -> None:
+        self.paths, self.is_hidden, self.now = Paths(key), is_hidden, 0.0
+        self.reach = {"peer": reach} | {
+            r.name: Reach([r.endpoint], r.endpoint, r.endpoint, {4}, True) for r in (R1, R2)
+        }
+        self.relays = [RelayPeer(R1.public_key, VIA_R1, {4}), RelayPeer(R2.public_key, VIA_R2, {4, 6})]
+        self.working = {PUBLIC, LOCAL, R1.endpoint, R2.endpoint, R1.overlay_addr, R2.overlay_addr}
+        self.device: dict[str, PeerStatus] = {}
+        self.chosen: dict[str, Path] = {}
+        self.resets: list[Path] = []
+        self.choose()
+
+    @property
+    def path(self) -> Path | None:
+        return self.chosen.get("peer")
+
+    def choose(self) -> None:
+        for peer in self.paths.choose([PEER, R1, R2], self.reach, self.relays, self.now, is_hidden=self.is_hidden):
+            path = Path(peer.endpoint, peer.relay_port)
+            if peer.is_reset or peer.name not in self.device:
+                self.device[peer.name] = PeerStatus(peer.public_key, None, 0, 0, 0)
+            if path.endpoint != LEARNED and (peer.is_reset or path != self.chosen.get(peer.name)):
+                self.roam(path.endpoint, peer.name)
+            self.resets += [path] * (peer.is_reset and peer.name == "peer")
+            self.chosen[peer.name] = path
+        self.paths.on_applied(self.now)
+
+    def roam(self, endpoint: Address, name: str = "peer") -> None:
+        self.device[name] = replace(self.device[name], endpoint=endpoint)
+
+    def hear(self, **changes: object) -> None:
+        self.reach["peer"] = self.reach["peer"]._replace(**changes)
+        self.choose()
+
+    def run(self, seconds: float, sent_bytes: int = 100) -> None:
+        """Send through all tunnels twice a second."""
+        end = self.now + seconds
+        while self.now < end:
+            self.now += 0.5
+            for name, old in self.device.items():
+                received = sent_bytes * (old.endpoint in self.working)
+                self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent_bytes)
+            if self.paths.observe(self.device.values(), self.now)[0]:
+                self.choose()
+
+
+def test_a_path_that_works_is_left_alone() -> None:
+    node = Node(ANSWERING)
+    node.run(600)
+    assert (node.path, node.resets) == (Path(PUBLIC), [])
+
+
+@pytest.mark.parametrize("sent_bytes", [0, 32])
+def test_a_tunnel_that_sends_nothing_but_keepalives_expects_no_reply(sent_bytes: int) -> None:
+    node = Node(ANSWERING)
+    node.run(1)
+    node.working.remove(PUBLIC)
+    node.run(600, sent_bytes)
+    assert node.resets == []
+
+
+@pytest.mark.parametrize(("key", "delay_s"), [(LOWER, 0), (HIGHER, HIGHER_KEY_DELAY_S)])
+def test_a_silent_tunnel_moves_to_a_relay_although_gossip_works(key: bytes, delay_s: float) -> None:
+    node = Node(ANSWERING, key=key)
+    node.run(1)
+    node.working.remove(PUBLIC)
+    node.run(KEEPALIVE_PATIENCE_S + delay_s)
+    assert node.resets == []
+    node.run(0.5)
+    assert node.resets == [VIA_R1]
+
+
+def test_a_relayed_tunnel_retries_the_direct_path_briefly_and_ever_more_rarely() -> None:
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)
+    interrupted_s = 0.0
+    while node.now < 3600:
+        node.run(0.5)
+        interrupted_s += 0.5 * (node.path == Path(PUBLIC))
+    tries = node.resets.count(Path(PUBLIC))
+    assert 4 <= tries <= 10
+    assert interrupted_s <= PATIENCE_S + tries * BRIEF_PATIENCE_S
+    node.working.add(PUBLIC)
+    node.run(1000)
+    assert node.path == Path(PUBLIC)
+
+
+def test_when_every_path_has_failed_the_tunnel_waits_on_the_direct_one() -> None:
+    node = Node(ANSWERING)
+    node.working -= {PUBLIC, R1.overlay_addr, R2.overlay_addr}
+    node.run(3 * PATIENCE_S)
+    assert node.resets == [VIA_R1, VIA_R2, Path(PUBLIC)]
+    node.run(REST_S - 1)
+    assert len(node.resets) == 3
+    node.run(1)
+    assert node.path == VIA_R1
+
+
+def test_a_relay_that_falls_silent_is_replaced_while_the_direct_path_is_not_due() -> None:
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)
+    node.run(600)
+    node.working.remove(R1.overlay_addr)
+    node.run(KEEPALIVE_PATIENCE_S + PATIENCE_S + 1)
+    assert node.path == VIA_R2
+
+
+def test_the_tunnel_of_a_failed_member_keeps_its_path() -> None:
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)
+    node.hear(is_live=False, working=None)
+    node.run(300)
+    assert node.resets == []
+
+
+def test_an_endpoint_that_works_is_kept_until_the_advertised_one_answers() -> None:
+    node = Node(ANSWERING)
+    node.run(1)
+    node.hear(addresses=[OTHER, PUBLIC], advertised=OTHER)
+    node.run(60)
+    assert node.path == Path(PUBLIC)
+    node.working.add(OTHER)
+    node.hear(working=OTHER)
+    node.run(60)
+    assert (node.path, node.resets) == (Path(OTHER), [])
+
+
+def test_a_laptop_that_comes_home_leaves_the_relay_every_time() -> None:
+    node = Node(HIDDEN, is_hidden=True)
+    node.run(OPENING_DELAY_S)
+    node.choose()
+    for _ in range(3):
+        node.working.remove(LOCAL)
+        node.hear(working=None)
+        node.run(FIRST_RETRY_DELAY_S)
+        assert node.path == VIA_R1
+        node.working.add(LOCAL)
+        node.hear(working=LOCAL)
+        assert node.path == Path(LOCAL)
+        node.run(1)
+
+
+def test_a_restarted_peer_with_the_same_key_gets_a_handshake_after_one_unanswered_packet() -> None:
+    node = Node(ANSWERING)
+    node.run(1)
+    node.paths.doubt(PEER.public_key)
+    node.run(5)
+    assert node.resets == []
+    node.run(10, sent_bytes=0)
+    node.paths.doubt(PEER.public_key)
+    assert node.paths.observe(node.device.values(), node.now) == (False, [PEER.public_key])
+    node.run(BRIEF_PATIENCE_S, sent_bytes=0)
+    assert node.resets == [Path(PUBLIC)]
+
+
+def test_a_peer_without_a_common_ip_version_gets_a_relay_that_has_both() -> None:
+    ipv6 = ip_address("2a01:4f8::1")
+    assert Node(Reach([], ipv6, None, {6}, is_live=True)).path == VIA_R2
+
+
+def test_the_other_end_follows_a_tunnel_to_a_relay_and_back_without_a_reset() -> None:
+    node = Node(HIDDEN)
+    node.roam(R2.overlay_addr)
+    node.run(1)
+    assert node.path == VIA_R2
+    node.working.add(OTHER)
+    node.roam(OTHER)
+    node.run(60)
+    assert (node.path, node.resets) == (Path(LEARNED), [])
+
+
+def test_a_relay_that_needs_a_relay_itself_carries_no_tunnel() -> None:
+    node = Node(HIDDEN, is_hidden=True)
+    node.run(OPENING_DELAY_S)
+    node.choose()
+    node.run(1)
+    node.reach["r3"] = node.reach["r3"]._replace(working=None)
+    node.roam(R2.overlay_addr, "r3")
+    node.run(1)
+    assert (node.chosen["r3"], node.path) == (VIA_R2, VIA_R2)
+
+
+def test_a_go_node_gets_no_relay_and_keeps_the_endpoint_that_wireguard_has_learned() -> None:
+    node = Node(ANSWERING._replace(is_go_node=True))
+    node.roam(OTHER)
+    node.run(300)
+    assert (node.path, node.resets) == (Path(PUBLIC), [])
+
+
+def test_of_two_hidden_nodes_the_lower_key_opens_the_tunnel_through_a_relay() -> None:
+    """The other one tries the local address. Neighbours with a firewall each must both send."""
+    lower = Node(HIDDEN, is_hidden=True)
+    assert (lower.path, lower.paths.get_next_opening(0.0)) == (None, OPENING_DELAY_S)
+    lower.now = OPENING_DELAY_S
+    lower.choose()
+    assert lower.path == VIA_R1
+    assert Node(HIDDEN, key=HIGHER, is_hidden=True).path == Path(LOCAL)
+    assert Node(HIDDEN._replace(addresses=[]), key=HIGHER, is_hidden=True).path == Path(LEARNED)

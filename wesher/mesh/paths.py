@@ -1,0 +1,366 @@
+"""The path of each tunnel: the endpoint that WireGuard gets for a peer, and when it gets another one.
+
+Paths are tried in this order:
+
+    direct     the address at which the peer answers gossip (swim/address_book.py), then the one that it advertises
+    relayed    through a public node to which this one has a direct path, the nearest first
+
+A hidden peer has no address to try. It opens the tunnel itself, and WireGuard learns the endpoint (LEARNED).
+
+Only the tunnel shows whether a path works, because a firewall can treat WireGuard and gossip differently. So a path is
+kept until its tunnel falls silent (tunnel_silence.py), and a relay is left only for an address at which the peer
+answers gossip. One end is enough to move a tunnel, because WireGuard replies along the path that a packet took. The
+other end follows.
+
+A new path starts with a reset, which makes WireGuard drop its session. The handshake that follows proves the path at
+once, whatever the peer's firewall does inside the tunnel, and a relay can only carry sessions whose handshake it saw.
+
+If both ends start a handshake at the same time, each answers the other's and drops its own, and WireGuard only retries
+after 5 s. So the end with the lower public key always acts first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from math import inf
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+from privhelper.protocol import LEARNED, Peer, PeerStatus
+from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S, Silence, Verdict
+
+OPENING_DELAY_S: Final = 0.9
+"""A hidden node waits this long before it opens the tunnel to another one, which must know it by then."""
+
+HIGHER_KEY_DELAY_S: Final = 2.0
+"""How much later the end with the higher public key acts."""
+
+MAX_RELAYS_TRIED: Final = 3
+
+FIRST_RETRY_DELAY_S: Final = 15.0
+MAX_RETRY_DELAY_S: Final = 900.0
+"""A better path that has failed is tried again after a delay that doubles, because a vain try interrupts the tunnel.
+The delay starts over when gossip notices a change."""
+
+REST_S: Final = 60.0
+"""When all paths have failed, a tunnel waits this long on the first one, unless gossip notices a change."""
+
+
+class Path(NamedTuple):
+    """The endpoint of a peer. With a `relay_port`, it is the overlay address of a relay."""
+
+    endpoint: Address
+    relay_port: int = 0
+
+    @property
+    def is_direct(self) -> bool:
+        return not self.relay_port and self.endpoint != LEARNED
+
+
+_LEARNED: Final = Path(LEARNED)
+
+
+class Reach(NamedTuple):
+    """What gossip knows about the paths to a peer.
+
+    addresses       all addresses at which it may be reached, the best first
+    advertised      the one that it advertises; None if it is hidden
+    working         the one at which it answers pings; None if it doesn't, or only through its tunnel
+    ip_versions     the IP versions that it is known to have
+    is_go_node      it may not stay on a relay, because the Go wesher sets all endpoints again at every change
+    """
+
+    addresses: Sequence[Address] = ()
+    advertised: Address | None = None
+    working: Address | None = None
+    ip_versions: Collection[int] = ()
+    is_live: bool = False
+    is_go_node: bool = False
+
+
+class RelayPeer(NamedTuple):
+    """A peer that relays packets at the endpoint `path`."""
+
+    public_key: bytes
+    path: Path
+    ip_versions: Collection[int] = ()
+
+
+@dataclass(slots=True)
+class _Tunnel:
+    """`endpoint` is the one that WireGuard uses, as far as is known. `failed` has the paths tried since the last packet
+    arrived."""
+
+    path: Path
+    silence: Silence
+    reach: Reach
+    endpoint: Address | None = None
+    failed: set[Path] = field(default_factory=set)
+    retry_at: float = -inf
+    retry_delay_s: float = FIRST_RETRY_DELAY_S
+    rests_until: float = -inf
+    is_reset: bool = False
+
+    @property
+    def has_better_path(self) -> bool:
+        working, addresses = self.reach.working, list(self.reach.addresses)
+        if working is None:
+            return False
+        is_ranked = self.path.is_direct and self.path.endpoint in addresses
+        return not is_ranked or addresses.index(working) < addresses.index(self.path.endpoint)
+
+    @property
+    def is_in_doubt(self) -> bool:
+        return bool(self.failed) or self.silence.verdict is Verdict.SILENT
+
+    def on_working(self) -> None:
+        self.failed.clear()
+        self.rests_until = -inf
+        if self.reach.working is not None and not self.has_better_path:
+            self.retry_at, self.retry_delay_s = -inf, FIRST_RETRY_DELAY_S
+
+    def needs_next_path(self, now: float) -> bool:
+        return self.silence.verdict is Verdict.SILENT and self.reach.is_live and now >= self.rests_until
+
+    def needs_better_path(self, now: float) -> bool:
+        return self.has_better_path and now >= self.retry_at and not self.failed
+
+    def move(self, path: Path, *, is_reset: bool, patience_s: float = PATIENCE_S) -> None:
+        self.path = path
+        if path != _LEARNED:  # which leaves WireGuard's endpoint alone, while a reset would lose it
+            self.endpoint, self.is_reset = path.endpoint, is_reset
+        if self.is_reset:
+            self.silence.restart(patience_s)
+
+    def postpone_retry(self, now: float) -> None:
+        self.retry_at = now + self.retry_delay_s
+        self.retry_delay_s = min(2 * self.retry_delay_s, MAX_RETRY_DELAY_S)
+
+
+class Paths:
+    """Chooses the path of each peer. `public_key` is this node's, and all times are on its monotonic clock.
+
+    The caller sends the result of `choose` to the helper, and then calls `on_applied`. Between such changes, it passes
+    WireGuard's counters to `observe`: regularly, and at `check_at`."""
+
+    def __init__(self, public_key: bytes) -> None:
+        self._public_key = public_key
+        self._tunnels: dict[bytes, _Tunnel] = {}
+        self._open_at: dict[bytes, float] = {}
+        self._relay_paths: set[Path] = set()
+
+    @property
+    def check_at(self) -> float:
+        return min((tunnel.silence.check_at for tunnel in self._tunnels.values()), default=inf)
+
+    def get_next_opening(self, now: float) -> float:
+        """Return the time at which `choose` will return a peer that it has left out, or infinity."""
+        return min((at for at in self._open_at.values() if at > now), default=inf)
+
+    def adopt(self, statuses: Iterable[PeerStatus]) -> None:
+        """Continue with the endpoints that WireGuard has from an earlier agent or helper."""
+        for status in statuses:
+            if status.endpoint is not None:
+                silence = Silence(self._get_delay(status.public_key))
+                self._tunnels[status.public_key] = _Tunnel(Path(status.endpoint), silence, Reach(), status.endpoint)
+
+    def doubt(self, public_key: bytes) -> None:
+        """Test a tunnel now, because gossip hints that it is broken. An endpoint that WireGuard has learned is spared,
+        because a reset would lose it."""
+        tunnel = self._tunnels.get(public_key)
+        if tunnel is not None and tunnel.endpoint == tunnel.path.endpoint != LEARNED and not tunnel.reach.is_go_node:
+            tunnel.silence.doubt()
+
+    def reset(self, public_key: bytes) -> None:
+        """Make the next `choose` end a tunnel's session."""
+        if (tunnel := self._tunnels.get(public_key)) is not None:
+            tunnel.move(tunnel.path, is_reset=True)
+
+    def observe(self, statuses: Iterable[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
+        """Return whether `choose` has work to do, and the public keys of the peers that must be sent a test packet."""
+        found = {status.public_key: status for status in statuses}
+        is_due, tested = False, []
+        for key, tunnel in self._tunnels.items():
+            status = found.get(key)
+            if status is None:  # the helper has refused the peer
+                tunnel.silence.stop()
+                continue
+            was_in_doubt = tunnel.is_in_doubt
+            if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, now):
+                tested.append(key)
+            if tunnel.silence.verdict is Verdict.WORKS:
+                tunnel.on_working()
+            is_due |= (
+                tunnel.endpoint != status.endpoint
+                or tunnel.is_in_doubt != was_in_doubt  # it may be a relay
+                or tunnel.silence.verdict is Verdict.TEST_FAILED
+                or tunnel.needs_next_path(now)
+                or tunnel.needs_better_path(now)
+            )
+            tunnel.endpoint = status.endpoint
+        return is_due, tested
+
+    def choose(
+        self,
+        peers: Sequence[Peer],
+        reach: Mapping[str, Reach],
+        relays: Sequence[RelayPeer],
+        now: float,
+        *,
+        is_hidden: bool,
+    ) -> list[Peer]:
+        """Return `peers` with their paths, except those to which this node will open the tunnel in a moment. `reach`
+        is by name, and `relays` has the nearest first."""
+        self._tunnels = {peer.public_key: self._tunnels[peer.public_key] for peer in peers if self._is_open(peer)}
+        waiting = [peer for peer in peers if is_hidden and self._must_wait(peer, reach[peer.name])]
+        self._open_at = {peer.public_key: self._open_at.get(peer.public_key, now + OPENING_DELAY_S) for peer in waiting}
+        ready = [peer for peer in peers if self._open_at.get(peer.public_key, now) <= now]
+        overlay = {peer.overlay_addr for peer in peers}
+        # Relays are decided first, and only those on a direct path carry others. So no tunnel can lead into itself.
+        by_key = {peer.public_key: peer for peer in ready}
+        usable = [relay for relay in relays if self._stays_direct(relay.public_key, overlay)]
+        for peer in (by_key.pop(relay.public_key) for relay in usable):
+            self._decide(peer, reach[peer.name], (), overlay, now, is_hidden=is_hidden)
+        usable = [relay for relay in usable if self._tunnels[relay.public_key].path.is_direct]
+        before, self._relay_paths = self._relay_paths, {relay.path for relay in usable}
+        if not self._relay_paths <= before:
+            for tunnel in self._tunnels.values():
+                tunnel.rests_until = -inf
+        for peer in by_key.values():
+            self._decide(peer, reach[peer.name], usable, overlay, now, is_hidden=is_hidden)
+        return [self._describe(peer) for peer in ready]
+
+    def on_applied(self, now: float) -> None:
+        """Start the clock for the paths that the helper has just set."""
+        for tunnel in self._tunnels.values():
+            tunnel.is_reset = False
+            tunnel.silence.start(now)
+
+    def _is_open(self, peer: Peer) -> bool:
+        return peer.public_key in self._tunnels
+
+    def _must_wait(self, peer: Peer, reach: Reach) -> bool:
+        return reach.advertised is None and not self._is_open(peer) and not self._get_delay(peer.public_key)
+
+    def _get_delay(self, public_key: bytes) -> float:
+        return 0.0 if self._public_key < public_key else HIGHER_KEY_DELAY_S
+
+    def _stays_direct(self, key: bytes, overlay: Collection[Address]) -> bool:
+        tunnel = self._tunnels.get(key)
+        if tunnel is None:
+            return True
+        return tunnel.path.is_direct and tunnel.endpoint not in overlay and not tunnel.is_in_doubt
+
+    def _describe(self, peer: Peer) -> Peer:
+        tunnel = self._tunnels[peer.public_key]
+        endpoint, relay_port = tunnel.path
+        is_same = (peer.endpoint, peer.relay_port, peer.is_reset) == (endpoint, relay_port, tunnel.is_reset)
+        return peer if is_same else replace(peer, endpoint=endpoint, relay_port=relay_port, is_reset=tunnel.is_reset)
+
+    def _decide(
+        self,
+        peer: Peer,
+        reach: Reach,
+        relays: Sequence[RelayPeer],
+        overlay: Collection[Address],
+        now: float,
+        *,
+        is_hidden: bool,
+    ) -> None:
+        tunnel, delay_s = self._tunnels.get(peer.public_key), self._get_delay(peer.public_key)
+        if tunnel is None:
+            path = _choose_first(reach, relays, is_hidden=is_hidden, is_opener=not delay_s)
+            self._tunnels[peer.public_key] = tunnel = _Tunnel(path, Silence(delay_s), reach, path.endpoint)
+            tunnel.silence.restart(PATIENCE_S)
+            return
+        has_news = reach.is_live and (reach.working, reach.is_live) != (tunnel.reach.working, tunnel.reach.is_live)
+        is_back = reach.is_live and not tunnel.reach.is_live
+        tunnel.reach = reach
+        if has_news:
+            tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
+            tunnel.retry_delay_s, tunnel.rests_until = FIRST_RETRY_DELAY_S, -inf
+        is_gone = not _follow_wireguard(tunnel, relays, overlay)
+        verdict = tunnel.silence.verdict
+        if tunnel.is_in_doubt and (is_back or (has_news and reach.working is not None)):
+            tunnel.failed.clear()
+            tunnel.silence.stop()
+            tunnel.move(_choose_first(reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
+        elif tunnel.needs_next_path(now):
+            _try_next(tunnel, relays, now)
+        elif tunnel.needs_better_path(now):
+            _improve(tunnel, now)
+        elif is_gone:
+            path = next(iter(_list_paths(reach, relays)), _LEARNED)
+            path = path if is_hidden or path.is_direct or tunnel.endpoint in overlay else _LEARNED
+            tunnel.move(path, is_reset=not path.is_direct or tunnel.endpoint in overlay)
+        elif verdict is Verdict.TEST_FAILED:
+            is_likely = tunnel.path.relay_port or tunnel.path.endpoint == reach.working
+            tunnel.silence.stop()
+            tunnel.move(tunnel.path, is_reset=True, patience_s=PATIENCE_S if is_likely else BRIEF_PATIENCE_S)
+
+
+def _list_paths(reach: Reach, relays: Sequence[RelayPeer]) -> list[Path]:
+    """Return the paths to try, in order."""
+    fallback = None if reach.advertised is None else next(iter(reach.addresses), None)
+    likely = reach.advertised if reach.advertised in reach.addresses else fallback
+    direct = [Path(ip) for ip in dict.fromkeys((reach.working, likely)) if ip is not None]
+    if reach.is_go_node:
+        return direct
+    fitting = sorted(relays, key=lambda relay: set(relay.ip_versions).isdisjoint(reach.ip_versions))
+    return [*direct, *(relay.path for relay in fitting[:MAX_RELAYS_TRIED])]
+
+
+def _choose_first(reach: Reach, relays: Sequence[RelayPeer], *, is_hidden: bool, is_opener: bool) -> Path:
+    """Return the path of a new tunnel. Of two hidden nodes, the one that doesn't open it sends to the other's local
+    address on spec. If they are neighbours with a firewall each, both must send before either can receive."""
+    if reach.working is None and reach.advertised is None:
+        if not is_hidden:
+            return _LEARNED
+        if not (is_opener and relays):
+            return Path(next(iter(reach.addresses), LEARNED))
+    return next(iter(_list_paths(reach, relays)), _LEARNED)
+
+
+def _follow_wireguard(tunnel: _Tunnel, relays: Sequence[RelayPeer], overlay: Collection[Address]) -> bool:
+    """Adopt the path to which the peer has moved the tunnel. Return False if the path can no longer be used."""
+    endpoint, reach = tunnel.endpoint, tunnel.reach
+    if endpoint in overlay or (tunnel.path.relay_port and endpoint == tunnel.path.endpoint):
+        tunnel.path = next((relay.path for relay in relays if relay.path.endpoint == endpoint), _LEARNED)
+        return tunnel.path != _LEARNED
+    if not tunnel.path.is_direct:
+        tunnel.path = (
+            Path(endpoint) if endpoint is not None and endpoint in (reach.working, reach.advertised) else _LEARNED
+        )
+        return reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
+    return tunnel.path.endpoint in reach.addresses
+
+
+def _improve(tunnel: _Tunnel, now: float) -> None:
+    """Move to the address at which the peer answers gossip. A session that works on a direct path comes along. That
+    of a relay doesn't, because a late packet from the relay would pull WireGuard back."""
+    assert tunnel.reach.working is not None  # noqa: S101 - see has_better_path
+    is_relayed, path = bool(tunnel.path.relay_port), Path(tunnel.reach.working)
+    works = tunnel.silence.verdict is Verdict.WORKS
+    tunnel.postpone_retry(now)
+    if is_relayed:
+        tunnel.failed.add(path)  # until it has proven otherwise
+    tunnel.move(path, is_reset=is_relayed or not works, patience_s=BRIEF_PATIENCE_S if works else PATIENCE_S)
+    tunnel.silence.doubt()
+
+
+def _try_next(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float) -> None:
+    """Move a silent tunnel to its next path. When all have failed, wait on the first one before starting over."""
+    paths = _list_paths(tunnel.reach, relays)
+    if tunnel.reach.is_go_node and tunnel.endpoint != tunnel.path.endpoint:
+        paths = []  # it is behind NAT, and the endpoint that WireGuard has learned is the only one there is
+    if tunnel.path.is_direct and not tunnel.failed:
+        tunnel.postpone_retry(now)
+    tunnel.failed.add(tunnel.path)
+    untried = [path for path in paths if path not in tunnel.failed]
+    if paths:
+        tunnel.move((untried or paths)[0], is_reset=True)
+    if not untried:
+        tunnel.failed.clear()
+        tunnel.rests_until = now + REST_S
+        tunnel.silence.give_up()

@@ -1,0 +1,93 @@
+"""Whether a tunnel works, judged by WireGuard's byte counters. A healthy tunnel needs no extra packets for this.
+
+    what was sent                                  a reply is due within     if there is none
+    a handshake, after a reset                     the caller's patience     SILENT
+    data, which at least a keepalive follows       KEEPALIVE_PATIENCE_S      SILENT
+    a test packet, because gossip raised doubts    BRIEF_PATIENCE_S          TEST_FAILED
+
+The test packet goes to a closed port, so the peer's kernel answers even while its agent is down. A firewall inside the
+tunnel may drop it, though. A failed test therefore only justifies a handshake.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+PATIENCE_S: Final = 6.0  # WireGuard repeats a handshake after 5 s
+BRIEF_PATIENCE_S: Final = 2.0  # enough for one round trip
+KEEPALIVE_PATIENCE_S: Final = 11.0  # WireGuard answers data after 10 s at the latest
+
+MIN_TEST_INTERVAL_S: Final = 10.0
+
+_KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
+
+
+class Verdict(Enum):
+    UNKNOWN = auto()  # nothing has arrived since the reset, but there is still time
+    WORKS = auto()
+    TEST_FAILED = auto()
+    SILENT = auto()
+
+
+class Silence:
+    """Watches one tunnel. Each verdict takes `delay_s` longer. All times are on the node's monotonic clock."""
+
+    def __init__(self, delay_s: float = 0.0) -> None:
+        self.verdict = Verdict.UNKNOWN
+        self._delay_s = delay_s
+        self._counters = 0, 0
+        self._patience_s: float | None = None
+        self._deadline = inf
+        self._verdict_at_deadline = Verdict.SILENT
+        self._is_doubted = False
+        self._tested_at = -inf
+
+    @property
+    def check_at(self) -> float:
+        """The time at which `observe` must be called next, or infinity."""
+        return min(self._deadline, self._tested_at + MIN_TEST_INTERVAL_S if self._is_doubted else inf)
+
+    def restart(self, patience_s: float) -> None:
+        """Expect a handshake within `patience_s` of `start`. WireGuard's counters begin at zero again."""
+        self.verdict, self._counters, self._patience_s, self._deadline = Verdict.UNKNOWN, (0, 0), patience_s, inf
+
+    def start(self, now: float) -> None:
+        if self._patience_s is not None:
+            self._expect(now + self._patience_s, Verdict.SILENT)
+            self._patience_s = None
+
+    def stop(self) -> None:
+        """Expect nothing until the tunnel sends again."""
+        self.verdict, self._patience_s, self._deadline, self._is_doubted = Verdict.UNKNOWN, None, inf, False
+
+    def give_up(self) -> None:
+        """Count the tunnel as silent until something arrives."""
+        self.stop()
+        self.verdict = Verdict.SILENT
+
+    def doubt(self) -> None:
+        self._is_doubted = True
+
+    def observe(self, rx_bytes: int, tx_bytes: int, now: float) -> bool:
+        """Update the verdict. Return whether the caller must send a test packet."""
+        has_received, sent_bytes = rx_bytes not in (0, self._counters[0]), tx_bytes - self._counters[1]
+        self._counters = rx_bytes, tx_bytes
+        if has_received:
+            self.verdict, self._deadline = Verdict.WORKS, inf
+        elif now >= self._deadline:
+            self.verdict, self._deadline = self._verdict_at_deadline, inf
+        elif sent_bytes > _KEEPALIVE_BYTES and self._deadline == inf and self.verdict is not Verdict.SILENT:
+            self._expect(now + KEEPALIVE_PATIENCE_S, Verdict.SILENT)
+        if not self._is_doubted or now < self._tested_at + MIN_TEST_INTERVAL_S:
+            return False
+        self._is_doubted = False
+        if self.verdict is not Verdict.WORKS or self._deadline <= now + BRIEF_PATIENCE_S + self._delay_s:
+            return False
+        self._tested_at = now
+        self._expect(now + BRIEF_PATIENCE_S, Verdict.TEST_FAILED)
+        return True
+
+    def _expect(self, deadline: float, verdict: Verdict) -> None:
+        self._deadline, self._verdict_at_deadline = deadline + self._delay_s, verdict

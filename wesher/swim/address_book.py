@@ -1,0 +1,111 @@
+"""The address at which this node reaches each member, which is not always the one that the member advertises.
+
+A neighbour is best reached at its local address, and some routers and clouds allow nothing else. A member that
+advertises IPv4 may be reachable from here only over IPv6, or only through a relayed tunnel. So the agent lists
+candidates for such members, the best first, and a ping by name shows which of them lead to the member. An address by
+itself proves nothing, because other networks use the same private numbers.
+
+    while the member answers    each probe also pings the candidates that are better than the one in use
+    after a missed ping         it pings all of them, and the best one that answers takes over
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from ipaddress import IPv4Address, IPv6Address
+from typing import Final, TypeAlias
+
+from wesher.swim.admission import AdmissionControl
+from wesher.swim.io import Endpoint
+from wesher.swim.members import Members
+
+MAX_MISSED_PINGS: Final = 2
+"""Pings in a row that a member may leave unanswered before its address no longer counts as working."""
+
+_Address: TypeAlias = IPv4Address | IPv6Address
+
+
+class AddressBook:
+    """`working` has the address at which each member currently answers, by name. `has_changed` is set when gossip
+    switches to another address, or when one stops or resumes working. The owner clears it."""
+
+    def __init__(self, members: Members, admission: AdmissionControl) -> None:
+        self.working: dict[str, _Address] = {}
+        self.has_changed = False
+        self._members = members
+        self._admission = admission
+        self._candidates: Mapping[str, Sequence[_Address]] = {}
+        self._missed: Counter[str] = Counter()
+        self._detours: dict[Endpoint, Endpoint] = {}
+        self._pings: dict[int, tuple[str, _Address]] = {}
+
+    def set_candidates(self, candidates: Mapping[str, Sequence[_Address]]) -> list[str]:
+        """Replace the candidates, and return the names whose list has changed. A member that isn't listed is reached
+        at its advertised address."""
+        changed = [name for name, ips in candidates.items() if self._candidates.get(name) != ips]
+        self._candidates = candidates
+        self._pings = {number: ping for number, ping in self._pings.items() if self.is_candidate(*ping)}
+        self.working = {name: ip for name, ip in self.working.items() if self.is_candidate(name, ip)}
+        self._update_detours()
+        return changed
+
+    def is_candidate(self, name: str, ip: _Address) -> bool:
+        """Return whether `ip` is among the addresses that a live member is thought to have."""
+        member = self._members.get(name)
+        return member is not None and member.is_live and ip in self._candidates.get(name, (member.endpoint.ip,))
+
+    def list_worth_trying(self, name: str) -> list[Endpoint]:
+        """Return the candidates that may be better than the address that works."""
+        member, candidates = self._members.get(name), self._candidates.get(name, ())
+        if member is None:
+            return []
+        in_use = self.working.get(name, member.endpoint.ip)
+        if in_use in candidates and not self._missed[name]:
+            candidates = candidates[: candidates.index(in_use) + 1]
+        return [Endpoint(ip, member.port) for ip in candidates if ip != self.working.get(name)]
+
+    def add_ping(self, name: str, ip: _Address, seq_no: int) -> None:
+        """Expect the ack of a ping to a candidate, instead of that of an earlier one."""
+        self._pings = {number: ping for number, ping in self._pings.items() if ping != (name, ip)}
+        self._pings[seq_no] = name, ip
+
+    def on_ack(self, seq_no: int) -> None:
+        """Switch to the candidate that has answered, unless a better one works."""
+        name, ip = self._pings.pop(seq_no, ("", None))
+        if ip is not None and any(end.ip == ip for end in self.list_worth_trying(name)):
+            self.working[name], self.has_changed = ip, True
+            del self._missed[name]
+            self._update_detours()
+
+    def on_probe_answered(self, name: str) -> None:
+        """Record that the member itself has answered at the address in use."""
+        if (member := self._members.get(name)) is not None:
+            self.working.setdefault(name, member.endpoint.ip)
+            self.has_changed |= self._missed.pop(name, 0) >= MAX_MISSED_PINGS
+
+    def on_probe_missed(self, name: str) -> None:
+        """Record that it has not, even if other members still reach it."""
+        if self._members.get(name) is not None:
+            self._missed[name] += 1
+            if self._missed[name] == MAX_MISSED_PINGS:
+                self.working.pop(name, None)
+                self.has_changed = True
+                self._update_detours()
+
+    def drop(self, name: str) -> None:
+        self.working.pop(name, None)
+        del self._missed[name]
+
+    def locate(self, endpoint: Endpoint) -> Endpoint:
+        """Return the endpoint at which this node reaches the member that advertises `endpoint`."""
+        return self._detours.get(endpoint, endpoint)
+
+    def _update_detours(self) -> None:
+        """A member that advertises another member's address must not get the gossip for that one."""
+        members = [member for name in self._candidates if name in self.working and (member := self._members.get(name))]
+        self._detours = {
+            member.endpoint: Endpoint(self.working[member.name], member.port)
+            for member in members
+            if not self._admission.is_doubtful(member)
+        }
