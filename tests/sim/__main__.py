@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import statistics
 import sys
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -46,9 +47,10 @@ def _report(name: str, results: list[Result]) -> int:
     bad = [result for result in results if result.fault]
     took, allowed = max((result.slowest for result in results), key=lambda pair: pair[0] / pair[1])
     cpu = sum(result.cpu for result in results) / len(results)
+    median = statistics.median([took for result in results for took, _ in result.recoveries] or [0.0])
     print(
         f"{name:24} seeds {results[0].seed} to {results[-1].seed}: {len(bad)} failed; "
-        f"slowest {took:.1f} of {allowed:.1f} s; {cpu:.2f} s of CPU each",
+        f"median {median:.1f} s, slowest {took:.1f} of {allowed:.1f} s; {cpu:.2f} s of CPU each",
         flush=True,
     )
     for result in bad:

@@ -78,10 +78,16 @@ class Cluster:
     # --- machines
 
     def add(
-        self, name: str, *, split: bool | None = None, profile: str = "mesh", retain_failed: float = RETAIN_FAILED
+        self,
+        name: str,
+        *,
+        split: bool | None = None,
+        profile: str = "mesh",
+        retain_failed: float = RETAIN_FAILED,
+        make: Callable[..., Machine] = Machine,
     ) -> Machine:
         """Add a machine that does not run yet. If `split` is None, its layout is random."""
-        machine = self.machines[name] = Machine(
+        machine = self.machines[name] = make(
             self.underlay,
             name,
             self.place(),

@@ -33,8 +33,8 @@ SLOWEST: Final = 1.5
 
 
 @dataclass
-class _Device(FakeDevice):
-    """A simulated WireGuard device that knows which peers it can reach."""
+class SilentDevice(FakeDevice):
+    """A WireGuard device that carries no packets, but knows which peers it can reach."""
 
     can_handshake: Callable[[bytes], bool] = lambda _: False
     """Returns whether a handshake with the peer of this key would succeed now."""
@@ -68,9 +68,10 @@ class Helper:
         on_violation: Callable[[Violation], None],
         on_change: Callable[[], None],
         on_end: Callable[[int], None],
+        make_device: Callable[[Kernel], FakeDevice],
     ) -> None:
         self.kernel = Kernel()
-        self.device = _Device(self.kernel)
+        self.device = make_device(self.kernel)
         self.device.reset(life.encode())
         self.link = FakeLink(self.kernel)
         self.hosts = FakeHosts(self.kernel)

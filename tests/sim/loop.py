@@ -80,6 +80,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.network: Network | None = None
         self.names: dict[str, list[str]] = {}
         """The addresses of host names."""
+        self.files: dict[str, Any] = {}
+        """What the process keeps on its machine's disk, apart from the state file."""
         self.disk_delay: Callable[[], float] = lambda: 0.0
         """Returns the seconds that a task of the worker thread takes."""
         self.effort = 0.0

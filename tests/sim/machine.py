@@ -27,9 +27,9 @@ from privhelper.addressing import Address, Network
 from privhelper.policy import AcceptedNetwork, Pinned, Surroundings
 from privhelper.protocol import Violation
 from privhelper.service_manager import ServiceManager
-from tests.contract.fakes import public_half
+from tests.contract.fakes import FakeDevice, Kernel, public_half
 from tests.lab.owner import Owner, as_argument
-from tests.sim.helper import Helper
+from tests.sim.helper import Helper, SilentDevice
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import KEY, PORT
 from tests.sim.sockets import LineEnd, Ports
@@ -63,6 +63,7 @@ class Disk:
 
     def __init__(self) -> None:
         self.content: bytes | None = None
+        self.other_files: dict[str, Any] = {}
         self.is_full = False
         self.write_error: int | None = None
 
@@ -329,12 +330,22 @@ class Machine:
             on_violation=self._on_violation,
             on_change=self._on_view,
             on_end=lambda _: self._helper_ended(helper),
+            make_device=self._make_device,
         )
-        helper.device.can_handshake = partial(self._can_handshake, self)
-        helper.device.calendar = self.calendar
         helper.device.accepted = [one.network for one in self.accepted]
         helper.link.around = Surroundings(addresses=frozenset((self.at.ip,)))
         helper.pause(self._stopped_until)
+
+    def _make_device(self, kernel: Kernel) -> FakeDevice:
+        return SilentDevice(kernel, can_handshake=partial(self._can_handshake, self), calendar=self.calendar)
+
+    def _open_ports(self, loop: VirtualLoop) -> Ports:
+        ports = Ports(self._underlay, loop, self.at, partial(self._look_at, self))
+        ports.udp.notes_destinations = self.follows_addresses
+        return ports
+
+    def _list_interfaces(self) -> list[InterfaceAddress]:
+        return [InterfaceAddress("eth0", self.at.ip, 24)]
 
     def _start_agent(self, contacts: tuple[Contact, ...]) -> None:
         helper = self.helper
@@ -348,10 +359,9 @@ class Machine:
             on_exit=lambda status: self._agent_exited(life, status),
         )
         loop.disk_delay = lambda: self._rng.choice((0.001, 0.01, 0.3))
-        loop.effort = self._effort
+        loop.effort, loop.files = self._effort, self.disk.other_files
         self.loops.append(loop)
-        ports = loop.network = Ports(self._underlay, loop, self.at, partial(self._look_at, self))
-        ports.udp.notes_destinations = self.follows_addresses
+        ports = loop.network = self._open_ports(loop)
         line = LineEnd(loop, lambda data: helper.receive(line, data), lambda: helper.hung_up(line))
         life = self.life = Life(loop, ports, line)
         helper.meet(line)
@@ -393,7 +403,7 @@ class Machine:
         line: Any = life.line
         disk: Any = self.disk
         sockets: Any = (life.ports.udp, None)
-        interfaces: Any = SimpleNamespace(read=lambda: [InterfaceAddress("eth0", life.ports.at.ip, 24)])
+        interfaces: Any = SimpleNamespace(read=self._list_interfaces)
         stop = StopRequest()
         helper = HelperClient(line, stop.on_helper_event)
         saved = read_state(config, disk)

@@ -32,6 +32,7 @@ from tests.sim.helper import SLOWEST
 from tests.sim.hostile_member import MAX_FAKES, Attacker
 from tests.sim.machine import Machine
 from tests.sim.underlay import TODAY
+from tests.sim.world.second_day import second_day
 from wesher.agent.key_rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
 from wesher.agent.statement_exchange import REQUEST_INTERVAL_S
 from wesher.agent.tunnels.peer_sync import RETRY_INTERVAL_S
@@ -93,6 +94,9 @@ def scenario(run: Callable[[Cluster], None]) -> Callable[[Cluster], None]:
     """Register a scenario under its function's name."""
     SCENARIOS[run.__name__] = Scenario(run.__name__, run)
     return run
+
+
+scenario(second_day)
 
 
 # --- actions of an operator

@@ -14,6 +14,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, ClassVar
 
+from privhelper.addressing import Address
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import SocketBuffer
 from tests.sim.underlay import Pipe, Underlay
@@ -101,6 +102,21 @@ class Ports:
         for event in self._backlog:
             self.loop.call_soon(self._input, event)
         self._backlog.clear()
+
+    def find_source(self, to: Address) -> Address | None:
+        """Return the source address of packets to `to`. The kernel no longer uses an old address of the machine."""
+        return self.at.ip
+
+    def list_addresses(self) -> list[Address]:
+        """Return the source address of each default route."""
+        return [self.at.ip]
+
+    def has_address(self, ip: Address) -> bool:
+        return ip == self.at.ip
+
+    def send_into_tunnel(self, to: Address, own: Address) -> bool:
+        """Return False, because tunnels carry no packets on the flat network."""
+        return False
 
     async def connect(self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> None:
         """Open a stream. Raise OSError if that fails."""
@@ -279,7 +295,7 @@ class LineEnd:
 
 
 @lru_cache(maxsize=1024)
-def address(text: str) -> IPv4Address | IPv6Address:
+def address(text: str | bytes) -> IPv4Address | IPv6Address:
     """Return the address in `text`."""
     return ip_address(text)
 

@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Final
 from unittest.mock import patch
 
-from privhelper.addressing import Address
 from tests.sim.loop import LogLine, VirtualLoop
 from tests.sim.sockets import Ports
 from tests.sim.underlay import START
+from tests.sim.world.host import TUNNEL_INDEX
 from wesher.agent.clock import EPOCH_2020
+from wesher.agent.packet_relay import Index
+from wesher.faults import Fault
 
 
 def _process() -> VirtualLoop:
@@ -25,15 +30,25 @@ def _process() -> VirtualLoop:
     return loop
 
 
-def _own_ip() -> Address:
-    """Return the address of the machine. If it has an old one too, the kernel does not use that any more."""
+def _network() -> Ports:
     network = _process().network
     assert isinstance(network, Ports)
-    return network.at.ip
+    return network
+
+
+class _Random:
+    """Replaces the module `random`."""
+
+    @staticmethod
+    def uniform(low: float, high: float) -> float:
+        return _process().rng.uniform(low, high)
 
 
 class _Time:
     """Replaces the module `time`."""
+
+    strftime = time.strftime
+    gmtime = time.gmtime
 
     @staticmethod
     def monotonic() -> float:
@@ -69,6 +84,20 @@ class _Socket:
         return _process().name
 
 
+class _RelayIndexFile:
+    """Replaces the file in which a relay keeps its indexes from one agent to the next."""
+
+    def __init__(self, _path: str) -> None:
+        self._indexes: list[Index] = _process().files.setdefault("relay", [])
+        self.add = self._indexes.append
+
+    def load(self) -> list[Index]:
+        return [index for index in self._indexes if index.expires_at > _process().time()]
+
+    async def keep_saving(self) -> None:
+        pass
+
+
 class _ToProcess(logging.Handler):
     """Writes log messages to the log of the process that runs now."""
 
@@ -84,27 +113,37 @@ class _ToProcess(logging.Handler):
             self._report(f"{process.time() - START:9.3f}      {process.name}: {level}: {text}")
 
 
+_EVERYWHERE: Final = {
+    "time": _Time,
+    "secrets": _Secrets,
+    "find_default_route_sources": lambda: _network().list_addresses(),
+    "find_source_address": lambda to: _network().find_source(to),
+    "is_of_this_host": lambda ip: _network().has_address(ip),
+    "send_into_tunnel": lambda to, own: _network().send_into_tunnel(to, own),
+    "read_index": lambda _: TUNNEL_INDEX,
+}
+"""The replacements for these names in all modules of the agent, so that a new use cannot reach the real system."""
+
+_IN_ONE_MODULE: Final = {
+    "agent.RelayIndexFile": _RelayIndexFile,
+    "network_probe._read_verdict": lambda *_: Fault.ACCEPTED,
+    "tunnels.first_packets.random": _Random,
+    "tunnels.session.VERSION": "0",
+    "tunnels.session.socket": _Socket,
+    "api.status.VERSION": "0",
+}
+
+
 @contextmanager
 def virtual_system(*, level: int = logging.WARNING, report: Callable[[str], None] | None = None) -> Iterator[None]:
     """Run agents in virtual time. Keep their log messages from `level` on, and pass them to `report`."""
     log = logging.getLogger("agent")
     handler, before, propagates = _ToProcess(report), log.level, log.propagate
     with ExitStack() as replaced:
-        for name, what in (
-            ("clock.time", _Time),
-            ("api.routes.time", _Time),
-            ("announced_addr.find_default_route_sources", lambda: [_own_ip()]),
-            ("announced_addr.find_source_address", lambda _: _own_ip()),
-            ("announced_addr.is_of_this_host", lambda address: address == _own_ip()),
-            ("discovery.is_of_this_host", lambda address: address == _own_ip()),
-            ("agent.secrets", _Secrets),
-            ("tunnels.peer_sync.send_first_packets", lambda *_: None),
-            ("state.load.secrets", _Secrets),
-            ("key_rotation.secrets", _Secrets),
-            ("tunnels.session.VERSION", "0"),
-            ("tunnels.session.socket", _Socket),
-            ("api.status.VERSION", "0"),
-        ):
+        for module in [module for name, module in sys.modules.items() if name.startswith("wesher.agent.")]:
+            for name in _EVERYWHERE.keys() & vars(module).keys():
+                replaced.enter_context(patch.object(module, name, _EVERYWHERE[name]))
+        for name, what in _IN_ONE_MODULE.items():
             replaced.enter_context(patch(f"wesher.agent.{name}", what))
         log.addHandler(handler)
         log.setLevel(level)

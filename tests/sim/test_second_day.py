@@ -1,0 +1,161 @@
+"""Faults that users have met, each in a world of its own. The scenario `second_day` draws such worlds at random."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.lab.owner import Owner
+from tests.sim.cluster import Cluster, Fault
+from tests.sim.virtual_system import virtual_system
+from tests.sim.world.computer import Computer
+from tests.sim.world.internet import Kind
+from tests.sim.world.second_day import World
+from wesher.agent.outer_address import OuterAddress
+from wesher.mesh.paths import Paths
+
+IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
+
+
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    with virtual_system():
+        made = Cluster(request.node.originalname, report=print)
+        yield made
+        made.end()
+
+
+def start(cluster: Cluster, hub: Kind, *others: Kind, has_dns_name: bool = False) -> World:
+    """Return a working mesh of a first server, and of one more computer at each of the `others` sites."""
+    world = World(cluster, hub, IPV4, has_dns_name=has_dns_name)
+    for kind in others:
+        world.add_computer(world.add_site(kind, IPV4))
+    world.set_up()
+    return world
+
+
+@pytest.mark.parametrize("downtime_s", [3, 400])
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_the_quick_start_survives_reboots_of_its_cloud_server(
+    cluster: Cluster, is_clean: bool, downtime_s: int
+) -> None:
+    world = start(cluster, Kind.CLOUD, Kind.HOME, Kind.HOME)
+    for _ in range(2):
+        world.stop(world.hub) if is_clean else world.hub.power_off()
+        cluster.run(downtime_s)
+        world.hub.power_on()
+        world.expect_healing()
+        cluster.run(5)
+
+
+def test_a_laptop_returns_after_everybody_has_forgotten_it_and_removed_its_tunnels(cluster: Cluster) -> None:
+    world = start(cluster, Kind.PUBLIC, Kind.HOME, Kind.HOME)
+    cluster.run(10)
+    world.cut(lambda sender, receiver, _: world.computers[1].host in (sender, receiver))
+    cluster.run(400)
+    world.mend()
+    world.expect_healing()
+
+
+def test_nobody_forgets_the_address_that_worked_when_a_server_advertises_a_wrong_one(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = start(cluster, Kind.CLOUD, Kind.HOME, Kind.HOME)
+    cluster.run(5)
+    world.stop(world.hub)
+    monkeypatch.setattr(OuterAddress, "restore", lambda *_: None)
+    world.hub.power_on()
+    world.expect_healing()
+    world.expect_calm()
+
+
+def test_a_node_that_has_missed_the_move_of_its_neighbour_to_a_public_address_follows_it(cluster: Cluster) -> None:
+    """The private address, under which it still knows the server, never stops answering."""
+    world = start(cluster, Kind.CLOUD)
+    neighbour = world.add_computer(world.sites[0])
+    world.join(neighbour)
+    world.expect_healing()
+    world.cut(lambda _, receiver, packet: receiver is neighbour.host and packet.protocol == "udp")
+    world.join(world.add_computer(world.add_site(Kind.HOME, IPV4)))
+    cluster.run(30)
+    world.mend()
+    world.expect_healing()
+    assert {member.endpoint.ip for member in neighbour.node.members()} >= {*world.list_hub_addresses()}
+
+
+def test_a_dns_name_follows_a_home_server_to_its_new_address(cluster: Cluster) -> None:
+    world = start(cluster, Kind.HOME, Kind.HOME, Kind.HOME, has_dns_name=True)
+    cluster.run(100)
+    world.sites[0].renumber()
+    world.update_dns()
+    world.expect_healing()
+    world.expect_calm()
+
+
+@pytest.mark.parametrize("has_hairpin", [False, True])
+def test_a_desktop_next_to_a_home_server_reaches_a_laptop_elsewhere(cluster: Cluster, has_hairpin: bool) -> None:
+    world = World(cluster, Kind.HOME, IPV4)
+    world.sites[0].has_hairpin = has_hairpin
+    desktop = world.add_computer(world.sites[0])
+    world.add_computer(world.add_site(Kind.HOME, IPV4))
+    world.set_up()
+    world.stop(desktop)
+    desktop.power_on()
+    world.expect_healing()
+    world.expect_calm()
+
+
+@pytest.mark.parametrize("kind", [Kind.HOME, Kind.PUBLIC])
+def test_nodes_without_a_common_ip_version_talk_through_one_that_has_both(cluster: Cluster, kind: Kind) -> None:
+    world = World(cluster, Kind.PUBLIC, BOTH)
+    world.add_computer(world.add_site(kind, IPV4))
+    world.add_computer(world.add_site(Kind.PUBLIC, IPV6))
+    world.set_up()
+    world.expect_calm()
+
+
+def test_a_server_that_keeps_its_key_is_reached_before_wireguard_would_notice_its_restart(cluster: Cluster) -> None:
+    """WireGuard waits 15 s for a reply before it starts a new handshake."""
+    cluster.owner = Owner(net=cluster.overlay_net)
+    world = start(cluster, Kind.PUBLIC, Kind.HOME, Kind.HOME)
+    cluster.run(20)
+    world.hub.power_off()
+    world.hub.power_on()
+    world.expect_healing()
+    assert cluster.recoveries[-1][0] < 12
+
+
+def test_a_relayed_session_outlives_a_crash_of_the_relays_agent(cluster: Cluster) -> None:
+    world = World(cluster, Kind.PUBLIC, IPV4)
+    world.hub.split = True
+    laptop, desk = (world.add_computer(world.add_site(Kind.HOME, IPV4)) for _ in range(2))
+    world.set_up()
+    cluster.run(10)
+    session = laptop.helper.device.handshakes[desk.helper.tunnels.public_key]
+    world.hub.kill_agent()
+    world.hub.power_on()
+    world.expect_healing()
+    assert laptop.helper.device.handshakes[desk.helper.tunnels.public_key] == session
+
+
+def test_peers_find_a_node_whose_wireguard_port_was_changed_and_restored(cluster: Cluster) -> None:
+    world = start(cluster, Kind.PUBLIC, Kind.PUBLIC)
+    hub, other = world.computers
+    assert other.helper is not None
+    other.helper.device.port = 41234
+    other.host.ping(hub.overlay_addr, lambda: None)
+    cluster.until(lambda: other.helper.device.port == 51820, within=31, what="the helper restores the port")
+    cluster.run(1)
+    assert hub.describe_path(other).endswith(":51820")
+
+
+def test_the_checks_notice_a_tunnel_that_stays_on_a_dead_path(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = start(cluster, Kind.PUBLIC, Kind.PUBLIC, Kind.PUBLIC)
+    monkeypatch.setattr(Paths, "observe", lambda *_: (False, []))
+    one: Computer = world.computers[1]
+    world.block(one, world.computers[2], is_total=False)
+    with pytest.raises(Fault, match="not healed"):
+        world.expect_healing()

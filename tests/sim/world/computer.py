@@ -1,0 +1,104 @@
+"""A machine that runs wesher with its default settings on a host of the simulated Internet."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from privhelper.addressing import Address
+from privhelper.policy import PeerVerdict, Surroundings
+from tests.contract.fakes import FakeLink, Kernel
+from tests.sim.loop import VirtualLoop
+from tests.sim.machine import Machine
+from tests.sim.network import KEY
+from tests.sim.world.host import Host, Sockets
+from tests.sim.world.wireguard import WireGuard
+from wesher.agent.bind_addr import select_bind_address
+from wesher.agent.interfaces import InterfaceAddress
+from wesher.agent_config import AgentConfig
+from wesher.mesh.saved_state import SavedNode, SavedState
+from wesher.options import Contact
+
+
+class Computer(Machine):
+    """A machine on `host`. `contacts` is its setting --join."""
+
+    def __init__(self, *arguments: Any, host: Host, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.host = host
+        self.contacts: Sequence[str] = ()
+        self.follows_addresses = True
+        host.get_tunnels = self._get_tunnels
+        host.on_addresses_changed = self._tell_helper_of_addresses
+
+    def take_token(self, name: str, address: Address) -> None:
+        """Write the state file as `wesher join` does, after the member `name` has answered at `address`."""
+        self.disk.save(SavedState(KEY, (SavedNode(name, str(address), None),), None))
+
+    def power_on(self) -> None:
+        """Start the processes that do not run."""
+        self.host.is_on = True
+        self.start()
+
+    def power_off(self) -> None:
+        self.crash()
+        self.host.power_off()
+
+    def resolve(self, name: str) -> Address | None:
+        """Return the address that /etc/hosts has for `name`."""
+        lines = () if self.helper is None else self.helper.hosts.lines
+        return next((address for address, host_name in lines if host_name == name), None)
+
+    def list_problems(self) -> list[str]:
+        """Return the problems that `wesher status` would show."""
+        if self.life is None or self.agent is None:
+            return ["the agent does not run"]
+        with self.life.loop._as_running():
+            return self.agent._get_problems()
+
+    def describe_path(self, other: Computer) -> str:
+        """Return where WireGuard sends the packets for `other`."""
+        tunnels = self._get_tunnels()
+        if tunnels is None or other.helper is None:
+            return "down"
+        endpoint = tunnels[0].get_endpoint(other.helper.tunnels.public_key)
+        return (
+            "nowhere"
+            if endpoint is None
+            else f"{'relayed' if endpoint.ip in tunnels[1].closed else 'direct'} {endpoint}"
+        )
+
+    def _get_tunnels(self) -> tuple[WireGuard, FakeLink] | None:
+        if self.helper is None or self.helper.is_down:
+            return None
+        assert isinstance(self.helper.device, WireGuard)
+        return self.helper.device, self.helper.link
+
+    def _tell_helper_of_addresses(self) -> None:
+        if self.helper is not None:
+            self.helper.link.around = Surroundings(addresses=frozenset(self.host.addresses.values()))
+            self.helper.link.refused = dict.fromkeys(self.host.addresses.values(), PeerVerdict.ENDPOINT_LOCAL)
+
+    # --- what differs from a machine on the flat network
+
+    def _make_device(self, kernel: Kernel) -> WireGuard:
+        on_loop = partial(self._report_fault, self, "a tunnel leads into itself")
+        return WireGuard(kernel, self.host, self.calendar, on_loop)
+
+    def _start_helper(self) -> None:
+        super()._start_helper()
+        self._tell_helper_of_addresses()
+
+    def _open_ports(self, loop: VirtualLoop) -> Sockets:
+        loop.names = self.host.internet.dns
+        return Sockets(self.host, loop)
+
+    def _list_interfaces(self) -> list[InterfaceAddress]:
+        return self.host.list_interfaces()
+
+    def _config(self, contacts: tuple[Contact, ...]) -> AgentConfig:
+        best = select_bind_address(None, None, self._list_interfaces(), list(self.host.addresses.values()))
+        join = tuple(Contact(host, 0) for host in self.contacts)
+        return replace(super()._config(join), announced_addr=best.announced, is_relay=True)

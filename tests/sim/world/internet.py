@@ -1,0 +1,233 @@
+"""Sites, their routers, and the Internet between them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import partial
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from itertools import count
+from random import Random
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from privhelper.addressing import Address
+from tests.sim.underlay import Underlay
+from wesher.swim.io import ALL_ON_LINK, Endpoint
+
+if TYPE_CHECKING:
+    from tests.sim.world.host import Host
+
+UNANSWERED_FLOW_S: Final = 30.0
+ANSWERED_FLOW_S: Final = 120.0
+"""How long Linux tracks an idle flow."""
+
+FORWARDED_PORTS: Final = (7946, 51820)
+
+_LAN_LATENCY_S: Final = (0.0002, 0.002)
+_WAN_LATENCY_S: Final = (0.005, 0.04)
+
+
+class Packet(NamedTuple):
+    """An IP packet. `protocol` is "udp", "tcp" or "icmp", and only UDP has bytes as its payload."""
+
+    protocol: str
+    source: Endpoint
+    to: Endpoint
+    payload: object
+
+
+class Kind(Enum):
+    """How a site is attached to the IPv4 Internet. With IPv6 nothing is translated, and a home lets in only replies."""
+
+    PUBLIC = "public addresses"
+    CLOUD = "addresses translated 1:1"
+    HOME = "NAT"
+
+
+@dataclass(slots=True)
+class _Flow:
+    inner: Endpoint
+    outer: Endpoint
+    expires_at: float
+    is_answered: bool = False
+
+
+class Conntrack:
+    """The flows that a stateful firewall or a NAT lets back in."""
+
+    def __init__(self, clock: Underlay) -> None:
+        self._clock = clock
+        self._by_inner: dict[tuple[str, Endpoint, Endpoint], _Flow] = {}
+        self._by_outer: dict[tuple[str, Endpoint, Endpoint], _Flow] = {}
+
+    def send(self, packet: Packet, outer_ends: Iterator[Endpoint]) -> Endpoint:
+        """Return the source of an outgoing packet. A new flow takes the first of `outer_ends` that is free."""
+        flow = self._touch(self._by_inner.get((packet.protocol, packet.source, packet.to)))
+        if flow is None:
+            outer = next(end for end in outer_ends if not self._is_taken(packet.protocol, end, packet.to))
+            flow = self.add(packet.protocol, packet.source, outer, packet.to)
+        return flow.outer
+
+    def receive(self, packet: Packet) -> Endpoint | None:
+        """Return the inner destination of an incoming packet, or None if it belongs to no flow."""
+        flow = self._touch(self._by_outer.get((packet.protocol, packet.to, packet.source)), is_answer=True)
+        return None if flow is None else flow.inner
+
+    def add(self, protocol: str, inner: Endpoint, outer: Endpoint, remote: Endpoint) -> _Flow:
+        flow = _Flow(inner, outer, self._clock.now + UNANSWERED_FLOW_S)
+        self._by_inner[protocol, inner, remote] = self._by_outer[protocol, outer, remote] = flow
+        return flow
+
+    def _is_taken(self, protocol: str, outer: Endpoint, remote: Endpoint) -> bool:
+        flow = self._by_outer.get((protocol, outer, remote))
+        return flow is not None and flow.expires_at > self._clock.now
+
+    def _touch(self, flow: _Flow | None, *, is_answer: bool = False) -> _Flow | None:
+        if flow is None or flow.expires_at <= self._clock.now:
+            return None
+        flow.is_answered |= is_answer
+        flow.expires_at = self._clock.now + (ANSWERED_FLOW_S if flow.is_answered else UNANSWERED_FLOW_S)
+        return flow
+
+
+@dataclass(eq=False)
+class Site:
+    """A LAN and its router.
+
+    has_hairpin      packets from inside reach the site's own public addresses
+    is_symmetric     the NAT picks a random port for each flow
+    server           the host to which a home forwards wesher's IPv4 ports
+    """
+
+    internet: Internet
+    kind: Kind
+    versions: tuple[int, ...]
+    has_hairpin: bool = False
+    is_symmetric: bool = False
+    server: Host | None = None
+    hosts: list[Host] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        private = {Kind.CLOUD: "172.31.16.0/24", Kind.HOME: "192.168.1.0/24"}.get(self.kind)
+        self._private_net = None if private is None else IPv4Network(private)  # every home has the same numbers
+        self.renumber()
+
+    def __str__(self) -> str:
+        features = {"hairpin": self.has_hairpin, "symmetric": self.is_symmetric, "forwarded ports": self.server}
+        words = [self.kind.value, *(f"IPv{version}" for version in self.versions)]
+        return ", ".join([*words, *(word for word, is_set in features.items() if is_set)])
+
+    def renumber(self) -> None:
+        """Get new public addresses from the provider. The router forgets its flows."""
+        number = self.internet.take_number()
+        self._public_net = IPv4Network(f"44.{number >> 8}.{number & 255}.0/24")
+        self.nets = {4: self._private_net or self._public_net, 6: IPv6Network(f"2a01:4f8:{number:x}::/64")}
+        self._flows = Conntrack(self.internet.clock)
+        self.internet.route(self, self._public_net, self.nets[6])
+        for host in self.hosts:
+            host.configure()
+
+    def plug_in(self, host: Host, number: int) -> None:
+        """Move `host` here. It gets the first free host number from `number` on."""
+        if host.site is not None:
+            host.site.hosts.remove(host)
+        taken = {other.number for other in self.hosts}
+        host.site, host.number = self, next(free for free in count(number) if free not in taken)
+        self.hosts.append(host)
+        host.configure()
+
+    def list_public_addresses(self, host: Host) -> list[Address]:
+        """Return the addresses at which the Internet can open connections to `host`."""
+        if host.has_firewall:
+            return []
+        if self.kind is Kind.HOME:
+            return [self._public_net[1]] if host is self.server else []
+        return [self._public_net[host.number] if version == 4 else host.addresses[6] for version in self.versions]
+
+    def find_host(self, address: Address) -> Host | None:
+        return next((host for host in self.hosts if host.addresses.get(address.version) == address), None)
+
+    def send(self, sender: Host, packet: Packet) -> None:
+        """Carry a packet of one of the site's hosts."""
+        to = packet.to.ip
+        if to in ALL_ON_LINK.values():
+            for host in self.hosts:
+                self.internet.deliver(sender, host, packet)
+        elif to in self.nets[to.version]:
+            self.internet.deliver(sender, self.find_host(to), packet)
+        elif to not in self._public_net or self.has_hairpin:
+            self.internet.send(sender, packet._replace(source=self._translate_source(sender, packet)))
+
+    def receive(self, sender: Host, packet: Packet) -> None:
+        """Carry a packet from the Internet."""
+        to = self._translate_destination(packet)
+        if to is not None:
+            self.internet.deliver(sender, self.find_host(to.ip), packet._replace(to=to))
+
+    def _translate_source(self, sender: Host, packet: Packet) -> Endpoint:
+        source = packet.source
+        if self.kind is Kind.HOME:
+            return self._flows.send(packet, iter([source]) if source.ip.version == 6 else self._offer_ports(source))
+        return source if source.ip.version == 6 else Endpoint(self._public_net[sender.number], source.port)
+
+    def _offer_ports(self, inner: Endpoint) -> Iterator[Endpoint]:
+        if not self.is_symmetric:
+            yield Endpoint(self._public_net[1], inner.port)
+        while True:
+            yield Endpoint(self._public_net[1], self.internet.rng.randrange(10_000, 50_000))
+
+    def _translate_destination(self, packet: Packet) -> Endpoint | None:
+        to = packet.to
+        if self.kind is not Kind.HOME:
+            return to if to.ip.version == 6 else Endpoint(self.nets[4][int(to.ip) & 255], to.port)
+        inner = self._flows.receive(packet)
+        if inner is None and self.server and to.ip == self._public_net[1] and to.port in FORWARDED_PORTS:
+            inner = Endpoint(self.server.addresses[4], to.port)
+            self._flows.add(packet.protocol, inner, to, packet.source)
+        return inner
+
+
+class Internet:
+    """The sites, and what lies between them. `is_cut` returns whether a packet between two hosts is lost."""
+
+    def __init__(self, clock: Underlay) -> None:
+        self.clock = clock
+        self.rng = Random(f"Internet of {clock.seed}")
+        self.is_cut: Callable[[Host, Host, Packet], bool] = lambda *_: False
+        self.dns: dict[str, list[str]] = {}
+        self.sealed: dict[int, Packet | None] = {}
+        """The content of WireGuard's data messages by their counters, until a peer has decrypted it."""
+        self._numbers = count(1)
+        self._sites: dict[tuple[int, int], Site] = {}
+
+    def take_number(self) -> int:
+        """Return a number that no other caller gets."""
+        return next(self._numbers)
+
+    def route(self, site: Site, *nets: IPv4Network | IPv6Network) -> None:
+        """Route these public networks, and no others, to `site`."""
+        self._sites = {prefix: other for prefix, other in self._sites.items() if other is not site}
+        self._sites |= {_get_prefix(net[0]): site for net in nets if net.version in site.versions}
+
+    def send(self, sender: Host, packet: Packet) -> None:
+        site = self._sites.get(_get_prefix(packet.to.ip))
+        if site is not None:
+            self.clock.after(self.rng.uniform(*_WAN_LATENCY_S), partial(site.receive, sender, packet))
+
+    def deliver(self, sender: Host, receiver: Host | None, packet: Packet) -> None:
+        if receiver is not None and not self.is_cut(sender, receiver, packet):
+            self.clock.after(self.rng.uniform(*_LAN_LATENCY_S), partial(receiver.receive_from_link, packet))
+
+
+def can_open(one: Host, other: Host) -> bool:
+    """Return whether `one` can open a connection to `other`, if nothing is cut."""
+    assert one.site is not None
+    assert other.site is not None
+    if one.site is other.site:
+        return not other.has_firewall
+    return any(address.version in one.addresses for address in other.site.list_public_addresses(other))
+
+
+def _get_prefix(address: IPv4Address | IPv6Address) -> tuple[int, int]:
+    return address.version, int(address) >> (8 if address.version == 4 else 64)

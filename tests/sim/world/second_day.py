@@ -1,0 +1,380 @@
+"""The second day of a mesh: a world drawn from the seed, everyday events, and the invariants after each of them.
+
+    it heals               Within HEAL_WITHIN_S of the last fault, any two nodes that have a path answer each other's
+                           pings: a direct path, or one through a public node
+    it stays healed        Then they lose no ping, and no tunnel is relayed while it has a direct path
+    it fails closed        A name in /etc/hosts never leads anywhere but into a tunnel
+    it tells the truth     When all can talk, no agent reports a problem
+
+A node can only find others whose address it knows. So the first server keeps its public address, unless all nodes have
+its DNS name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from ipaddress import IPv4Network
+from itertools import combinations, permutations
+from typing import Final
+
+from privhelper.addressing import Address
+from privhelper.policy import AcceptedNetwork
+from tests.lab.owner import Owner
+from tests.sim.cluster import Cluster, Fault
+from tests.sim.world.computer import Computer
+from tests.sim.world.host import Host
+from tests.sim.world.internet import Internet, Kind, Packet, Site, can_open
+from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
+from wesher.options import Route
+
+HEAL_WITHIN_S: Final = 30.0
+
+SETTLE_WITHIN_S: Final = 400.0
+"""A mesh that works may take this long to leave a relay for a direct path, and to stop reporting what is over."""
+
+STOP_WITHIN_S: Final = 20.0
+PING_INTERVAL_S: Final = 1.0
+
+DNS_NAME: Final = "hub.example.org"
+OFFICE: Final = IPv4Network("192.168.7.0/24")
+
+Pair = tuple[Computer, Computer]
+
+
+class World:
+    """Computers at their sites. `hub` is the first server, and `blocked` has the pairs with a filter between them."""
+
+    def __init__(self, cluster: Cluster, kind: Kind, versions: tuple[int, ...], *, has_dns_name: bool = False) -> None:
+        """Begin with the hub, at a site of this kind."""
+        self.cluster = cluster
+        self.rng = cluster.rng
+        self.internet = Internet(cluster.underlay)
+        self.computers: list[Computer] = []
+        self.sites: list[Site] = []
+        self.blocked: list[Pair] = []
+        self.has_dns_name = has_dns_name
+        site = self.add_site(kind, versions)
+        self.hub = self.add_computer(site)
+        site.server = self.hub.host if kind is Kind.HOME else None
+        self.update_dns()
+
+    @classmethod
+    def draw(cls, cluster: Cluster) -> World:
+        rng = cluster.rng
+        if rng.random() < 0.3:
+            cluster.owner = Owner(net=cluster.overlay_net)
+        world = cls(cluster, rng.choice(list(Kind)), rng.choice([(4,), (4, 6)]), has_dns_name=rng.random() < 0.3)
+        for _ in range(rng.randint(2, 5)):
+            site = rng.choice(world.sites) if rng.random() < 0.35 else world.add_site(*world.draw_site())
+            world.add_computer(site, has_firewall=rng.random() < 0.25)
+        world._choose_gateways()
+        return world
+
+    def draw_site(self) -> tuple[Kind, tuple[int, ...]]:
+        """Return the kind and the IP versions of a site from which the hub can be reached."""
+        kind = self.rng.choice([Kind.PUBLIC, Kind.CLOUD, Kind.HOME, Kind.HOME])
+        has_ipv6_hub = any(address.version == 6 for address in self.list_hub_addresses())
+        return kind, self.rng.choice([(4,), (4,), (4, 6), *[(6,)] * has_ipv6_hub])
+
+    def add_site(self, kind: Kind, versions: tuple[int, ...]) -> Site:
+        has_hairpin, is_symmetric = self.rng.random() < 0.5, self.rng.random() < 0.3
+        site = Site(
+            self.internet, kind, versions, has_hairpin and kind is not Kind.PUBLIC, is_symmetric and kind is Kind.HOME
+        )
+        self.sites.append(site)
+        self.cluster.report(f"site {len(self.sites)}: {site}")
+        return site
+
+    def list_hub_addresses(self) -> list[Address]:
+        assert self.hub.host.site is not None
+        return self.hub.host.site.list_public_addresses(self.hub.host)
+
+    def update_dns(self) -> None:
+        self.internet.dns[DNS_NAME] = [str(address) for address in self.list_hub_addresses()]
+
+    def add_computer(self, site: Site, *, has_firewall: bool = False) -> Computer:
+        host = Host(self.internet, has_firewall=has_firewall)
+        site.plug_in(host, self.rng.randint(10, 12))
+        computer = self.cluster.add(f"n{len(self.computers) + 1}", make=partial(Computer, host=host))
+        assert isinstance(computer, Computer)
+        self.computers.append(computer)
+        layout = ("two units" if computer.split else "one command") + ", with a firewall" * has_firewall
+        self.cluster.report(f"{computer.name} is at site {self.sites.index(site) + 1}: {describe(host)}, {layout}")
+        return computer
+
+    def _choose_gateways(self) -> None:
+        gateways = self.rng.sample(self.computers, self.rng.choice([0, 0, 1, 2]))
+        for computer in self.computers:
+            if computer in gateways:
+                self.cluster.report(f"{computer.name} is a gateway")
+                computer.routes, computer.host.subnets = [Route(OFFICE)], [OFFICE]
+            elif gateways:
+                computer.accepted = [AcceptedNetwork(OFFICE)]
+
+    def set_up(self) -> None:
+        """Start the hub, and join the others one after the other, by token or with --join."""
+        self.hub.power_on()
+        for computer in self.computers:
+            if computer is not self.hub:
+                self.join(computer)
+            self.cluster.run(self.rng.uniform(1, 8))
+            if self.cluster.owner is not None:
+                self.cluster.until(lambda: self.hub.agent is not None, within=STOP_WITHIN_S, what="the hub starts")
+                self.hub.publish(self.cluster.owner.approve(computer.name, computer.node_key))
+        self.expect_healing()
+
+    def join(self, computer: Computer) -> None:
+        """Start a computer with a token of the hub, or with --join."""
+        host = computer.host
+        addresses = [self.hub.host.addresses[4]] if host.site is self.hub.host.site else self.list_hub_addresses()
+        address = next(one for one in addresses if one.version in host.addresses)
+        computer.contacts = [DNS_NAME] * self.has_dns_name
+        if self.rng.random() < 0.6:
+            self.cluster.report(f"{computer.name} joins {address} with a token, and has --join {computer.contacts}")
+            computer.take_token(self.hub.name, address)
+        else:
+            computer.contacts += [str(address)] * (not self.has_dns_name or address.is_private)
+            self.cluster.report(f"{computer.name} has --join {computer.contacts}")
+        computer.power_on()
+
+    # --- the ground truth
+
+    @property
+    def running(self) -> list[Computer]:
+        return [computer for computer in self.computers if computer.host.is_on]
+
+    def is_direct(self, one: Computer, other: Computer) -> bool:
+        """Return whether `one` can open a tunnel to `other` without a relay."""
+        is_known = one.host.site is other.host.site or self._can_learn_address(other)
+        return is_known and can_open(one.host, other.host) and {one, other} not in map(set, self.blocked)
+
+    def _can_learn_address(self, computer: Computer) -> bool:
+        """A cloud without hairpinning keeps the hub from telling its neighbours their public addresses."""
+        site = computer.host.site
+        assert site is not None
+        return computer is self.hub or site is not self.hub.host.site or site.kind is Kind.PUBLIC or site.has_hairpin
+
+    def has_path(self, one: Computer, other: Computer) -> bool:
+        servers = [server for server in self.running if is_public(server) and server not in (one, other)]
+        is_relayed = any(self.is_direct(one, server) and self.is_direct(other, server) for server in servers)
+        return is_relayed or self.is_direct(one, other) or self.is_direct(other, one)
+
+    # --- the invariants
+
+    def expect_healing(self) -> None:
+        """Check that all pairs with a path can talk in time. Of each pair, the second end stays quiet until the first
+        one has got through, because one packet from the right end repairs a tunnel."""
+        cluster, began_at = self.cluster, self.cluster.now
+        pairs = [self.rng.sample(pair, 2) for pair in combinations(self.running, 2) if self.has_path(*pair)]
+        waiting = [[_Ping(one, other), _Ping(other, one)] for one, other in pairs] + self._list_subnet_pings()
+        while waiting := [left for pings in waiting if (left := [ping for ping in pings if not ping.replies])]:
+            if cluster.now >= began_at + HEAL_WITHIN_S:
+                raise Fault(f"{cluster.now:.3f}: not healed: {'; '.join(str(pings[0]) for pings in waiting)}")
+            for pings in waiting:
+                pings[0].send()
+            cluster.run(PING_INTERVAL_S / 2)
+        cluster.report(f"healed after {cluster.now - began_at:.1f} s")
+        cluster.recoveries.append((cluster.now - began_at, HEAL_WITHIN_S))
+
+    def _list_subnet_pings(self) -> list[list[_Ping]]:
+        gateways = [computer for computer in self.running if computer.routes]
+        users = [computer for computer in self.running if computer.accepted and gateways]
+        return [[_Ping(user, None)] for user in users if all(self.has_path(user, gateway) for gateway in gateways)]
+
+    def expect_calm(self) -> None:
+        """Check that a whole mesh settles: no problems, no needless relays, and then no lost pings."""
+        cluster, deadline = self.cluster, self.cluster.now + SETTLE_WITHIN_S
+        pairs = list(permutations(self.computers, 2))
+        calm_since = cluster.now
+        while cluster.now < calm_since + HEAL_WITHIN_S:
+            pings = [_Ping(*pair) for pair in pairs]
+            for ping in pings:
+                ping.send()
+            cluster.run(PING_INTERVAL_S * self.rng.uniform(1, 4))
+            if complaints := [*(f"lost: {ping}" for ping in pings if not ping.replies), *self._list_blemishes()]:
+                calm_since = cluster.now
+                cluster.report(f"not calm yet: {complaints[0]}")
+                if cluster.now > deadline:
+                    raise Fault(f"{cluster.now:.3f}: not calm: {'; '.join(complaints)}")
+
+    def _list_blemishes(self) -> Iterator[str]:
+        for one, other in permutations(self.computers, 2):
+            if self.is_direct(one, other) and not one.describe_path(other).startswith("direct"):
+                yield f"{one.name} reaches {other.name} {one.describe_path(other)}, but has a direct path"
+        for computer in self.computers:
+            yield from (f"{computer.name} reports {problem}" for problem in computer.list_problems())
+
+    # --- events
+
+    def stop(self, computer: Computer) -> None:
+        computer.stop()
+        self.cluster.until(
+            lambda: computer.life is None and computer.helper is None, within=STOP_WITHIN_S, what="a clean stop"
+        )
+        computer.power_off()
+
+    def wait(self) -> None:
+        """Let a fault last for a moment, until it is noticed, until gossip has forgotten the node, or until its
+        tunnels are gone too."""
+        (span,) = self.rng.choices([(0.5, 5), (5, 40), (70, 120), (320, 380)], weights=[6, 10, 3, 1])
+        self.cluster.run(self.rng.uniform(*span))
+
+    def cut(self, is_cut: Callable[[Host, Host, Packet], bool]) -> None:
+        self.internet.is_cut = is_cut
+
+    def block(self, one: Computer, other: Computer, *, is_total: bool) -> None:
+        """Drop everything between two computers, or only WireGuard's packets."""
+        self.cluster.report(
+            f"{'everything' if is_total else 'WireGuard'} between {one.name} and {other.name} is dropped"
+        )
+        self.blocked.append((one, other))
+
+        def is_cut(sender: Host, receiver: Host, packet: Packet) -> bool:
+            is_tunnel = WIREGUARD_PORT in (packet.source.port, packet.to.port)
+            return {sender, receiver} == {one.host, other.host} and (is_total or is_tunnel)
+
+        self.cut(is_cut)
+
+    def mend(self) -> None:
+        self.cluster.report("the network is whole again")
+        self.blocked.clear()
+        self.cut(lambda *_: False)
+
+
+class _Ping:
+    """Pings from one computer to another by name, or to a host in the office if `to` is None."""
+
+    def __init__(self, source: Computer, to: Computer | None) -> None:
+        self.replies = 0
+        self._source, self._to = source, to
+
+    def send(self) -> None:
+        source = self._source
+        address = OFFICE[10] if self._to is None else source.resolve(self._to.name)
+        if address is not None:
+            if source.host.find_source(address) not in (None, source.overlay_addr):
+                raise Fault(f"{self}: the packet leaves unencrypted")
+            source.host.ping(address, self._count)
+
+    def _count(self) -> None:
+        self.replies += 1
+
+    def __str__(self) -> str:
+        one, other = self._source, self._to
+        if other is None:
+            return f"{one.name} to the office"
+        return f"{one.name} ({one.describe_path(other)}) to {other.name} ({other.describe_path(one)})"
+
+
+def describe(host: Host) -> str:
+    return " ".join(map(str, host.addresses.values()))
+
+
+def is_public(computer: Computer) -> bool:
+    return computer.host.site is not None and bool(computer.host.site.list_public_addresses(computer.host))
+
+
+def reboot(world: World, computer: Computer) -> None:
+    world.stop(computer)
+    world.wait()
+    computer.power_on()
+
+
+def lose_power(world: World, computer: Computer) -> None:
+    computer.power_off()
+    world.wait()
+    computer.power_on()
+
+
+def stay_off(world: World, computer: Computer) -> None:
+    """The others have to do without it, after a while in which they could learn each other's addresses."""
+    world.cluster.run(HEAL_WITHIN_S)
+    world.rng.choice([world.stop, Computer.power_off])(computer)
+    world.expect_healing()
+    computer.power_on()
+
+
+def lose_agent(world: World, computer: Computer) -> None:
+    """The agent crashes or is upgraded, and the service manager starts it again."""
+    world.rng.choice([computer.kill_agent, computer.stop_agent])()
+    is_over = lambda: computer.life is None and (computer.split or computer.helper is None)  # noqa: E731
+    world.cluster.until(is_over, within=STOP_WITHIN_S, what="the agent stops")
+    world.cluster.run(2)
+    computer.power_on()
+
+
+def lose_all_power(world: World, _: Computer) -> None:
+    stop = world.rng.choice([world.stop, Computer.power_off])
+    for computer in world.rng.sample(world.computers, len(world.computers)):
+        stop(computer)
+    for computer in world.rng.sample(world.computers, len(world.computers)):
+        world.cluster.run(world.rng.uniform(0, 10))
+        computer.power_on()
+
+
+def move(world: World, computer: Computer) -> None:
+    """A laptop is carried to another network, asleep or switched off."""
+    homes = [site for site in world.sites if site.kind is Kind.HOME]
+    site = world.rng.choice(homes) if homes and world.rng.random() < 0.6 else world.add_site(Kind.HOME, (4,))
+    is_asleep = world.rng.random() < 0.7
+    if not is_asleep:
+        world.stop(computer)
+    world.cut(lambda sender, receiver, _: computer.host in (sender, receiver))
+    world.wait()
+    site.plug_in(computer.host, computer.host.number)
+    world.cluster.report(f"{computer.name} is at site {world.sites.index(site) + 1}: {describe(computer.host)}")
+    world.mend()
+    computer.power_on()
+
+
+def get_new_address(world: World, computer: Computer) -> None:
+    """The provider gives the computer's site other public addresses."""
+    site = computer.host.site
+    assert site is not None
+    site.renumber()
+    world.update_dns()
+
+
+def be_partitioned(world: World, computer: Computer) -> None:
+    side = {computer.host, *(one.host for one in world.computers if world.rng.random() < 0.3)}
+    world.cut(lambda sender, receiver, _: (sender in side) != (receiver in side))
+    world.wait()
+    world.mend()
+
+
+def be_filtered(world: World, computer: Computer) -> None:
+    """A firewall drops everything between the computer and another one, or only WireGuard's packets."""
+    other = world.rng.choice([one for one in world.computers if one not in (computer, world.hub)])
+    world.block(computer, other, is_total=world.rng.random() < 0.5)
+    world.expect_healing()
+    world.wait()
+    world.mend()
+
+
+EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer], bool]]] = {
+    reboot: lambda *_: True,
+    lose_power: lambda *_: True,
+    stay_off: lambda *_: True,
+    lose_agent: lambda *_: True,
+    lose_all_power: lambda world, computer: computer is world.hub,
+    move: lambda _, computer: not is_public(computer),
+    get_new_address: lambda world, computer: world.has_dns_name or computer.host.site is not world.hub.host.site,
+    be_partitioned: lambda *_: True,
+    be_filtered: lambda world, computer: computer is not world.hub,
+}
+"""Each event, and which computers it can hit."""
+
+
+def second_day(cluster: Cluster) -> None:
+    """A mesh across clouds, homes and both IP versions goes through everyday events, and nobody logs in."""
+    world = World.draw(cluster)
+    world.set_up()
+    for _ in range(4):
+        cluster.run(world.rng.uniform(2, 30))
+        choices = [(event, one) for event, can_hit in EVENTS.items() for one in world.computers if can_hit(world, one)]
+        event, computer = world.rng.choice([*choices, *(choice for choice in choices if choice[1] is world.hub)])
+        cluster.report(f"{computer.name}: {event.__name__.replace('_', ' ')}")
+        event(world, computer)
+        world.expect_healing()
+    world.expect_calm()
