@@ -71,7 +71,7 @@ end_services() {
   local unit helpers
   [[ ! -e /etc/wireguard/wesher-guests.conf ]] || ! has_systemd || systemctl --quiet disable --now wg-quick@wesher-guests
   [[ ! -e /sys/class/net/wesher-guests ]] || wg-quick down wesher-guests || true # started without systemd
-  [[ ! -d /run/wesher-gateway ]] || "${prefix:-/usr}/bin/wesher" gateway --remove || true
+  [[ ! -d /run/wesher.gateway ]] || "${prefix:-/usr}/bin/wesher" gateway --remove || true
   has_systemd || return 0
   mapfile -t helpers < <(active wesher-privhelper.{service,socket} 'wesher-privhelper@*'.{service,socket})
   ((!${#helpers[@]})) || systemctl stop "${helpers[@]}"

@@ -123,7 +123,7 @@ class Fault(Enum):
         _RUN_GATEWAY)
     GATEWAY_UNWATCHED = ("{address} may not be forwarded, because `wesher gateway --watch` has stopped checking",
         _RUN_GATEWAY)
-    GATEWAY_UNREADABLE = ("{address} may not be forwarded: the agent cannot read /run/wesher-gateway/verdicts",
+    GATEWAY_UNREADABLE = ("{address} may not be forwarded: the agent cannot read /run/wesher.gateway/verdicts",
         "if that directory was created after the agent started, [restart]")
     GATEWAY_BLOCKED = ("{address} is not forwarded, because another firewall on this host drops the packets",
         f"for the commands that let them pass, {_RUN_GATEWAY}")

@@ -16,7 +16,7 @@ from typing import Final
 from privhelper.addressing import Network
 from wesher.faults import Fault
 
-GATEWAY_DIR: Final = "/run/wesher-gateway"
+GATEWAY_DIR: Final = "/run/wesher.gateway"  # root trusts it, and the agent of wesher@gateway owns /run/wesher-gateway
 VERDICTS_FILE: Final = f"{GATEWAY_DIR}/verdicts"
 
 Verdicts = Mapping[tuple[str, Network], Fault]

@@ -42,7 +42,7 @@ Landlock allows these actions, if uid and mode of the file allow them too:
 
 - The agent reads `/etc` and the real directory of `resolv.conf`. It reads, writes, makes, renames and removes plain
   files in its state directory. In its runtime directory it can only remove files. With `--routes`, it also reads the
-  verdicts in `/run/wesher-gateway`.
+  verdicts in `/run/wesher.gateway`.
 - wireguard-go reads and executes its program and libraries. It reads five files that Go and the C library need.
 - The log process reads and executes programs and libraries.
 - The helper can open no file.

@@ -584,7 +584,7 @@ def test_the_documented_container_makes_the_machine_forward_packets(machines: Ca
     """A second run removes the rules, and switches forwarding off again."""
     (machine,) = machines(1)
     page = (CHECKOUT / "docs" / "containers.md").read_text()
-    machine.node.run("mkdir", "-p", "/run/wesher-gateway")
+    machine.node.run("mkdir", "-p", "/run/wesher.gateway")
     (command,) = re.findall(r"^sudo (podman run .* wesher-gateway .*)$", page, re.MULTILINE)
     podman, *words = command.replace(" wesher-gateway ", " localhost/wesher-gateway ").split()
     assert podman == "podman"

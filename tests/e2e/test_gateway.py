@@ -641,7 +641,7 @@ def test_without_nft_the_command_names_the_package(router: Router) -> None:
 
 
 def test_nothing_is_forwarded_if_the_closed_interfaces_cannot_be_stored(router: Router) -> None:
-    gateway, place = router.gateway, "/run/wesher-gateway"
+    gateway, place = router.gateway, "/run/wesher.gateway"
     gateway.run("mkdir", place)
     gateway.run("mount", "-t", "tmpfs", "-o", "ro", "tmpfs", place)
     with pytest.raises(AssertionError, match=f"{place} cannot be written: Read-only file system; correct that"):
