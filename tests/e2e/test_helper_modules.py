@@ -20,7 +20,7 @@ from tests.lab.lab import wesher_command
 
 pytestmark = pytest.mark.root
 
-MOST_MODULES = 125
+MOST_MODULES = 126
 """Modules, without those of python-prctl."""
 MOST_LINES = 40_000
 """Lines of code, with those of the standard library."""

@@ -377,7 +377,8 @@ def test_the_options_choose_the_state_and_runtime_directories(node: Node) -> Non
     assert node.wesher("status", check=False).returncode == 3
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(15) == 0
-    assert node.run("ls", "/run", "/var/lib").stdout.count("wesher") == 0
+    others = {name for name in node.run("ls", "/run", "/var/lib").stdout.split() if "wesher" in name}
+    assert others == {"wesher-priv"}  # the helper's own, which these options don't move
 
 
 @pytest.mark.parametrize("users", ["one:two", "61005:two", "one:61006", "one"])

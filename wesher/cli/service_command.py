@@ -39,7 +39,7 @@ def block() -> None:
 @service.command()
 @click.argument("unit")
 def refresh(unit: str) -> None:
-    """Restart the helper of the agent's UNIT if its settings have changed."""
+    """Restart UNIT's helper if its settings have changed."""
     try:
         settings = read_service(unit).helper
         if settings is None:
