@@ -83,7 +83,7 @@ def test_an_unknown_address_attempt_is_a_violation(machine: HelperMachine, case:
         Case(f"a network without the option, byte {i}", At.ADDRESSED, set_of(record(GAMMA, zero=rest)), V.NETWORKS)
         for i, rest in enumerate((b"\1", b"\0\1"))
     ),
-    Case("zero byte set", At.ADDRESSED, set_of(record(GAMMA, zero=b"\0\0\1")), V.PADDING),
+    Case("a reset that is neither 0 nor 1", At.ADDRESSED, set_of(record(GAMMA, zero=b"\0\0\2")), V.PADDING),
     *(
         Case(f"endpoint of family {family}", At.ADDRESSED, set_of(record(GAMMA, family=family)), V.ADDRESS)
         for family in (0, 2, 5, 10, 255)
@@ -110,7 +110,7 @@ def test_an_unknown_address_attempt_is_a_violation(machine: HelperMachine, case:
         set_of(record(GAMMA, overlay=GAMMA.overlay_addr.packed + b"\x08")),
         V.PADDING,
     ),
-    Case("the second of two is wrong", At.ADDRESSED, set_of(record(DELTA), record(GAMMA, zero=b"\0\0\1")), V.PADDING),
+    Case("the second of two is wrong", At.ADDRESSED, set_of(record(DELTA), record(GAMMA, zero=b"\0\0\2")), V.PADDING),
     Case("the second part is wrong", At.STAGING, set_of(record(DELTA, family=9)), V.ADDRESS),
     Case("random bytes", At.ADDRESSED, set_of(bytes(range(120, 256))), V.PADDING),
 )

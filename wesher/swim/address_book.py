@@ -28,7 +28,7 @@ _Address: TypeAlias = IPv4Address | IPv6Address
 
 class AddressBook:
     """`working` has the address at which each member currently answers, by name. `has_changed` is set when gossip
-    switches to another address, or when one stops or resumes working. The owner clears it."""
+    switches to another address, or when one resumes working. The owner clears it."""
 
     def __init__(self, members: Members, admission: AdmissionControl) -> None:
         self.working: dict[str, _Address] = {}
@@ -90,7 +90,7 @@ class AddressBook:
             self._missed[name] += 1
             if self._missed[name] == MAX_MISSED_PINGS:
                 self.working.pop(name, None)
-                self.has_changed = True
+                self.has_changed |= name in self._candidates
                 self._update_detours()
 
     def drop(self, name: str) -> None:

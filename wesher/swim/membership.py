@@ -373,6 +373,7 @@ class Membership:
         self._members.put(member)
         self._outbox.broadcast(message.node, message)
         if known is None or not known.is_live:
+            del self._prober.missed_pings[member.name]  # they may have gone to a former address
             self._events.append(MemberJoined(member))
         elif (known.meta, known.state) != (member.meta, member.state):  # a live member's address never changes
             self._events.append(MemberUpdated(member))

@@ -43,6 +43,7 @@ EXAMPLES = (
     "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
     "a1b2c3d4" * 8,
     "A" * 86 + "==",
+    "hub.example.org",
 )
 """Valid texts. Each type accepts at least one of them."""
 

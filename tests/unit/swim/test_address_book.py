@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
@@ -91,6 +92,14 @@ def test_a_neighbour_does_not_get_the_gossip_for_another_member() -> None:
     node.receive_datagram(sealed(Alive(1, "liar", endpoint(2).ip.packed, PORT, b"")), endpoint(3), now)
     make_neighbour(node, "liar")
     assert node.locate(next(member for member in node.members() if member.name == "b")) == endpoint(2)
+
+
+def test_pings_that_a_member_missed_before_it_left_do_not_count_after_its_return() -> None:
+    node = make_node_with("b")
+    member, node.missed_pings["b"] = find_member(node, "b"), 5
+    back = replace(member.as_alive(), incarnation=member.incarnation + 1)
+    node.receive_datagram(sealed(member.as_dead("b"), back), endpoint(2), START)
+    assert node.missed_pings["b"] == 0
 
 
 def test_members_that_are_gone_leave_no_data() -> None:
