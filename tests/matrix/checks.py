@@ -95,11 +95,10 @@ class Checks:
         traffic = self._world.traffic
         down_before = traffic.list_down(traffic.flows)
         complaints = self._collect_complaints()
-        unreported = [
-            flow
-            for flow in traffic.list_down(down_before)
-            if not complaints.keys() & {flow.source, flow.target, *flow.via}
-        ]
+        running = {name for name, computer in self._world.computers.items() if computer.is_on}
+        # Nobody can report the path from a phone to its server while that is off.
+        witnesses = {flow: running & {flow.source, flow.target, *flow.via} for flow in traffic.list_down(down_before)}
+        unreported = [flow for flow, names in witnesses.items() if names and names.isdisjoint(complaints)]
         if unreported:
             self.violations.append(f"hides an outage: `status --check` is silent about {_join(unreported)}")
 
