@@ -68,8 +68,8 @@ def test_members_follow_a_server_to_its_new_public_address(lab: Lab) -> None:
     running.wait(15)
     cloud.move(server)
     start(server)
+    until(lambda: knows(elsewhere, server), 60, "it has moved while it was stopped")
     await_mesh(lab.nodes)
-    assert knows(elsewhere, server)
 
 
 def test_a_lie_about_the_public_address_lasts_until_the_next_member_joins(lab: Lab) -> None:
