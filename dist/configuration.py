@@ -96,7 +96,8 @@ DETAILS: Final = {
     "runtime-dir": "The socket is `INTERFACE.sock`.",
     "owner": "See [signed members](owner.md).",
     "key-dir": "The files are `INTERFACE.blocked` and `INTERFACE.key`. If the key is lost, an owner must approve the node again.",
-    "log-level": "`warn` reports errors and members that fail. `info` also reports members that join, return or leave.",
+    "log-level": "`warn` reports errors and members that fail. `info` also reports members that join, return or leave, "
+    "and tunnels that try another path.",
     "node-name": f"{_ONLY_HELPER} `wesher` as one command always uses the host name.",
     "listen": _ONLY_HELPER,
     "agent-uid": _ONLY_HELPER,

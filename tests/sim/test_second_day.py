@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -20,7 +22,7 @@ IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    with virtual_system():
+    with virtual_system(level=logging.INFO, report=print):
         made = Cluster(request.node.originalname, report=print)
         yield made
         made.end()
@@ -148,6 +150,20 @@ def test_peers_find_a_node_whose_wireguard_port_was_changed_and_restored(cluster
     cluster.until(lambda: other.helper.device.port == 51820, within=31, what="the helper restores the port")
     cluster.run(1)
     assert hub.describe_path(other).endswith(":51820")
+
+
+def test_the_log_shows_a_tunnel_moving_to_a_relay_and_back(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    world = start(cluster, Kind.PUBLIC, Kind.PUBLIC, Kind.PUBLIC)
+    one, other = world.computers[1:]
+    world.block(one, other, is_total=False)
+    world.expect_healing()
+    world.mend()
+    world.expect_calm()
+    tried = re.findall(r"info: tunnel to 'n[23]': trying (.*)", capsys.readouterr().out)
+    assert tried[0] == "relay 'n1'"
+    assert tried[-1] in (str(one.host.addresses[4]), str(other.host.addresses[4]))
 
 
 def test_the_checks_notice_a_tunnel_that_stays_on_a_dead_path(

@@ -7,13 +7,14 @@ none, because the tunnels to the relays are open already."""
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.protocol import LEARNED, Peer, PeerStatus
 from wesher.agent.bind_addr import is_private
 from wesher.agent.clock import monotonic, wait_for_event
 from wesher.agent.local_node import LocalNode
@@ -43,6 +44,8 @@ PEERS_PER_INTERVAL: Final = 100
 SUSPECT_RELAY_S: Final = 3.0
 """A relay that has been suspect for this long is replaced if there is another one. Waiting until gossip declares it
 dead would take longer the larger the mesh is."""
+
+log = logging.getLogger("agent")
 
 
 class TunnelPaths:
@@ -94,6 +97,7 @@ class TunnelPaths:
     def on_applied(self, active_peers: Mapping[str, Peer]) -> None:
         """Tell gossip and the relay which peers have a tunnel. Without one, packets to an overlay address could reach a
         machine in this host's network, and a member can choose its address."""
+        _log_paths(self._peers, active_peers)
         self._peers = active_peers
         self._paths.on_applied(monotonic())
         self._gossip.set_tunnels(
@@ -231,6 +235,19 @@ class TunnelPaths:
             RelayPeer(peer.public_key, Path(peer.overlay_addr, member.port), reach[peer.name].ip_versions)
             for member, peer in found
         ]
+
+
+def _log_paths(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> None:
+    """Log the tunnels that have moved. First paths and resets are routine, and only interest a developer."""
+    if before is after:
+        return
+    names = {peer.overlay_addr: peer.name for peer in after.values()}
+    for peer in after.values():
+        old = before.get(peer.name)
+        has_moved = old is not None and (old.endpoint, old.relay_port) != (peer.endpoint, peer.relay_port)
+        if peer.endpoint != LEARNED and (has_moved or old is None or peer.is_reset):
+            path = f"relay {names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
+            log.log(logging.INFO if has_moved else logging.DEBUG, "tunnel to %a: trying %s", peer.name, path)
 
 
 def _is_relay(member: Member) -> bool:
