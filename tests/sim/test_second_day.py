@@ -60,6 +60,22 @@ def test_a_laptop_returns_after_everybody_has_forgotten_it_and_removed_its_tunne
     world.expect_healing()
 
 
+def test_a_laptop_finds_a_forgotten_server_that_advertises_another_ip_version(cluster: Cluster) -> None:
+    """It remembers the server's death for longer than the server, and cannot say so at the advertised address."""
+    world = World(cluster, Kind.PUBLIC, BOTH)
+    world.add_computer(world.add_site(Kind.PUBLIC, IPV6))
+    laptop = world.add_computer(world.add_site(Kind.HOME, IPV4))
+    world.set_up()
+    world.stop(world.hub)
+    world.hub.power_on()
+    world.expect_healing()
+    cluster.run(30)
+    world.cut(lambda sender, receiver, _: laptop.host in (sender, receiver))
+    cluster.run(100)
+    world.mend()
+    world.expect_calm()
+
+
 def test_nobody_forgets_the_address_that_worked_when_a_server_advertises_a_wrong_one(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

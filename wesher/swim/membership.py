@@ -337,10 +337,15 @@ class Membership:
         return is_newer and self._is_same_node(known.meta, message.meta)
 
     def on_answer_from(self, source: Endpoint, message: Alive, now: float) -> None:
-        """Accept the new address of a member that is gone, if it reports that at its old one. A probe would never find
-        that address silent: a server keeps its private address when it learns its public one."""
-        known = self._members.get(message.node)
-        if known is not None and not known.is_live and known.endpoint == source:
+        """Bring back a member that counts as gone, but has answered a push/pull at `source`.
+
+        If that is its old address, accept its new one. A probe would never find the old one silent, because a server
+        keeps its private address when it learns its public one. If it is no longer in the table, make it refute its
+        death at `source`, because the address that it advertises may be out of reach."""
+        known, ended = self._members.get(message.node), self._ended_incarnations.get_last_incarnation(message.node)
+        if known is None and ended >= message.incarnation:
+            self._outbox.send_exactly(source, Suspect(ended, message.node, self._identity.name))
+        elif known is not None and not known.is_live and known.endpoint == source:
             self._on_alive(message, now, is_owner_gone=True)
 
     def _try_admit(self, alive: Alive, now: float) -> bool:
