@@ -90,7 +90,7 @@ class RelayPeer(NamedTuple):
 @dataclass(slots=True)
 class _Tunnel:
     """`endpoint` is the one that WireGuard uses, as far as is known. `failed` has the paths tried since the last packet
-    arrived."""
+    arrived. `leaves_at` is when it gives up a path that can no longer be used."""
 
     path: Path
     silence: Silence
@@ -100,6 +100,7 @@ class _Tunnel:
     retry_at: float = -inf
     retry_delay_s: float = FIRST_RETRY_DELAY_S
     rests_until: float = -inf
+    leaves_at: float = inf
     is_reset: bool = False
 
     @property
@@ -127,7 +128,7 @@ class _Tunnel:
         return self.has_better_path and now >= self.retry_at and not self.failed
 
     def move(self, path: Path, *, is_reset: bool, patience_s: float = PATIENCE_S) -> None:
-        self.path = path
+        self.path, self.leaves_at = path, inf
         if path != _LEARNED:  # which leaves WireGuard's endpoint alone, while a reset would lose it
             self.endpoint, self.is_reset = path.endpoint, is_reset
         if self.is_reset:
@@ -152,7 +153,7 @@ class Paths:
 
     @property
     def check_at(self) -> float:
-        return min((tunnel.silence.check_at for tunnel in self._tunnels.values()), default=inf)
+        return min((min(one.silence.check_at, one.leaves_at) for one in self._tunnels.values()), default=inf)
 
     def get_next_opening(self, now: float) -> float:
         """Return the time at which `choose` will return a peer that it has left out, or infinity."""
@@ -185,6 +186,7 @@ class Paths:
             status = found.get(key)
             if status is None:  # the helper has refused the peer
                 tunnel.silence.stop()
+                tunnel.leaves_at = inf
                 continue
             was_in_doubt = tunnel.is_in_doubt
             if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, now):
@@ -195,6 +197,7 @@ class Paths:
                 tunnel.endpoint != status.endpoint
                 or tunnel.is_in_doubt != was_in_doubt  # it may be a relay
                 or tunnel.silence.verdict is Verdict.TEST_FAILED
+                or now >= tunnel.leaves_at
                 or tunnel.needs_next_path(now)
                 or tunnel.needs_better_path(now)
             )
@@ -280,7 +283,13 @@ class Paths:
         if has_news:
             tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
             tunnel.retry_delay_s, tunnel.rests_until = FIRST_RETRY_DELAY_S, -inf
-        is_gone = not _follow_wireguard(tunnel, relays, overlay)
+        was_direct = tunnel.path.is_direct
+        if _follow_wireguard(tunnel, relays, overlay):
+            tunnel.leaves_at = inf
+        else:  # both ends hear of a relay's death at the same moment
+            tunnel.leaves_at = min(tunnel.leaves_at, now + delay_s if tunnel.endpoint in overlay else now)
+        if was_direct and tunnel.path.relay_port and not has_news:  # the peer has found the direct path dead
+            tunnel.postpone_retry(now)
         verdict = tunnel.silence.verdict
         if tunnel.is_in_doubt and (is_back or (has_news and reach.working is not None)):
             tunnel.failed.clear()
@@ -290,7 +299,7 @@ class Paths:
             _try_next(tunnel, relays, now)
         elif tunnel.needs_better_path(now):
             _improve(tunnel, now)
-        elif is_gone:
+        elif now >= tunnel.leaves_at:
             path = next(iter(_list_paths(reach, relays)), _LEARNED)
             path = path if is_hidden or path.is_direct or tunnel.endpoint in overlay else _LEARNED
             tunnel.move(path, is_reset=not path.is_direct or tunnel.endpoint in overlay)

@@ -7,6 +7,9 @@
 
 The test packet goes to a closed port, so the peer's kernel answers even while its agent is down. A firewall inside the
 tunnel may drop it, though. A failed test therefore only justifies a handshake.
+
+The peer's own handshake initiations are no reply. If both ends keep sending, initiations that have crossed once cross
+again every 5 s, and the tunnel carries nothing although its counters grow.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ KEEPALIVE_PATIENCE_S: Final = 11.0  # WireGuard answers data after 10 s at the l
 MIN_TEST_INTERVAL_S: Final = 10.0
 
 _KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
+_INITIATIONS_BYTES: Final = (148, 2 * 148, 3 * 148)  # data never adds up to these, because it is padded to 16 bytes
 
 
 class Verdict(Enum):
@@ -72,9 +76,9 @@ class Silence:
 
     def observe(self, rx_bytes: int, tx_bytes: int, now: float) -> bool:
         """Update the verdict. Return whether the caller must send a test packet."""
-        has_received, sent_bytes = rx_bytes not in (0, self._counters[0]), tx_bytes - self._counters[1]
+        received_bytes, sent_bytes = rx_bytes - self._counters[0], tx_bytes - self._counters[1]
         self._counters = rx_bytes, tx_bytes
-        if has_received:
+        if rx_bytes and received_bytes not in (0, *_INITIATIONS_BYTES):
             self.verdict, self._deadline = Verdict.WORKS, inf
         elif now >= self._deadline:
             self.verdict, self._deadline = self._verdict_at_deadline, inf

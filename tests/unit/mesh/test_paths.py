@@ -205,6 +205,39 @@ def test_the_other_end_follows_a_tunnel_to_a_relay_and_back_without_a_reset() ->
     assert (node.path, node.resets) == (Path(LEARNED), [])
 
 
+def test_the_end_that_follows_to_a_relay_does_not_pull_the_tunnel_straight_back() -> None:
+    node = Node(ANSWERING)
+    node.run(1)
+    node.working.remove(PUBLIC)
+    node.roam(R2.overlay_addr)
+    node.run(FIRST_RETRY_DELAY_S - 1)
+    assert (node.path, node.resets) == (VIA_R2, [])
+
+
+@pytest.mark.parametrize("does_peer_move", [False, True])
+def test_when_a_relay_dies_the_higher_key_lets_the_other_end_move_first(does_peer_move: bool) -> None:
+    node = Node(HIDDEN, key=HIGHER, is_hidden=True)
+    node.roam(R1.overlay_addr)
+    node.run(1)
+    del node.relays[0]
+    node.choose()
+    node.run(HIGHER_KEY_DELAY_S - 0.5)
+    assert node.resets == []
+    if does_peer_move:
+        node.roam(R2.overlay_addr)
+    node.run(0.5)
+    assert (node.path, node.resets) == (VIA_R2, [] if does_peer_move else [VIA_R2])
+
+
+def test_handshakes_that_keep_crossing_do_not_pass_for_a_working_tunnel() -> None:
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)
+    while node.now < PATIENCE_S:
+        node.device["peer"] = replace(node.device["peer"], rx_bytes=148 * (1 + int(node.now // 5)))
+        node.run(0.5)
+    assert node.resets == [VIA_R1]
+
+
 def test_a_relay_that_needs_a_relay_itself_carries_no_tunnel() -> None:
     node = Node(HIDDEN, is_hidden=True)
     node.run(OPENING_DELAY_S)
