@@ -315,7 +315,7 @@ def test_a_state_file_without_a_complete_key_prevents_a_start_and_stays_as_it_is
     assert daemon.wait(15) == 1
     (line,) = daemon.stderr_text().splitlines()
     assert line.startswith(f"wesher: error: state file {FILE}: {reason}")
-    assert line.endswith("; give --cluster-key, or --init for a new cluster")
+    assert line.endswith("; run `sudo wesher join`, or give --cluster-key, or --init for a new cluster")
     assert (node.read(FILE), names(node)) == (content, ["wgoverlay.json"])
 
     daemon = start(node)

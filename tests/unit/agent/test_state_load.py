@@ -64,7 +64,7 @@ def test_the_key_in_a_file_that_is_too_large_is_used(path):
 def test_without_a_key_a_file_that_is_too_large_ends_the_start(path):
     """The key of the cluster may be in this file."""
     config = agent_config(cluster_key=None, init=False, state_file=str(path))
-    with pytest.raises(StartError, match=r"larger than 16 MiB; give --cluster-key, or --init for a new cluster$"):
+    with pytest.raises(StartError, match=r"larger than 16 MiB; run `sudo wesher join`, or give --cluster-key"):
         read_state(config, StateFile(str(path)))
     assert is_untouched(path)
 

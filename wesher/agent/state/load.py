@@ -44,7 +44,8 @@ def read_state(config: AgentConfig, file: StateFile) -> SavedState:
 
 
 def _build_no_key_error(file: StateFile, reason: str) -> StartError:
-    return StartError(f"state file {file.path}: {reason}; give --cluster-key, or --init for a new cluster")
+    fix = "run `sudo wesher join`, or give --cluster-key, or --init for a new cluster"
+    return StartError(f"state file {file.path}: {reason}; {fix}")
 
 
 def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> SavedState:
