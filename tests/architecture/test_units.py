@@ -67,7 +67,8 @@ def test_a_template_differs_from_its_unit_only_in_names(name: str) -> None:
     """The variables with these names are ignored. All restrictions must be the same."""
 
     def directives(path: Path, instance: str) -> list[str]:
-        lines = [line for line in path.read_text().splitlines() if not line.startswith(("#", "Environment=WESHER_"))]
+        about_names = ("#", "Environment=WESHER_", "AssertPathExistsGlob=")
+        lines = [line for line in path.read_text().splitlines() if not line.startswith(about_names)]
         return [
             re.sub(r"\.cluster-key", "-key", line)
             .replace(f"-{instance}", "")

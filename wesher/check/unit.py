@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from wesher.check.finding import CheckOutput, error, warning
 from wesher.launcher.processes.spawn import BASE_ENVIRONMENT
+from wesher.user_messages import UserError
 
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
 """The directories of credentials that are named without a path (systemd.exec(5))."""
@@ -46,8 +47,10 @@ class Service:
 
 def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     """Return the service `name`, which may end with `.service`. `edit` gets the text of each environment file, and can
-    leave out lines. Raises NoUnit."""
+    leave out lines. Raises NoUnit, or UserError for a name that no mesh may have."""
     name = name.removesuffix(".service")
+    if re.fullmatch(r"wesher@priv(-.*)?", name):
+        raise UserError(f"{name} would get the user and the directories of a helper; choose another name for the mesh")
     settings, helper = _load_settings(name), None
     words, variables = read_command(settings, edit)
     users = settings["User"]
