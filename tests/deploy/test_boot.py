@@ -216,6 +216,24 @@ def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered
     until(lambda: states(member)["node1"] == "left", 10, "the shutdown was announced")
 
 
+def test_a_reboot_with_mistakes_in_the_settings_blocks_the_rest_and_a_new_interface_keeps_the_mesh(
+    factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
+) -> None:
+    with factory.machine(releases, layers(SCRIPT)) as machine:
+        address = join(machine, lan, member)
+        machine.run_ok("rm", "/etc/credstore/wesher.cluster-key")
+        mistakes = f"WESHER_OVERLAY_NET=10.0.0/8\nWESHER_ACCEPT_ROUTES={SUBNET}=gw1,172.20.8.1/24\n"
+        machine.write("/etc/default/wesher", f"WESHER_INTERFACE=mesh0\n{mistakes}")
+        machine.shut_down()
+    with boot(factory, releases, (machine.written_files, *machine.layers), lan, "port101") as machine:
+        blocked = machine.run_ok("ip", "route", "show", "type", "unreachable")
+        assert {line.split()[1] for line in blocked.splitlines()} == {address, SUBNET}
+        machine.run_ok("sh", "-ec", f"ip address add {ADDRESS}/24 dev host0; ip link set host0 up")
+        machine.write("/etc/default/wesher", "WESHER_INTERFACE=mesh0\n")
+        machine.run_ok("systemctl", "restart", "wesher-wireguard-go", "wesher")
+        until(lambda: machine.run("ping", "-n", "-c1", "-W1", member.name).status == 0, 30, "it is in the same mesh")
+
+
 def test_a_leave_outlasts_the_next_boot(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:

@@ -73,20 +73,46 @@ def test_a_restart_applies_a_new_host_name_a_drop_in_and_a_new_interface(machine
     apply(machine)
     assert machine.run_ok("wg", "show", "wgoverlay", "listen-port") == "51000\n"
 
+    start_peer(machine)
+    address, cluster_key = overlay_address_of_peer(machine), machine.run_ok("wesher", "key", "show")
+    until(lambda: is_blocked(machine, address), 10, "the peer has its routes")
+    machine.run_ok("systemctl", "kill", "--signal=STOP", "peer")  # so that the node can't learn of it again
     apply(machine, "WESHER_INTERFACE=mesh0")
     assert machine.run_ok("wg", "show", "interfaces") == "mesh0\n"
-    machine.run_ok("wesher", "status", "--interface", "mesh0")
+    assert machine.run_ok("wesher", "key", "show", "--interface", "mesh0") == cluster_key
+    assert machine.run_ok("ip", "route", "show", "type", "unreachable").count(address) == 1
 
 
 def test_the_helper_outlives_a_crash_a_plain_restart_and_a_mistake_in_the_settings(machine: Machine) -> None:
     helper, agent = main_pid(machine, HELPER), main_pid(machine, AGENT)
+    name = machine.run_ok("hostname").strip()
+    machine.run_ok("hostname", "from-dhcp")
     machine.run_ok("kill", "-KILL", str(agent))
     until(lambda: main_pid(machine, AGENT) not in (0, agent) and is_active(machine, AGENT), 20, "the agent is back")
+    assert status(machine)["node"]["name"] == name
+    machine.run_ok("hostname", name)
     apply(machine, "WESHER_RETAIN_FAILED=60")
 
     machine.write("/etc/default/wesher", "WESHER_MTU=large\n")
     assert machine.run("systemctl", "restart", "wesher").status != 0
     assert main_pid(machine, HELPER) == helper
+
+
+def test_a_restart_after_a_crash_still_applies_a_new_host_name(machine: Machine) -> None:
+    agent = main_pid(machine, AGENT)
+    machine.run_ok("kill", "-KILL", str(agent))
+    until(lambda: main_pid(machine, AGENT) not in (0, agent) and is_active(machine, AGENT), 20, "the agent is back")
+    machine.run_ok("hostname", "renamed")
+    apply(machine)
+    assert status(machine)["node"]["name"] == "renamed"
+
+
+def test_a_second_mesh_cannot_take_the_helpers_name(machine: Machine) -> None:
+    """systemd would give the helper's directories to the agent of wesher@priv."""
+    assert "choose another name" in machine.run("wesher", "check", "--unit", "wesher@priv").err
+    assert machine.run("systemctl", "start", "wesher@priv").status != 0
+    assert machine.run_ok("stat", "-c", "%U", "/run/wesher-priv") == "root\n"
+    apply(machine, "WESHER_MTU=1300")
 
 
 def test_restarting_the_helper_brings_back_an_agent_that_had_failed(machine: Machine) -> None:

@@ -165,6 +165,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     pinned = config.pinned
     settings: dict[str, object] = {
         "interface": pinned.interface,
+        "node-name": pinned.node_name,
         "overlay-net": pinned.overlay_net,
         "wireguard-port": pinned.wireguard_port,
         "hosts-suffix": pinned.hosts_suffix,
@@ -176,7 +177,6 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     if pinned.owners:
         settings |= {
             "owner": describe_value(pinned.owners),
-            "node-name": pinned.node_name,
             "address": pinned.address or "",
             "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
             "key-file": config.node_keys.path,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Collection
 from contextlib import closing, suppress
 from typing import Final
 
@@ -23,6 +24,7 @@ from wesher.launcher.privileges.credentials import Credentials
 from wesher.launcher.processes.spawn import LaunchError
 from wesher.launcher.wireguard.wireguard_link import open_rtnetlink
 
+_SUFFIX: Final = ".blocked"
 _OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
@@ -35,7 +37,7 @@ def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: C
         with act_as(helper):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
             _sync_directory(key_dir)
-        addresses = _read(fd, pinned)
+        addresses = [address for address in BlockedRecord(fd).addresses if address in pinned.overlay_net]
     except (LaunchError, OSError) as error:
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
         user_messages.warn(f"blocked addresses will be forgotten at the next reboot: {reason}")
@@ -45,16 +47,26 @@ def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: C
     return fd
 
 
-def block_at_boot(pinned: Pinned, key_dir: str) -> None:
-    """Block the accepted subnets and the recorded addresses, before there is a link. Raises OSError."""
+def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
+    """Block the accepted subnets and the recorded addresses, before there is a link. Unless `is_net_known`, that
+    includes the addresses outside the overlay net. Raises OSError."""
     with closing(open_rtnetlink()) as routing, closing(connect(socket.NETLINK_ROUTE)) as unused:
         link = _make_absent_link(routing, unused, pinned)
         link.block(pinned.accepted_networks)
-        with suppress(FileNotFoundError):
-            fd = os.open(_locate(key_dir, pinned.interface), os.O_RDONLY | _OPEN_FLAGS)
-            with open(fd, "rb"):
-                link.block(_read(fd, pinned))
+        recorded = _read_file(_locate(key_dir, pinned.interface))
+        link.block([address for address in recorded if address in pinned.overlay_net or not is_net_known])
         link.place_rule()
+
+
+def find_former_interface(key_dir: str, interface: str) -> str | None:
+    """Return the name that a service's interface has had so far, if `interface` has no record and one other name has
+    blocked addresses. A mesh that was run by hand has unblocked its own when it stopped."""
+    with suppress(OSError):
+        if not os.path.lexists(_locate(key_dir, interface)):
+            names = [name.removesuffix(_SUFFIX) for name in os.listdir(key_dir) if name.endswith(_SUFFIX)]
+            used = [name for name in names if _read_file(_locate(key_dir, name))]
+            return used[0] if len(used) == 1 else None
+    return None
 
 
 def erase_record(key_dir: str, interface: str) -> None:
@@ -64,11 +76,13 @@ def erase_record(key_dir: str, interface: str) -> None:
 
 
 def _locate(key_dir: str, interface: str) -> str:
-    return f"{key_dir}/{interface}.blocked"
+    return f"{key_dir}/{interface}{_SUFFIX}"
 
 
-def _read(fd: int, pinned: Pinned) -> list[Address]:
-    return [address for address in BlockedRecord(fd).addresses if address in pinned.overlay_net]
+def _read_file(path: str) -> Collection[Address]:
+    with suppress(FileNotFoundError), open(os.open(path, os.O_RDONLY | _OPEN_FLAGS), "rb") as file:
+        return BlockedRecord(file.fileno()).addresses
+    return ()
 
 
 def _make_absent_link(routing: Netlink, notifications: socket.socket, pinned: Pinned) -> Link:
