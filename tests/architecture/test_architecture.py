@@ -276,7 +276,6 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.check.firewall": "nft",
         "wesher.check.unit": "systemd",
         "wesher.cli.installed_service": "root's own `wesher check`",
-        "wesher.gateway.blockers": "nft",
         "wesher.gateway.state": "root's own `wesher gateway`",
         "wesher.mesh.saved_state": "the state file, which has a reader of its own",
     }

@@ -107,6 +107,18 @@ def test_a_restart_after_a_crash_still_applies_a_new_host_name(machine: Machine)
     assert status(machine)["node"]["name"] == "renamed"
 
 
+def test_a_second_mesh_gets_its_forwarding_rules_whenever_it_starts(machine: Machine) -> None:
+    """Without rules of its own, its members would reach the first mesh's subnet."""
+    apply(machine, "WESHER_ROUTES=172.20.7.0/24")
+    machine.run_ok("systemd-sysusers", "--inline", "u wesher-lab", "u wesher-priv-lab")
+    settings = "WESHER_CLUSTER_PORT=7947\nWESHER_WIREGUARD_PORT=51821\nWESHER_OVERLAY_NET=172.29.0.0/16\n"
+    for routes in ("", "172.20.8.0/24", ""):
+        machine.write("/etc/default/wesher-lab", f"{settings}WESHER_ROUTES={routes}\n")
+        machine.run_ok("systemctl", "restart", "wesher-wireguard-go@lab", "wesher@lab")
+        rules = machine.run_ok("nft", "list", "ruleset")
+        assert ('iifname "lab"' in rules, "172.20.8.0/24" in rules) == (True, bool(routes))
+
+
 def test_a_second_mesh_cannot_take_the_helpers_name(machine: Machine) -> None:
     """systemd would give the helper's directories to the agent of wesher@priv."""
     assert "choose another name" in machine.run("wesher", "check", "--unit", "wesher@priv").err

@@ -354,6 +354,16 @@ def test_everything_is_as_before_when_no_network_is_left(router: Router) -> None
     assert not member.ping("172.20.7.50")
 
 
+def test_an_uplink_that_appears_later_or_is_renamed_lets_no_stranger_in(router: Router) -> None:
+    gateway, _, stranger, _ = router
+    configure(gateway, routes=OFFICE)
+    gateway.inside.ip("link set cameras down", "link set cameras name wan0", "link set wan0 up")
+    gateway.inside.ip("route replace default via 172.20.8.50")
+    gateway.wesher("gateway")
+    assert stranger.ping("172.20.8.1")
+    assert not stranger.ping("172.20.7.50")
+
+
 def test_a_router_stays_a_router(router: Router) -> None:
     """Its user has switched forwarding on, so its networks reach each other before, during and after wesher."""
     gateway, desk, _, member = router
@@ -449,6 +459,11 @@ FIREWALLS_OF_ALL_KINDS: Final = {
     "nft map": make_chain("ct state vmap { established : accept, invalid : drop }; counter reject"),
     "nft set": make_chain('policy drop; ct state established accept; oifname { "lan", "office" } accept'),
     "nft for IPv6": make_chain("ip6 saddr != fd00::/8 drop"),
+    "nft accepts IPv6": make_chain("policy drop; meta nfproto ipv6 accept"),
+    "nft logs": make_chain('log prefix "fwd " level info flags all reject'),
+    "nft counts": f"nft 'add table inet filter; add counter inet filter lost'; {make_chain('counter name lost drop')}",
+    "nft with iptables' names": make_chain("policy drop").replace("chain forward", "chain FORWARD"),
+    "mangle": "iptables -t mangle -A FORWARD -j DROP",
 }
 
 

@@ -5,7 +5,6 @@ A packet must pass the tables of all programs. wesher never changes them: that i
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -17,6 +16,12 @@ from wesher.gateway.system import VERSIONS, run_nft
 from wesher.launcher.processes.spawn import run_program
 
 _IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
+_IPTABLES_TABLES: Final = {"filter": "", "mangle": " -t mangle", "security": " -t security"}
+
+_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
+_FORWARD_CHAIN: Final = re.compile(
+    r"^\tchain (\S+) \{.*\n(?:\t\tcomment .*\n)?\t\ttype filter hook forward .*; policy (\w+);", re.MULTILINE
+)
 
 
 class Firewall(NamedTuple):
@@ -52,7 +57,7 @@ _FIREWALLS: Final = (  # the first with a mark that is found is the one
         "{iptables} -I DOCKER-USER -i {interface} -j ACCEPT",
         ("{iptables} -I DOCKER-USER -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",),
     ),
-    Firewall("ufw", "ufw-", (), "ufw route allow in on {interface}"),
+    Firewall("ufw", "ufw", (), "ufw route allow in on {interface}"),
     Firewall(
         "",
         "FORWARD ",
@@ -95,7 +100,8 @@ class Blocker(NamedTuple):
 
 
 class _Hook(NamedTuple):
-    """A chain that all forwarded packets enter, among the `chains` of its table. `iptables` is the program to use."""
+    """A chain that all forwarded packets enter, among the `chains` of its table. `iptables` is the command that edits
+    the table, or empty if only nft does."""
 
     table: str
     name: str
@@ -115,21 +121,22 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
                 if any(is_dropped(hook.chains, hook.name, hook.policy, packet) for packet in flow.list_packets())
             ]
             if dropped:
-                firewall = next(one for one in _FIREWALLS if one.mark in " ".join([*hook.chains, ""]))
+                fitting = (one for one in _FIREWALLS if hook.iptables or "{iptables}" not in one.sender_command)
+                firewall = next(one for one in fitting if one.mark in " ".join([*hook.chains, ""]))
                 owner = f", probably {firewall.name}'s" if firewall.name else ""
                 commands = " && ".join(_list_commands(firewall, version, hook, dropped))
                 yield Blocker(dropped, f"table {hook.table} drops forwarded packets{owner}; run: {commands}")
 
 
 def _read_nft_hooks(version: int) -> Iterator[_Hook]:
-    for entry in json.loads(run_nft("--json", "list", "chains"))["nftables"]:
-        chain = entry.get("chain", {})
-        if chain.get("hook") == "forward" and chain["family"] in ("inet", get_family(version)):
-            family, table = chain["family"], chain["table"]
-            # The listing is empty if a firewall reload has just deleted the table.
-            listing = "" if table == TABLE else run_program("nft", "list", "table", family, table).stdout
-            if listing and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
-                yield _Hook(f"{family} {table}", chain["name"], chain["policy"], parse_nft(listing), _IPTABLES[version])
+    # Unlike `list table`, this doesn't fetch the elements of sets, which takes seconds for a large blocklist.
+    for family, table, listing in _TABLE.findall(run_nft("--terse", "list", "ruleset")):
+        is_dormant = re.search(r"^\tflags .*dormant", listing, re.MULTILINE)
+        if family in ("inet", get_family(version)) and table != TABLE and not is_dormant:
+            option = _IPTABLES_TABLES.get(table)
+            iptables = "" if family == "inet" or option is None else f"{_IPTABLES[version]}{option}"
+            for name, policy in _FORWARD_CHAIN.findall(listing):
+                yield _Hook(f"{family} {table}", name, policy, parse_nft(listing), iptables)
 
 
 def _read_legacy_hooks(version: int) -> Iterator[_Hook]:

@@ -71,3 +71,16 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
 
         routes = [route for hops in routing.read(host.GET_ROUTE, bytes(host.ROUTE.size), take) for route in hops]
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
+
+
+def read_uplinks(version: int) -> set[str]:
+    """Return the interfaces that have a default route of this IP version."""
+
+    def take(body: bytes) -> Collection[int] | None:
+        family, length, *_, kind, _ = host.ROUTE.unpack_from(body)
+        is_default = (family, length, kind) == (host.FAMILY[version], 0, host.UNICAST)
+        return host.ways(attributes(body, host.ROUTE.size))[0] if is_default else None
+
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        indexes = {index for hops in routing.read(host.GET_ROUTE, bytes(host.ROUTE.size), take) for index in hops}
+        return {link.name for link in host.read_links(routing) if link.index in indexes}

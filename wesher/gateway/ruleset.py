@@ -51,12 +51,15 @@ class _Fate(Enum):
 
 
 _CHAIN: Final = re.compile(r"^\tchain (\S+) \{.*?\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
-_NOISE: Final = re.compile(r'\b(?:comment|prefix) "[^"]*"|\bcounter(?: packets \d+ bytes \d+)?|\blog\b')
+_NOISE: Final = re.compile(
+    r'\bcomment "[^"]*"|\bcounter(?: packets \d+ bytes \d+| name "[^"]*")?'
+    r'|\blog\b(?: prefix "[^"]*"| flags (?:tcp |ip )?\S+| (?:level|group|snaplen|queue-threshold) \S+)*'
+)
 _VERDICT_MAP: Final = re.compile(r"(.*) vmap \{ (.*) \}")
 _ACTION: Final = re.compile(r"(?:^|\s)(accept|drop|reject|return|queue|jump|goto)(?: +(\S+).*)?\s*$")
 _CONDITION: Final = re.compile(
-    r"\b([io]if(?:name)?|(?<!original )(?<!reply )ip6? [sd]addr|ct (?:state|status|direction)|meta l4proto|ip protocol)"
-    r" (!= )?(\{[^}]*\}|\S+)"
+    r"\b([io]if(?:name)?|(?<!original )(?<!reply )ip6? [sd]addr|ct (?:state|status|direction)"
+    r"|meta (?:l4|nf)proto|ip protocol) (!= )?(\{[^}]*\}|\S+)"
 )
 _EXPRESSION: Final = re.compile(r" [.|&!] |\bfib ")
 _NOT_TCP: Final = re.compile(r"(?:^|\s)(?:udp|icmp|icmpv6) ")
@@ -159,6 +162,8 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
     if key.endswith("addr"):
         addresses = packet.source if key.endswith("saddr") else packet.destination
         return max(_match_addresses(value, addresses) for value in values)
+    if key == "meta nfproto":
+        return _Match.YES if f"ipv{packet.source.version}" in values else _Match.NO
     if key == "ct state":
         return _Match.YES if packet.state in values else _Match.NO
     if key == "ct direction":

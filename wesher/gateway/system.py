@@ -2,8 +2,9 @@
 
 If forwarding is off, nobody on this host has needed it yet. Switching it on would let each machine around use this host
 as a router. So the interfaces that exist at this moment stay closed for such packets. Container engines and virtual
-machines that start later make interfaces of their own, which are not closed. Nodes of Kubernetes can forward each
-other's packets between all interfaces, so none of theirs is closed.
+machines that start later make interfaces of their own, which are not closed. A later interface with a default route is
+an uplink, though, so it is closed too. Nodes of Kubernetes can forward each other's packets between all interfaces, so
+none of theirs is closed.
 
 The kernel forgets all of this at a restart of the machine. Until then, a file in /run has the closed interfaces.
 """
@@ -19,7 +20,7 @@ from typing import Final
 from privhelper.addressing import Network
 from wesher import user_messages
 from wesher.gateway import state
-from wesher.gateway.exits import Exits
+from wesher.gateway.exits import Exits, read_uplinks
 from wesher.gateway.rules import TABLE, Forwarding, build_table, get_family, remove_table
 from wesher.gateway_verdicts import GATEWAY_DIR
 from wesher.guests import GUESTS_INTERFACE
@@ -79,6 +80,8 @@ def _open(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, cl
         closed = set()
     elif is_off and not closed:  # after `sysctl --system`, the containers that came since must keep working
         closed = {name for name in _list_interfaces(version) if not _read(version, name, "forwarding")}
+    elif closed:
+        closed |= read_uplinks(version)
     interfaces = {subnet: {one.interface for one in found} for subnet, found in exits.items()}
     tables.load(version, build_table(version, forwarding, closed, interfaces))
     _write_closed(version, closed)
@@ -124,7 +127,9 @@ def is_kubernetes_node() -> bool:
 def has_rule_for(network: Network) -> bool:
     """Return whether members may reach the network through this host. Raises UserError."""
     family = get_family(network.version)
-    found = re.findall(rf"ct original {family} daddr (.*?) masquerade", run_nft("list", "ruleset"), re.DOTALL)
+    found = re.findall(
+        rf"ct original {family} daddr (.*?) masquerade", run_nft("--terse", "list", "ruleset"), re.DOTALL
+    )
     return any(_contains(part, network) for part in re.findall(r"[\w.:/-]+", " ".join(found)))
 
 
