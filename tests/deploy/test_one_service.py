@@ -118,6 +118,10 @@ def test_a_second_mesh_gets_its_forwarding_rules_whenever_it_starts(machine: Mac
         rules = machine.run_ok("nft", "list", "ruleset")
         assert ('iifname "lab"' in rules, "172.20.8.0/24" in rules) == (True, bool(routes))
 
+    machine.write("/etc/default/wesher-lab", f"{settings}WESHER_ROUTES=172.20.8.1/24\n")
+    apply(machine, "WESHER_ROUTES=172.20.9.0/24")
+    assert "172.20.9.0/24" in machine.run_ok("nft", "list", "ruleset"), "a typo in one mesh's file spares the other"
+
 
 def test_a_second_mesh_cannot_take_the_helpers_name(machine: Machine) -> None:
     """systemd would give the helper's directories to the agent of wesher@priv."""

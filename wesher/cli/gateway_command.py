@@ -17,6 +17,7 @@ from wesher.gateway.state import PLAN_FILE
 from wesher.gateway.system import VERSIONS, is_forwarding
 from wesher.launcher.processes.spawn import run_program
 from wesher.options import OPTIONS_BY_NAME, Route
+from wesher.user_messages import UserError
 
 
 @click.command()
@@ -47,16 +48,20 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
     each change. So write WESHER_ROUTES into /etc/default/wesher. The service wesher-gateway-watch runs it with --watch
     alone, which maintains what the latest run has set up.
     """
+    mistakes: list[UserError] = []  # one mesh's typo must not leave the others without their rules
     if not watch or remove or routes is not None or interface is not None or not os.path.exists(PLAN_FILE):
-        forwarding = read_forwarding(interface, routes)
+        forwarding = read_forwarding(interface, routes, None if watch else mistakes)
         if remove:
             forwarding = Forwarding([one._replace(networks=()) for one in forwarding.overlays])
         outcome = upkeep.apply(forwarding)
-        click.echo("\n".join(_describe(forwarding, outcome)))
+        if not mistakes:
+            click.echo("\n".join(_describe(forwarding, outcome)))
     if watch:
         upkeep.watch()
     else:
         _finish(outcome)
+    if mistakes:
+        raise mistakes[0]
 
 
 def update_firewall() -> None:

@@ -7,6 +7,7 @@ written them: in /etc/default/wesher for the service `wesher`, and in /etc/defau
 from __future__ import annotations
 
 import glob
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -14,6 +15,7 @@ from typing import Any, Final
 from wesher.check.stopped_service import has_systemd
 from wesher.check.unit import read_variables
 from wesher.gateway.rules import Forwarding, Overlay
+from wesher.gateway.state import read_plan
 from wesher.guests import GUESTS_FILE, read_guests, read_port
 from wesher.launcher.processes.running_helper import find_helper
 from wesher.launcher.processes.spawn import run_program
@@ -26,10 +28,12 @@ _IN_USE: Final = re.compile(r"^(UnitFileState=enabled|ActiveState=(?!inactive|fa
 """How `systemctl show` describes a service that is enabled, is running, or is waiting to start."""
 
 
-def read_forwarding(interface: str | None, routes: Sequence[Route] | None) -> Forwarding:
+def read_forwarding(
+    interface: str | None, routes: Sequence[Route] | None, mistakes: list[UserError] | None = None
+) -> Forwarding:
     """Return the configured networks and guests. If `routes` are given, they replace those in the files for
     `interface`. Without `interface`, this is that of the service `wesher`. Raises UserError."""
-    overlays = {one.interface: one for one in read_overlays()}
+    overlays = {one.interface: one for one in read_overlays(mistakes)}
     first = next(iter(overlays.values()))
     if interface is not None or routes is not None:
         given = overlays.get(interface or first.interface, Overlay(interface or first.interface, first.net))
@@ -41,24 +45,32 @@ def read_forwarding(interface: str | None, routes: Sequence[Route] | None) -> Fo
         raise UserError(str(error)) from None
 
 
-def read_overlays() -> Iterator[Overlay]:
-    """Yield the meshes of this host, with the networks behind it. The one of the service `wesher` comes first. Raises
-    UserError."""
-    first = _read_overlay(SETTINGS_FILE, {})
+def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
+    """Yield the meshes of this host, with the networks behind it. The one of the service `wesher` comes first.
+
+    A file with wrong settings raises UserError, unless there is a list of `mistakes` for it. Its mesh then keeps the
+    networks that it has now, if any."""
+    first = _read_overlay(SETTINGS_FILE, {}, mistakes)
     yield first
     for path in sorted(glob.glob(f"{SETTINGS_FILE}-*")):
         name = path.removeprefix(f"{SETTINGS_FILE}-")
         if name != first.interface and _is_instance(name):
-            yield _read_overlay(path, {"WESHER_INTERFACE": name})  # as the unit of an instance does
+            yield _read_overlay(path, {"WESHER_INTERFACE": name}, mistakes)  # as the unit of an instance does
 
 
-def _read_overlay(path: str, overrides: Mapping[str, str]) -> Overlay:
+def _read_overlay(path: str, overrides: Mapping[str, str], mistakes: list[UserError] | None) -> Overlay:
     variables = {**read_variables(_read_file(path)), **overrides}
+    interface = _parse("interface", {})
     try:
-        interface, net, routes = (_parse(name, variables) for name in ("interface", "overlay-net", "routes"))
+        interface = _parse("interface", variables)
+        return Overlay(interface, _parse("overlay-net", variables), _get_networks(_parse("routes", variables) or ()))
     except ValueError as error:
-        raise UserError(f"the settings in {path} are wrong: {error}") from None
-    return Overlay(interface, net, _get_networks(routes or ()))
+        mistake = UserError(f"the settings in {path} are wrong: {error}")
+    if mistakes is None or os.geteuid() != 0:
+        raise mistake
+    mistakes.append(mistake)
+    present = (one for one in (read_plan() or Forwarding()).overlays if one.interface == interface)
+    return next(present, Overlay(interface, _parse("overlay-net", {})))
 
 
 def _is_instance(name: str) -> bool:
