@@ -73,6 +73,7 @@ class Fault(Enum):
     CONTACT_MISSING = "{name} in --join does not answer", "`sudo wesher why {name}` finds the reason"
     NAME_TAKEN = ("not joined: the member at {address} has the same name, {name}",
         "rename this host, and [restart]; if that was this node's former address, wait a minute")
+    NAME_SHARED = "another machine in the mesh keeps claiming this node's name, {name}", _RENAME_ONE
     GIVEN_ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, and --address gives it to this node",
         "choose another ADDRESS for one of the two, and there [--address ADDRESS]")

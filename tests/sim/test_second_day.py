@@ -168,6 +168,23 @@ def test_peers_find_a_node_whose_wireguard_port_was_changed_and_restored(cluster
     assert hub.describe_path(other).endswith(":51820")
 
 
+def test_two_laptops_with_one_name_say_so(cluster: Cluster) -> None:
+    """The second joins while the first is off, and both advertise the same overlay address."""
+    world = start(cluster, Kind.PUBLIC, Kind.HOME)
+    laptop, twin = world.computers[1], world.add_computer(world.add_site(Kind.HOME, IPV4))
+    world.stop(laptop)
+    twin.name = laptop.name
+    world.join(twin)
+    cluster.run(20)
+    assert twin.list_problems() == []
+    laptop.power_on()
+    is_reported = lambda: all("NAME_SHARED n2" in one.list_problems() for one in (laptop, twin))  # noqa: E731
+    cluster.until(is_reported, within=60, what="both report it")
+    for _ in range(30):
+        cluster.run(10)
+        assert is_reported()
+
+
 def test_the_log_shows_a_tunnel_moving_to_a_relay_and_back(
     cluster: Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -80,6 +80,7 @@ from wesher.swim.event import (
     MemberSuspected,
     MemberUpdated,
     NameConflictDetected,
+    NamesakeRefuted,
     PingMissed,
     PingsMissed,
     PushPullFinished,
@@ -466,6 +467,8 @@ class Agent:
                 self._reachability.on_local_node_suspected(self._node.identity.endpoint, monotonic())
                 self._outer_address.ask_soon()
                 self._peer_sync.paths.reopen()
+            case NamesakeRefuted():
+                self._reachability.on_namesake_refuted(monotonic())
             case PingMissed(name):
                 self._peer_sync.paths.doubt(name)
             case PingsMissed():

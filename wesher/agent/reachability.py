@@ -40,24 +40,39 @@ class ReachabilityMonitor:
 
     def __init__(self) -> None:
         self._suspected_at: list[float] = []
+        self._namesakes_at: list[float] = []
         self._endpoint: Endpoint | None = None  # the address at which members did not reach this node
 
     def on_local_node_suspected(self, endpoint: Endpoint, now: float) -> None:
         """Note that members suspected this node, which announces `endpoint`, and that it has refuted that."""
         if endpoint != self._endpoint:
             self._endpoint, self._suspected_at = endpoint, []
-        if not self._suspected_at or now - self._suspected_at[-1] >= 1.0:  # suspicions at the same time count once
-            self._suspected_at = [at for at in self._suspected_at if now - at < SUSPICION_EXPIRY_S] + [now]
+        self._suspected_at = _add_time(self._suspected_at, now)
+
+    def on_namesake_refuted(self, now: float) -> None:
+        self._namesakes_at = _add_time(self._namesakes_at, now)
 
     def describe_problem(self, identity: Identity, now: float) -> str:
         """Return the code of the fault, or an empty string if the members reach this node."""
-        recent = [accused for accused in self._suspected_at if now - accused < SUSPICION_EXPIRY_S]
-        is_short = len(recent) < MIN_SUSPICIONS or recent[-1] - recent[0] < MIN_SUSPICION_SPAN_S
-        if is_short or identity.endpoint != self._endpoint:
+        if _is_recurring(self._namesakes_at, now):
+            return Fault.NAME_SHARED.encode(escape_name(identity.name))
+        if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
             return ""
         if identity.is_hidden:
-            return Fault.TUNNELS_SILENT.encode() if now - recent[-1] < MAX_TUNNEL_SILENCE_S else ""
+            return Fault.TUNNELS_SILENT.encode() if now - self._suspected_at[-1] < MAX_TUNNEL_SILENCE_S else ""
         return Fault.NOT_REACHED.encode(identity.endpoint)
+
+
+def _add_time(times: list[float], now: float) -> list[float]:
+    """Return the recent `times` and `now`. Events within a second count once."""
+    if times and now - times[-1] < 1.0:
+        return times
+    return [at for at in times if now - at < SUSPICION_EXPIRY_S] + [now]
+
+
+def _is_recurring(times: list[float], now: float) -> bool:
+    recent = [at for at in times if now - at < SUSPICION_EXPIRY_S]
+    return len(recent) >= MIN_SUSPICIONS and recent[-1] - recent[0] >= MIN_SUSPICION_SPAN_S
 
 
 def find_missing_public_peer(identity: Identity, members: Iterable[Member], active_names: Collection[str]) -> str:

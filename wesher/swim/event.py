@@ -73,6 +73,12 @@ class LocalNodeSuspected:
 
 
 @dataclass(frozen=True, slots=True)
+class NamesakeRefuted:
+    """This node has refuted an announcement with its name and address, but another key. That is normal once after a
+    crash. Two hidden nodes with one name keep doing it to each other, because both advertise one overlay address."""
+
+
+@dataclass(frozen=True, slots=True)
 class PingsMissed:
     """A live member has not answered some pings itself. So this node may have another public address."""
 
@@ -193,6 +199,7 @@ Event = (
     | UnknownNodeGone
     | LocalNodeUpdated
     | LocalNodeSuspected
+    | NamesakeRefuted
     | MemberForgotten
     | NameConflictDetected
     | ClockSkewDetected

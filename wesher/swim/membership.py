@@ -28,6 +28,7 @@ from wesher.swim.event import (
     MemberSuspected,
     MemberUpdated,
     NameConflictDetected,
+    NamesakeRefuted,
     UnknownNodeGone,
     UnsignedNodeIgnored,
 )
@@ -317,6 +318,8 @@ class Membership:
                 self._events.append(NameConflictDetected(known, make_endpoint(message.addr, message.port)))
                 self._name_takeovers.add_waiting(message, now)
             case Decision.REFUTE:
+                if not self._is_same_node(self.me.meta, message.meta):
+                    self._events.append(NamesakeRefuted())
                 self._refute(message.incarnation)
             case Decision.REPLY_DEAD:
                 own = self._identity.name
