@@ -613,7 +613,8 @@ class Node:
 
     def _start_push_pull(self, now: float) -> None:
         """Begin a push/pull with any member. A hidden node needs a public one, which it reaches without a tunnel. That
-        member may be suspect, because it has just started again."""
+        member may be suspect, because it has just started again. Those that answer pings come first, because others may
+        be in an IP version that this node doesn't have."""
         own = self.identity
 
         def is_suitable(member: Member) -> bool:
@@ -621,7 +622,11 @@ class Node:
                 return member.is_live and not self._is_hidden(member.endpoint.ip, member.meta)
             return member.state is NodeState.ALIVE and member.name != own.name
 
-        for member in self._members.sample(1, is_suitable):
+        def is_answering(member: Member) -> bool:
+            return member.name in self._address_book.working and is_suitable(member)
+
+        preferred = self._members.sample(1, is_answering) if own.is_hidden else []
+        for member in preferred or self._members.sample(1, is_suitable):
             self._on_stream_results(self._streams.start_push_pull(member.endpoint, now, join=False), now)
 
     def _check_leave(self, now: float) -> None:
