@@ -204,8 +204,15 @@ class World:
         for one, other in permutations(self.computers, 2):
             if self.is_direct(one, other) and not one.describe_path(other).startswith("direct"):
                 yield f"{one.name} reaches {other.name} {one.describe_path(other)}, but has a direct path"
+        site = self.hub.host.site
+        assert site is not None
+        # Without hairpinning, and with nobody outside, the hub's name really leads nowhere, and looks like a typo.
+        is_name_dead = site.kind is not Kind.PUBLIC and not site.has_hairpin and len(site.hosts) == len(self.computers)
+        true_problems = [f"CONTACT_MISSING {DNS_NAME}"] * is_name_dead
         for computer in self.computers:
-            yield from (f"{computer.name} reports {problem}" for problem in computer.list_problems())
+            yield from (
+                f"{computer.name} reports {one}" for one in computer.list_problems() if one not in true_problems
+            )
 
     # --- events
 
