@@ -49,11 +49,12 @@ def suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> 
         return f"{program} -I INPUT -p {tcp} -j ACCEPT && {program} -I INPUT -p {udp} -j ACCEPT"
     if any(family != "inet" for family, _ in chains):
         chains = [(family, chain) for family, chain in chains if family in ("inet", "ip6" if is_ipv6() else "ip")]
-    return " && ".join(
+    commands = " && ".join(
         f"sudo nft insert rule {family} {chain} {ports} accept"
         for family, chain in chains or [("inet", "filter input")]  # Debian's /etc/nftables.conf has this chain
         for ports in (f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}")
     )
+    return f"{commands}  # until the next boot, unless you add them to /etc/nftables.conf"
 
 
 def _find_input_chains() -> list[tuple[str, str]]:

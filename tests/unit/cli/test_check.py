@@ -242,6 +242,7 @@ def test_the_kind_of_packets_that_are_lost_between_two_nodes_is_named(get_findin
 
 
 NFT = "sudo nft insert rule inet filter input"
+NOT_SAVED = "  # until the next boot, unless you add them to /etc/nftables.conf"
 
 
 def make_nft(*chains: tuple[str, str, str]) -> str:
@@ -253,7 +254,7 @@ def make_nft(*chains: tuple[str, str, str]) -> str:
 @pytest.mark.parametrize(
     ("files", "address", "commands"),
     [
-        ({}, "192.0.2.7", f"{NFT} tcp dport 7000 accept && {NFT} udp dport {{ 7000, 51000 }} accept"),
+        ({}, "192.0.2.7", f"{NFT} tcp dport 7000 accept && {NFT} udp dport {{ 7000, 51000 }} accept{NOT_SAVED}"),
         (
             {"iptables": "", "ufw.conf": "ENABLED=no"},
             "192.0.2.7",
@@ -269,13 +270,13 @@ def make_nft(*chains: tuple[str, str, str]) -> str:
         (
             {"iptables": "", "nftables.service": ""},
             "192.0.2.7",
-            f"{NFT} tcp dport 7000 accept && {NFT} udp dport {{ 7000, 51000 }} accept",
+            f"{NFT} tcp dport 7000 accept && {NFT} udp dport {{ 7000, 51000 }} accept{NOT_SAVED}",
         ),
         (
             {"iptables": "", "nft": make_nft(("ip", "fw", "in"), ("ip6", "fw", "in"), ("ip", "filter", "INPUT"))},
             "192.0.2.7",
             "sudo nft insert rule ip fw in tcp dport 7000 accept && "
-            "sudo nft insert rule ip fw in udp dport { 7000, 51000 } accept",
+            "sudo nft insert rule ip fw in udp dport { 7000, 51000 } accept" + NOT_SAVED,
         ),
         (
             {"iptables": "", "nftables.service": "", "ufw.conf": "# on\nENABLED=yes\n"},
