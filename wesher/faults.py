@@ -34,6 +34,7 @@ _TAKE_KEY: Final = (
 _RUN_GATEWAY: Final = "run `sudo wesher gateway`, with the same --routes if wesher was started by hand"
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
+_JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` there, and `sudo wesher join` here"
 _COMMAND: Final = "`sudo wesher check[unit]` there has the command"
 
 _WITHOUT: Final = (
@@ -88,7 +89,7 @@ class Fault(Enum):
     TUNNELS_SILENT = ("other members do not reach this node through its tunnels",
         "`sudo wesher status --check` has the reason")
     NO_PUBLIC_MEMBER = ("no public member answers, so hidden members in different networks do not reach each other",
-        "start one, or check the network of this host")
+        f"start one, or check the network of this host; if the public member has a new ADDRESS, {_JOIN_AGAIN}")
     NO_PUBLIC_PEER = ("this node is hidden, and --peers names no public member, so gossip does not reach it",
         "add the names of the public members to --peers, and [restart]")
     NO_RELAY = ("{names} and {other_name} are hidden, and no public member relays",
@@ -283,7 +284,8 @@ class Fault(Enum):
 
     # the tunnel between two members
     STRANGER = "{far} is not a member for {near}", "on {far}, run `sudo wesher status`; if it is in no mesh, join it"
-    LEFT = "{name} has left the mesh{since}", _START
+    LEFT = ("{name} has left the mesh{since}",  # which it also does at each shutdown
+        f"{_START}; if it runs again, but has a new public ADDRESS, {_JOIN_AGAIN}")
     HIDDEN = ("{name} announces {ip}, where it does not answer, but its packets come from {source}",
         f"run this version of wesher on both nodes, and on {{name}} {_WITHOUT}")
     HIDDEN_SILENT = ("{name} is hidden behind a router or firewall, and does not open its tunnel to {other}",
@@ -301,7 +303,8 @@ class Fault(Enum):
         "give it a number above 100, or remove it: ip -{version} rule del pref {number}")
     TUNNEL_LOOPS = "the tunnel to {name} loops into itself, because its endpoint is its overlay address", "[restart]"
     TUNNELLED_DROPPED = ("the tunnel works, but {name} drops the packets that come through it",
-        "on {name}, accept packets from {interface} in the firewall")
+        "on {name}, accept packets from {interface} in the firewall; for nftables, the rule is: iifname {interface} "
+        "accept")
     NOTHING_ARRIVES_THERE = ("no packet arrives through the tunnel at {names}",
         f"open UDP port {{port}} there; {_COMMAND}; if it is open, check that this host's network allows outbound UDP")
     NOTHING_ARRIVES_HERE = ("no packet arrives through the tunnel from {names}",
@@ -333,6 +336,8 @@ class Fault(Enum):
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
     FAILED_TOGETHER = ("{names} failed at the same time{since}",
         "{cure}; if these machines have other addresses now, find out the ADDRESS of one, and [--join ADDRESS]")
+    HIDDEN_FAILED_TOGETHER = ("{names} failed at the same time{since}",
+        "{cure}; they are behind NAT, so also check that this host's ports are open, and that it still has its address")
     SUSPECT = "{name} does not answer", "check that it runs, and its gossip port"
     GOSSIP_SILENT = ("{name} is alive, but does not answer this node by {protocol} ({number} failures in a row)",
         "open its gossip port ({protocol} {port}) between the two nodes")

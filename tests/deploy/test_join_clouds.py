@@ -111,6 +111,28 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
 
 
 @pytest.mark.cures("NO_ROUTE_TO_CONTACTS")
+@pytest.mark.cures("LEFT")
+def test_the_fix_for_a_server_that_comes_back_at_another_address_works(
+    factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
+) -> None:
+    """That is what a cloud does to a server that is stopped and started."""
+    with Lab(0) as lab, ExitStack() as stack:
+        server, home = (stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in range(2))
+        ports: list[Any] = [Port(lab, server, "server", 1), Port(lab, home, "home", 2)]
+        cloud = Cloud(lab, ports[:1])
+        Router(lab, ports[1:])
+        server.run_ok("systemctl", "enable", "--now", "wesher")
+        assert join(home, invite(server, "--at", ports[0].address)[0]).status == 0
+
+        server.run_ok("systemctl", "stop", "wesher")
+        cloud.move(ports[0])
+        server.run_ok("systemctl", "start", "wesher")
+        fix = "run `sudo wesher invite --at ADDRESS` there, and `sudo wesher join` here"
+        until(lambda: fix in home.run("wesher", "why", "server").out, 60, "the fix is printed")
+        assert join(home, invite(server, "--at", ports[0].address)[0]).status == 0
+        until(partial(pings, home, "server"), 30, "the server answers")
+
+
 def test_a_machine_with_only_ipv6_joins_a_server_that_has_both_and_learns_its_dns_name(
     factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
 ) -> None:

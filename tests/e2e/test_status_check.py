@@ -117,7 +117,8 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
     dropping(second, "iifname wgoverlay")  # the tunnel works: WireGuard itself answers
     rules(third, "")
     until(lambda: findings(first) == [], 30, "a ping is answered, and the check is good")
-    assert why(first, "node2").remedy == "on node2, accept packets from wgoverlay in the firewall"
-    rules(second, "")
+    advice, _, rule = why(first, "node2").remedy.partition("; for nftables, the rule is: ")
+    assert advice == "on node2, accept packets from wgoverlay in the firewall"
+    dropping(second, f"{rule}; iifname wgoverlay")
     assert findings(first) == []
     assert why(first, "node2").remedy == ""

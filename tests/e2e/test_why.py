@@ -224,7 +224,7 @@ def test_a_member_that_does_not_run_is_named(make_lab: Callable[[int], Lab], end
         until(lambda: states(first) == {"node2": "left"}, 10, "it has left")
     found = why(first, "node2")
     assert found.link == ("gossip" if end == "killed" else "member")
-    assert found.remedy == "on node2, start wesher"
+    assert found.remedy.partition("; ")[0] == "on node2, start wesher"
     start(second, "--join", first.address)
     assert_good(first, second)
 

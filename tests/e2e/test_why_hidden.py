@@ -116,7 +116,7 @@ def test_the_firewall_of_a_relay_that_drops_packets_from_the_tunnel_is_named(
         start(node, "--join", server.address)
     until(lambda: states(laptop).get(desktop.name), 60, "the laptop knows the desktop")
     found = find(laptop, desktop, f"no answer through the relay {server.name}: ")
-    assert found.remedy == f"on {server.name}, accept packets from wgoverlay in the firewall"
+    assert found.remedy.startswith(f"on {server.name}, accept packets from wgoverlay in the firewall")
     rules(server, "")
     assert_good(laptop, desktop)
 

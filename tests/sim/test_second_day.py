@@ -168,6 +168,16 @@ def test_peers_find_a_node_whose_wireguard_port_was_changed_and_restored(cluster
     assert hub.describe_path(other).endswith(":51820")
 
 
+def test_a_server_does_not_complain_that_sleeping_laptops_do_not_answer(cluster: Cluster) -> None:
+    world = start(cluster, Kind.CLOUD, Kind.HOME)
+    for computer in reversed(world.computers):
+        cluster.run(5)
+        world.stop(computer)
+    world.hub.power_on()
+    cluster.run(60)
+    assert world.hub.list_problems() == []
+
+
 def test_two_laptops_with_one_name_say_so(cluster: Cluster) -> None:
     """The second joins while the first is off, and both advertise the same overlay address."""
     world = start(cluster, Kind.PUBLIC, Kind.HOME)

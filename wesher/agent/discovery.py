@@ -69,7 +69,10 @@ class MemberDiscovery:
         accept this node."""
         joining = self._cluster_join
         found = []
-        if joining.unanswered_contacts and not (is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED):
+        # Hidden members have to call this node, so it means nothing that they don't answer.
+        can_call = self._has_join_contacts or not all(map(_is_hidden_node, self._known_nodes.nodes))
+        is_explained = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
+        if joining.unanswered_contacts and can_call and not is_explained:
             found.append(joining.contact_fault.encode(list_names(joining.unanswered_contacts)))
         if self._has_join_contacts:
             if joining.self_contacts:
@@ -126,7 +129,11 @@ def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
     """Return the remembered members as contacts at this node's port; those that left only if there are no others, and
     hidden ones likewise, because they join this node themselves."""
     nodes = [node for node in known_nodes.nodes if node.last_state is not LastState.EVICTED]
-    public = [node for node in nodes if not is_hidden(ip_address(node.gossip_addr), node.meta)]
+    public = [node for node in nodes if not _is_hidden_node(node)]
     stayed = [node for node in public if node.last_state is not LastState.LEFT]
     addresses = (address for node in stayed or public or nodes for address in (node.gossip_addr, node.proven_addr))
     return [Contact(address, 0) for address in dict.fromkeys(addresses) if address]
+
+
+def _is_hidden_node(node: SavedNode) -> bool:
+    return is_hidden(ip_address(node.gossip_addr), node.meta)

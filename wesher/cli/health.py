@@ -111,7 +111,8 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             fault = Fault.FAILED(name=group[0].name, since=since, cure="start it")
         else:
             names = abbreviate_list(sorted(peer.name for peer in group))
-            fault = Fault.FAILED_TOGETHER(names=names, since=since, cure="check the network between them and this host")
+            kind = Fault.HIDDEN_FAILED_TOGETHER if all(peer.is_hidden for peer in group) else Fault.FAILED_TOGETHER
+            fault = kind(names=names, since=since, cure="check the network between them and this host")
         yield StatusFault(fault, examined=group[0].name)
     for peer in status.peers:
         if (silent := _find_silence(peer)) is not None:

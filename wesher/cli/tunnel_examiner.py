@@ -123,9 +123,17 @@ class TunnelExaminer:
         local = facts.local
         if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
             facts = replace(facts, witness=self._find_witness(far))
-        if tests is not None and not tests.proof.works and follows_relay and facts.relay and facts.relay != far:
-            facts = replace(facts, relay_fault=self._find_relay_fault(facts.relay, far))
+        relay = facts.relay or self._guess_relay(facts)
+        if tests is not None and not tests.proof.works and follows_relay and relay and relay != far:
+            facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
         return examine(facts)
+
+    def _guess_relay(self, facts: TunnelFacts) -> Name | None:
+        """Return a public member that two hidden ones could use. A relay whose own tunnel is broken isn't chosen."""
+        is_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
+        if is_missing or not (facts.is_hidden(facts.near) and facts.is_hidden(facts.far)):
+            return None
+        return next((peer.name for peer in self._status.peers if peer.state == "alive" and not peer.is_hidden), None)
 
     def _find_witness(self, public: Name) -> Name | None:
         """Return a hidden member that the `public` one reaches right now, which it does through their tunnel."""
@@ -264,8 +272,10 @@ class TunnelExaminer:
 
 
 def _is_obsolete(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
-    """Return whether the tests supersede a fault. The agent infers two from past suspicions, so they outlast their
-    cause."""
+    """Return whether the tests supersede a fault. The agent infers these from past suspicions and missed pings, so
+    they say little about their cause, and outlast it."""
+    if fault is Fault.FEW_ANSWERS:
+        return has_broken_tunnels
     if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
         return has_broken_tunnels or find_cause(steps) is None
     return fault is Fault.NOT_REACHED and "way back" in steps and steps["way back"].state is StepState.GOOD

@@ -209,6 +209,8 @@ def _describe_reported_ports(asking: End, target: End, facts: TunnelFacts) -> St
         return unknown(f"{target.name} is hidden, so gossip reaches it only through the tunnel")
     if facts.is_hidden(target) and asking.state == "failed":  # no firewall there, because the member sends first
         return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
+    if facts.is_hidden(target) and target is facts.far and facts.local and facts.local.proof.answer_ms is None:
+        return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))  # not just this port
     is_here = facts.local is not None and target is facts.near
     return broken(
         (Fault.CLOSED_HERE if is_here else Fault.CLOSED_THERE)(
@@ -265,7 +267,8 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
     if facts.witness and not local.proof.arrives:
         return broken(_blame_own_network(facts))
     if not local.proof.works and (found := _find_hidden_fault(facts, local.proof)) is not None:
-        return broken(found, f"no answer through the relay {facts.relay}: " if found is facts.relay_fault else "")
+        relay = f"the relay {facts.relay}" if facts.relay else "any relay"
+        return broken(found, f"no answer through {relay}: " if found is facts.relay_fault else "")
     if near.state == "failed":
         return unknown(f"no answer through the tunnel, because {far.name} has failed")
     if local.proof.works:
@@ -285,11 +288,11 @@ def _is_idle(end: End) -> bool:
 def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
     """Return the fault of a silent tunnel with a hidden end, which has to open it; None for two public members."""
     near, far, relay = facts.near, facts.far, facts.relay
+    if facts.relay_fault is not None:
+        return facts.relay_fault
     if facts.is_hidden(near) and facts.is_hidden(far) and relay is None:
         fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
         return fault(names=far.name, other_name=near.name)
-    if facts.relay_fault is not None:
-        return facts.relay_fault
     if facts.is_hidden(far):
         return Fault.HIDDEN_SILENT(name=far.name, other=near.name)
     if facts.is_hidden(near) and not proof.arrives and near.state != "failed":
@@ -303,7 +306,8 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
     if local is None:
         return unknown(f"only {facts.near.name} itself can test this")
     if local.tunnel_ms is None:
-        return unknown(f"not tested, because {facts.far.name} does not answer to ping")
+        reason = "" if local.proof.answer_ms is None else f"; its firewall may drop pings from {facts.interface}"
+        return unknown(f"not tested, because {facts.far.name} does not answer to ping{reason}")
     if local.full_size_ms is not None:
         return good("packets of the full size come through, too")
     takes = None if local.outer is None else local.outer.max_packet_bytes
