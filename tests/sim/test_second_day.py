@@ -133,6 +133,19 @@ def test_nodes_without_a_common_ip_version_talk_through_one_that_has_both(cluste
     world.expect_calm()
 
 
+def test_neighbours_talk_directly_although_they_have_chosen_different_ip_versions(cluster: Cluster) -> None:
+    world = World(cluster, Kind.PUBLIC, BOTH)
+    home = world.add_site(Kind.HOME, BOTH)
+    world.add_computer(home)
+    world.add_computer(world.add_site(Kind.PUBLIC, IPV6))
+    laptop = world.add_computer(world.add_site(Kind.CLOUD, IPV4), has_firewall=True)
+    world.set_up()
+    home.plug_in(laptop.host, 20)
+    world.expect_healing()
+    world.expect_calm()
+    assert laptop.node.identity.own_ip.version == 6
+
+
 def test_a_server_that_keeps_its_key_is_reached_before_wireguard_would_notice_its_restart(cluster: Cluster) -> None:
     """WireGuard waits 15 s for a reply before it starts a new handshake."""
     cluster.owner = Owner(net=cluster.overlay_net)

@@ -41,9 +41,11 @@ class MemberAddresses:
         """A host with nothing but a public address has no neighbours. A public local address elsewhere belongs to a
         member with a firewall. If this host has one too, pings that both send open both firewalls: the member then
         answers, although no tunnel gets through."""
-        own = self._identity.own_ip
+        own = self._identity.own_ip if local.version == self._identity.own_ip.version else find_source_address(local)
+        if own is None:
+            return False
         has_own_network = self._identity.local_ip is not None or is_private(own)
-        return has_own_network and local.version == own.version and (is_private(local) or is_same_link(local, own))
+        return has_own_network and (is_private(local) or is_same_link(local, own))
 
     def _is_usable(self, ip: Address) -> bool:
         """A member also answers at an address in an accepted subnet, but through a tunnel to a gateway, and the helper
