@@ -165,16 +165,16 @@ def test_a_node_resolves_a_contact_again_and_tries_all_its_addresses(
 
 @pytest.mark.guards("C-72", "C-89")
 def test_a_member_is_remembered_for_the_time_that_forget_after_gives(make_lab: Callable[[int], Lab]) -> None:
-    """One node forgets the failed member after an hour. The other still has it, with its last state."""
+    """One node forgets the failed member after some seconds. The other still has it, with its last state."""
     short, long = nodes = make_lab(2).nodes
     ghost = {"Name": "ghost", "Addr": "10.99.0.77", "Wesher": {"Seen": TODAY - 100_000, "Last": "failed"}}
     for node in nodes:
         node.run("mkdir", "-m", "700", "/var/lib/wesher")
         node.write(FILE, json.dumps({"ClusterKey": None, "Nodes": [ghost]}).encode())
-    start(short, "--forget-after", "1h")
+    start(short, "--forget-after", "3")
     start(long, "--forget-after", "365d", "--join", short.address)
     await_mesh(nodes)
-    until(lambda: saved(short) == {long.name: "alive"}, 10, "forgotten by one")
+    until(lambda: saved(short) == {long.name: "alive"}, 30, "forgotten by one")
     until(lambda: saved(long) == {"ghost": "failed", short.name: "alive"}, 10, "remembered by the other")
 
 

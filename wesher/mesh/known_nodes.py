@@ -7,7 +7,7 @@ It is saved in the state file, so it survives restarts.
                  come after all that did. If the list is full, a member that answered replaces the last that did not
     evicted      when an owner has revoked its key. This node does not look for it any more
     forgotten    after `wesher forget`, or if the member was not alive for the time of `--forget-after`. But a node that
-                 is alone forgets no member, however long that lasts
+                 is alone, or only with hidden ones, forgets no member, however long that lasts
 
 The order decides which member is tried first, and which ones get a place if there are too many (swim/admission.py).
 
@@ -17,15 +17,20 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from typing import Final
 
 from privhelper.addressing import Address
 from wesher.mesh.cluster_keys import fingerprint
-from wesher.mesh.metadata import read_overlay_addr, read_public_key
+from wesher.mesh.metadata import is_hidden, read_overlay_addr, read_public_key
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.member import Member
 from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.wire.messages import NodeState
+
+MIN_SEARCH_S: Final = 3600
+"""A run searches this long before it forgets anybody. The time may have expired while this node was switched off, and
+its neighbours answer before its Internet connection is up."""
 
 _LAST_STATES: dict[NodeState, LastState] = {
     NodeState.ALIVE: LastState.ALIVE,
@@ -45,6 +50,7 @@ class KnownNodes:
         self._own_name = own_name
         self._forget_after = forget_after
         self._max_nodes = max_nodes
+        self._forgets_from = now + min(forget_after, MIN_SEARCH_S)
         known = {
             node.name: node
             for node in list(saved)[:max_nodes]
@@ -79,13 +85,15 @@ class KnownNodes:
 
         `answered` has the names of members that have answered a ping at their address, each with the cluster key of the
         last one, or with an empty key (see Node.get_answered_keys)."""
+        members = list(members)
         others = [member for member in members if member.name != self._own_name and is_valid_peer_name(member.name)]
         for member in others:
             known, key = self._nodes.get(member.name), (answered or {}).get(member.name)
             if known is not None or self._has_room(key is not None):
                 self._nodes[member.name] = _make_saved_node(member, known, now, key)
         self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
-        if any(member.is_live for member in others):
+        has_public = any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members)
+        if has_public and any(member.is_live for member in others) and now >= self._forgets_from:
             self._forget_expired({member.name for member in others}, now)
 
     def record_addresses(self, working: Mapping[str, Address]) -> None:

@@ -8,9 +8,9 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from tests.unit.mesh.members import key, member
+from tests.unit.mesh.members import hide, key, member
 from wesher.mesh.cluster_keys import fingerprint
-from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.known_nodes import MIN_SEARCH_S, KnownNodes
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.member import Member
 from wesher.wire.messages import NodeState
@@ -91,6 +91,23 @@ def test_a_node_that_is_alone_forgets_no_member(others):
     remembered = remembering(SavedNode("a", "192.0.2.1", None, TODAY), SavedNode("b", "192.0.2.2", None, TODAY))
     remembered.observe([ME, *others], TODAY + 9999 * HOUR)
     assert set(seen(remembered)) == {"a", "b"}
+
+
+def test_nodes_behind_nat_that_only_have_each_other_forget_no_member():
+    """Nobody can call them, so the server that they remember is their only way back."""
+    remembered = remembering(SavedNode("server", "192.0.2.1", None, TODAY))
+    remembered.observe([hide(ME), hide(member("nas"))], TODAY + 9999 * HOUR)
+    assert "server" in seen(remembered)
+    remembered.observe([hide(ME), member("other-server")], TODAY + 9999 * HOUR)
+    assert "server" not in seen(remembered)
+
+
+def test_a_node_that_was_switched_off_for_days_searches_before_it_forgets():
+    remembered = remembering(SavedNode("far", "192.0.2.1", None, TODAY - 100 * HOUR))
+    remembered.observe([ME, member("neighbour")], TODAY + MIN_SEARCH_S - 1)
+    assert "far" in seen(remembered)
+    remembered.observe([ME, member("neighbour")], TODAY + MIN_SEARCH_S)
+    assert "far" not in seen(remembered)
 
 
 def test_a_member_with_a_missing_or_wrong_time_counts_as_alive_now():
