@@ -115,14 +115,16 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
 def test_the_fix_for_a_server_that_comes_back_at_another_address_works(
     factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
 ) -> None:
-    """That is what a cloud does to a server that is stopped and started."""
+    """That is what a cloud does to a server that is stopped and started. The two at home still have each other."""
     with Lab(0) as lab, ExitStack() as stack:
-        server, home = (stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in range(2))
-        ports: list[Any] = [Port(lab, server, "server", 1), Port(lab, home, "home", 2)]
+        server, home, nas = (stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in range(3))
+        ports: list[Any] = [Port(lab, server, "server", 1), Port(lab, home, "home", 2), Port(lab, nas, "nas", 3)]
         cloud = Cloud(lab, ports[:1])
         Router(lab, ports[1:])
         server.run_ok("systemctl", "enable", "--now", "wesher")
-        assert join(home, invite(server, "--at", ports[0].address)[0]).status == 0
+        for machine in (home, nas):
+            assert join(machine, invite(server, "--at", ports[0].address)[0]).status == 0
+        until(partial(pings, home, "nas"), 30, "the neighbours have a tunnel")
 
         server.run_ok("systemctl", "stop", "wesher")
         cloud.move(ports[0])
@@ -130,7 +132,8 @@ def test_the_fix_for_a_server_that_comes_back_at_another_address_works(
         fix = "run `sudo wesher invite --at ADDRESS` there, and `sudo wesher join` here"
         until(lambda: fix in home.run("wesher", "why", "server").out, 60, "the fix is printed")
         assert join(home, invite(server, "--at", ports[0].address)[0]).status == 0
-        until(partial(pings, home, "server"), 30, "the server answers")
+        for machine in (home, nas):
+            until(partial(pings, machine, "server"), 30, "the server answers")
 
 
 def test_a_machine_with_only_ipv6_joins_a_server_that_has_both_and_learns_its_dns_name(

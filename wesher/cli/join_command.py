@@ -119,9 +119,10 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     if not host and (read_variables(remove_written(former)).get("WESHER_JOIN") or service.get_option("WESHER_JOIN")):
         variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
     has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
-    if is_same_mesh and not has_new_names and (_report_approval(service) or _report_tunnel(service)):
-        return
     status = service.read_status() if is_same_mesh else None
+    is_split = status is not None and _is_split_off(service, status, contacts, key)
+    if is_same_mesh and not (has_new_names or is_split) and (_report_approval(service) or _report_tunnel(service)):
+        return
     if not host:  # a machine that has left its mesh may get another owner
         written = remove_written(former) if saved.cluster_key is None else former
         pinned = read_variables(written).get("WESHER_OWNER") or service.get_option("WESHER_OWNER")
@@ -130,7 +131,7 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     settings = merge_settings(service.settings_file, former, variables, others)
     name = service.get_option("WESHER_NODE_NAME") or os.uname().nodename
     wait_s = 0.0  # if a start would not help, the user gets the reason at once
-    if status is None or status.cluster.size == 1 or status.node.name.raw != name or settings != former:
+    if status is None or status.cluster.size == 1 or is_split or status.node.name.raw != name or settings != former:
         view = _look_at_mesh(service, contacts, key, name, status)
         if not is_same_mesh:
             _check_former_mesh(service, saved, view)
@@ -201,6 +202,18 @@ def _has_key(saved: SavedState, key: bytes) -> bool:
         return False
     keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
     return key in keys.raw_keys or fingerprint(key) in {gone.fingerprint for gone in keys.dropped}
+
+
+def _is_split_off(service: InstalledService, status: NodeStatus, contacts: Sequence[Contact], key: bytes) -> bool:
+    """Return whether this node has company, but not that of the contacts that answer. Neighbours that have lost their
+    server still have each other."""
+    live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
+    if not live:
+        return False
+    with suppress(OSError, ValueError):
+        view = view_mesh(service.user, contacts, key, status.node.name.raw, base64.b64decode(status.node.public_key))
+        return bool(view.contacts) and live.isdisjoint(contact.name for contact in view.contacts)
+    return False
 
 
 def _look_at_mesh(
