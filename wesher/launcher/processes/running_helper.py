@@ -176,7 +176,7 @@ def _read(path: str) -> tuple[_Content, int | None]:
 
 
 def _open_trusted(path: str) -> int:
-    """Return a descriptor of the file. Raises OSError, also if its directory isn't reserved for root or a helper.
+    """Return a descriptor of the file. Raises OSError, even if its directory isn't reserved for root or a helper.
 
     Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
     a container's volume, which everyone can write.
