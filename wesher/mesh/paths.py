@@ -234,6 +234,14 @@ class Paths:
             self._decide(peer, reach[peer.name], usable, overlay, now, is_hidden=is_hidden)
         return [self._describe(peer) for peer in ready]
 
+    def list_unrelayed(self, peers: Collection[Peer]) -> list[Peer]:
+        """Return the peers to which this node may relay. WireGuard can still have a relay's address for a peer whose
+        path is LEARNED. A packet that waited there and went through two relays could tie the receiver's tunnels to
+        both into a loop."""
+        overlay = {peer.overlay_addr for peer in peers}
+        tunnels = ((peer, self._tunnels.get(peer.public_key)) for peer in peers)
+        return [peer for peer, tunnel in tunnels if tunnel is None or tunnel.endpoint not in overlay]
+
     def on_applied(self, now: float) -> None:
         """Start the clock for the paths that the helper has just set."""
         for tunnel in self._tunnels.values():

@@ -249,6 +249,19 @@ def test_a_relay_that_needs_a_relay_itself_carries_no_tunnel() -> None:
     assert (node.chosen["r3"], node.path) == (VIA_R2, VIA_R2)
 
 
+def test_a_relay_serves_no_peer_for_which_wireguard_still_has_another_relays_address() -> None:
+    node = Node(HIDDEN)
+    node.roam(R1.overlay_addr)
+    node.run(1)
+    node.relays.clear()
+    node.choose()
+    peers = [replace(PEER, endpoint=LEARNED), R1, R2]
+    assert (node.path, node.paths.list_unrelayed(peers)) == (Path(LEARNED), [R1, R2])
+    node.roam(OTHER)
+    node.run(1)
+    assert node.paths.list_unrelayed(peers) == peers
+
+
 def test_a_go_node_gets_no_relay_and_keeps_the_endpoint_that_wireguard_has_learned() -> None:
     node = Node(ANSWERING._replace(is_go_node=True))
     node.roam(OTHER)

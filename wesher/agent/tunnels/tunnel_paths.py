@@ -103,7 +103,8 @@ class TunnelPaths:
         self._gossip.set_tunnels(
             {peer.overlay_addr for peer in active_peers.values()}, self._local_node.session.address
         )
-        self._gossip.set_relay_clients(() if self._node.identity.is_hidden else active_peers.values())
+        clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(active_peers.values())
+        self._gossip.set_relay_clients(clients)
         self._changed.set()
 
     def doubt(self, name: str) -> None:
