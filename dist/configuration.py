@@ -51,7 +51,8 @@ After a change, `sudo wesher check --unit wesher` shows whether the service can 
 ## Apply a change
 
 Run `sudo systemctl restart wesher`. The tunnels stay up, unless the interface, the overlay address or WireGuard's port \
-changes. In containers, restart the process that the last column of each table names.
+changes. A new interface name renames the node's files too, so it stays in its mesh. In containers, restart the \
+process that the last column of each table names.
 
 The helper gives its options to the agent. If the agent is started with one of them too, both must have the same \
 value.
