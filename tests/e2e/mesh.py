@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
@@ -137,7 +138,7 @@ def status(node: Node, interface: str = INTERFACE) -> dict[str, Any]:
 
 def complaints(text: str) -> list[str]:
     """Return the lines of a log, except those about members that come or go, and about how they reach this node."""
-    return [line for line in text.splitlines() if " INFO agent: member" not in line]
+    return [line for line in text.splitlines() if not re.search(" INFO agent: (member|tunnel to)", line)]
 
 
 def states(node: Node) -> dict[str, str]:

@@ -169,7 +169,8 @@ def test_a_node_drops_the_old_key_when_its_grace_is_over(make_lab: Callable[[int
     until(lambda: len(listed(second)["keys"]) == 1, 75, "and by the one that was killed")
     for node in there:
         until(lambda n=node: keys_of(n) == {new}, 5, "the state file has it no more")
-        assert CLUSTER_KEY_TEXT not in node.run("sh", "-c", "cat /var/lib/wesher/*").stdout, "nor has another file"
+        found = node.run("grep", "-rlF", "-e", CLUSTER_KEY_TEXT, "/var/lib/wesher", check=False)
+        assert (found.returncode, found.stdout) == (1, ""), "nor has another file"
     for node, other in ((first, second), (second, first)):
         until(lambda n=node, o=other: states(n)[o.name] == "alive", 10, "they have each other")
         until(lambda n=node, o=other: pings_by_name(n, o), 5, "and their tunnels")
