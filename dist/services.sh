@@ -71,7 +71,7 @@ end_services() {
   local unit helpers
   [[ ! -e /etc/wireguard/wesher-guests.conf ]] || ! has_systemd || systemctl --quiet disable --now wg-quick@wesher-guests
   [[ ! -e /sys/class/net/wesher-guests ]] || wg-quick down wesher-guests || true # started without systemd
-  [[ ! -d /run/wesher.gateway ]] || "${prefix:-/usr}/bin/wesher" gateway --remove || true
+  [[ ! -d /run/wesher.gateway ]] || own_wesher gateway --remove || true
   has_systemd || return 0
   mapfile -t helpers < <(active wesher-privhelper.{service,socket} 'wesher-privhelper@*'.{service,socket})
   ((!${#helpers[@]})) || systemctl stop "${helpers[@]}"
@@ -88,14 +88,20 @@ end_services() {
   done
 }
 
+# Run the installed program. The one in $prefix/bin may be a Go wesher again, which take-over.sh has put back.
+own_wesher() {
+  "${prefix:-/usr}/lib/wesher/current/bin/wesher" "$@"
+}
+
 # A stop leaves the nodes' addresses blocked. Each mesh has a record of them, named after its interface.
 unblock_addresses() {
   local record
   for record in /var/lib/wesher-priv{,-*}/*.blocked; do
     [[ -e $record ]] || continue
-    WESHER_KEY_DIR=$(dirname "$record") "${prefix:-/usr}/bin/wesher" leave \
+    WESHER_KEY_DIR=$(dirname "$record") own_wesher leave \
       --interface "$(basename "$record" .blocked)" >/dev/null 2>&1 || true
   done
+  rmdir /var/lib/wesher-priv{,-*} 2>/dev/null || true # unless they hold a node key
 }
 
 # Return whether $1 belongs to a Go wesher: take-over.sh has restored its unit, or is at work and has made a note.
