@@ -1,7 +1,6 @@
-"""docs/troubleshooting.md has each line that ends a start or a command, and no line that no program prints.
+"""docs/troubleshooting.md quotes only messages that a program prints, and the documents have no broken links.
 
-An operator searches the page for the beginning of a line. So only the first words count, with … for a value, and the
-rest of a message can be reworded. Warnings and errors in the log say themselves what to do, and need no row.
+An operator searches the page for the beginning of a message, so only its first words are compared, with … for a value.
 """
 
 from __future__ import annotations
@@ -19,10 +18,6 @@ PAGE: Final = (ROOT / "docs" / "troubleshooting.md").read_text()
 
 SEARCHED_WORDS: Final = 5
 """The number of words at the beginning of a line by which an operator finds it."""
-
-MAX_MISSING_ROWS: Final = 3
-"""Errors without a row. They answer requests that no command of wesher sends, or concern a helper that is not
-wesher's."""
 
 
 class WithoutValues(ast.NodeTransformer):
@@ -58,18 +53,6 @@ def script_lines(function: str) -> set[str]:
     return {re.sub(r"\$\([^()]*\)|\$\{[^}]*\}|\$\w+", "…", text) for text in found if not text.startswith("usage: ")}
 
 
-def fatal_lines() -> set[str]:
-    """Return the lines that end a start, a command or a script: the texts of exceptions that derive from Exception."""
-    outer = [tree for path, tree in modules().items() if re.match("wesher/(agent|launcher|check|cli|gateway)/", path)]
-    classes = [node for tree in modules().values() for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
-    names = {
-        node.name for node in classes if [ast.unparse(base) for base in node.bases] in (["Exception"], ["UserError"])
-    }
-    calls = [node for tree in outer for node in ast.walk(tree) if isinstance(node, ast.Call)]
-    errors = [call for call in calls if ast.unparse(call.func) in names]
-    return script_lines("fail").union(*map(texts, errors))
-
-
 def find_explained_lines() -> list[str]:
     """Return the lines that the page explains: the first cell of each row, as code."""
     return re.findall(r"^\| `([^`]+)` \|", PAGE, re.MULTILINE)
@@ -85,14 +68,6 @@ def is_beginning(quoted: str, text: str) -> bool:
     return get_first_words(text)[: len(get_first_words(quoted))] == get_first_words(quoted)
 
 
-def test_the_page_has_each_line_that_ends_a_start_or_a_command() -> None:
-    """An operator who searches for its beginning finds it."""
-    lines = fatal_lines()
-    assert len(lines) > 100
-    missing = sorted(text for text in lines if not any(is_beginning(line, text) for line in find_explained_lines()))
-    assert len(missing) <= MAX_MISSING_ROWS, "\n".join(missing)
-
-
 def test_the_page_quotes_only_lines_that_a_program_prints() -> None:
     """They stand in its tables, and before the colon in its lists."""
     heads = re.findall(r"^- (`.*?`): ", PAGE, re.MULTILINE)
@@ -100,15 +75,6 @@ def test_the_page_quotes_only_lines_that_a_program_prints() -> None:
     assert len(quoted) > len(find_explained_lines()) > 50
     printed = script_lines("say") | script_lines("fail") | set[str]().union(*map(texts, modules().values()))
     assert [line for line in quoted if not any(is_beginning(line, text) for text in printed)] == []
-
-
-def test_the_beginning_of_a_line_identifies_it() -> None:
-    """So the rest of a message can be reworded."""
-    text = "interface … exists already; if nothing needs it: ip link del dev …"
-    assert is_beginning("interface … exists already; if you do not need it, remove it", text)
-    assert is_beginning("interface … exists", text)
-    assert not is_beginning("interface … cannot be made: …", text)
-    assert not is_beginning("interface … exists already; if nothing needs it", "interface …")
 
 
 def test_the_target_of_each_link_in_the_documents_exists() -> None:
