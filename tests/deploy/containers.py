@@ -149,15 +149,16 @@ def images() -> Iterator[None]:
     needs(not missing(), f"{', '.join(missing())}: dist/test-deploy.sh installs them")
     for directory in (CACHE, NAMES):
         directory.mkdir(parents=True, exist_ok=True)
-    with open_lock("containers") as lock:
-        fcntl.flock(lock, fcntl.LOCK_SH)
-        wanted = _fingerprint(*_SOURCES, *_PINNED)
-        if not _has_content((CACHE / "built"), wanted):
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    wanted = _fingerprint(*_SOURCES, *_PINNED)
+    with open_lock("containers") as in_use:
+        # Taking turns, a second worker of this run finds the images, and doesn't wait for the first one's tests to end.
+        with open_lock("building-containers") as turn:
+            fcntl.flock(turn, fcntl.LOCK_EX)
             if not _has_content(CACHE / "built", wanted):
+                fcntl.flock(in_use, fcntl.LOCK_EX)
                 _build()
                 (CACHE / "built").write_text(wanted)
-            fcntl.flock(lock, fcntl.LOCK_SH)
+            fcntl.flock(in_use, fcntl.LOCK_SH)
         yield
 
 

@@ -234,6 +234,13 @@ def _remove_killed_runs() -> None:
             shutil.rmtree(directory)
 
 
+def _remove_unless_in_use(directory: Path) -> None:
+    with open_lock(directory.name) as lock, contextlib.suppress(BlockingIOError):
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        shutil.rmtree(directory)
+        os.unlink(lock.name)
+
+
 def differences(before: Snapshot, after: Snapshot) -> dict[str, tuple[object, object]]:
     """Return the values before and after of each path that has changed. The value of a missing path is None."""
     return {
@@ -268,19 +275,12 @@ class MachineFactory:
     def __init__(self, suite: str) -> None:
         self.suite = suite
         self._count = 0
+        self._in_use = contextlib.ExitStack()
 
     def __enter__(self) -> MachineFactory:
         CACHE.mkdir(parents=True, exist_ok=True)
-        self._lock = open_lock(f"deploy-{self.suite}")
         inputs = [HERE / "root.sh", CHECKOUT / "dist/debian.sh", *sorted((CHECKOUT / "dist").glob("requirements*.txt"))]
-        wanted = hashlib.sha256(b"\0".join(path.read_bytes() for path in inputs)).hexdigest()[:16]
-        self._base = CACHE / f"{self.suite}-{wanted}"
-        fcntl.flock(self._lock, fcntl.LOCK_SH)
-        while not self._base.is_dir():
-            fcntl.flock(self._lock, fcntl.LOCK_EX)
-            if not self._base.is_dir():
-                self._make()
-            fcntl.flock(self._lock, fcntl.LOCK_SH)
+        self._base = self._use_cache(self.suite, b"\0".join(path.read_bytes() for path in inputs), self._make_base)
         with open_lock("deploy-runs") as runs:
             fcntl.flock(runs, fcntl.LOCK_EX)  # so no other run removes this directory before it is locked
             _remove_killed_runs()
@@ -291,23 +291,37 @@ class MachineFactory:
     def __exit__(self, *_: object) -> None:
         shutil.rmtree(self._directory)
         os.close(self._mine)
-        self._lock.close()
+        self._in_use.close()
 
-    def _make(self) -> None:
-        for old in CACHE.glob(f"{self.suite}-*"):
-            shutil.rmtree(old)
-        building = CACHE / f"building-{self.suite}"
-        shutil.rmtree(building, ignore_errors=True)
-        building.mkdir()
+    def _use_cache(self, name: str, inputs: bytes, make: Callable[[Path], None]) -> Path:
+        """Return the directory for these inputs, and keep other processes from removing it while the factory lives.
+
+        A process waits for another one that is building, but never for one that merely uses a directory: the workers of
+        one run keep theirs until the run ends, and would deadlock.
+        """
+        wanted = CACHE / f"{name}-{hashlib.sha256(inputs).hexdigest()[:16]}"
+        with open_lock(f"building-{name}") as turn:
+            fcntl.flock(turn, fcntl.LOCK_EX)
+            if not wanted.is_dir():
+                for old in CACHE.glob(f"{name}-*"):
+                    _remove_unless_in_use(old)
+                building = CACHE / f"building-{name}"
+                shutil.rmtree(building, ignore_errors=True)
+                building.mkdir()
+                make(building)
+                building.rename(wanted)
+            fcntl.flock(self._in_use.enter_context(open_lock(wanted.name)), fcntl.LOCK_SH)
+        return wanted
+
+    def _make_base(self, directory: Path) -> None:
         done = subprocess.run(
-            [HERE / "root.sh", building, self.suite],
+            [HERE / "root.sh", directory, self.suite],
             stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
         )  # fmt: skip
         if done.returncode != 0:
             raise RuntimeError(
                 f"cannot make a {self.suite}: root.sh ended with {done.returncode}: {done.stderr[-4000:]}"
             )
-        building.rename(self._base)
 
     @property
     def wheels(self) -> Path:
@@ -321,16 +335,7 @@ class MachineFactory:
 
     def get_cached_directory(self, name: str, inputs: bytes, make: Callable[[Path], None]) -> Path:
         """Return a directory that `make` has filled. It stays for later runs until `inputs` change."""
-        wanted = CACHE / f"{name}-of-{self._base.name}-{hashlib.sha256(inputs).hexdigest()[:16]}"
-        if not wanted.is_dir():
-            fcntl.flock(self._lock, fcntl.LOCK_EX)
-            for old in CACHE.glob(f"{name}-of-{self.suite}-*"):
-                shutil.rmtree(old)
-            building = self.directory(name)
-            make(building)
-            building.rename(wanted)
-            fcntl.flock(self._lock, fcntl.LOCK_SH)
-        return wanted
+        return self._use_cache(f"{name}-of-{self.suite}", self._base.name.encode() + inputs, make)
 
     def directory(self, name: str) -> Path:
         """Make a directory on the host, which disappears with the factory."""
