@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # sudo dist/test-deploy.sh [pytest arguments]: run tests/deploy, which installs wesher as an operator does: by script,
 # as a Debian package, and in containers. Debian 12 and 13 run in systemd-nspawn, with their own systemd and network,
-# and with wireguard-go. Their files and the wheels stay in /var/cache/wesher/deploy. This takes too long for the CI, so
-# dist/test-nightly.sh runs it.
+# and with wireguard-go. Their files and the wheels stay in /var/cache/wesher/deploy. Without arguments, it runs all
+# tests, one file at a time on each processor.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
@@ -28,5 +28,5 @@ if [[ ! -x $kubernetes/bin/kube-apiserver ]] && command -v micromamba >/dev/null
     kubernetes-server kubernetes-node kubernetes-client etcd
 fi
 export PATH=$PATH:$kubernetes/bin
-(($#)) || set -- tests/deploy
+(($#)) || set -- tests/deploy --numprocesses "$(nproc)" --dist loadgroup
 exec "$checkout/dist/test.sh" "$@"

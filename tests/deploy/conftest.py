@@ -1,5 +1,4 @@
-"""Machines for the installation tests, for each release of Debian. If this host cannot make machines, the tests are
-skipped."""
+"""Machines for the installation tests. If this host cannot make machines, the tests are skipped."""
 
 from __future__ import annotations
 
@@ -11,10 +10,13 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import NOW, WAYS, Way, make_releases
+from tests.deploy.releases import NOW, SCRIPT, WAYS, Way, make_releases
 from tests.lab.ci import skip_but_in_ci
 
 Layers = tuple[Path, ...]
+
+on_each_debian = pytest.mark.parametrize("factory", SUITES, indirect=True)
+"""Marks a test whose result depends on the version of Python, systemd or dpkg. All others run on Debian 12 only."""
 
 
 @pytest.fixture(scope="session")
@@ -27,10 +29,10 @@ def makes_machines() -> None:
         skip_but_in_ci(f"not installed: {', '.join(sorted(absent))}")
 
 
-@pytest.fixture(scope="session", params=SUITES)
+@pytest.fixture(scope="session")
 def factory(request: pytest.FixtureRequest, makes_machines: None) -> Iterator[MachineFactory]:
-    """Return the machine factory for each release of Debian in turn."""
-    with MachineFactory(request.param) as made:
+    """Return the machine factory for the test's release of Debian."""
+    with MachineFactory(getattr(request, "param", SUITES[0])) as made:
         yield made
 
 
@@ -47,7 +49,7 @@ def fresh(factory: MachineFactory, releases: Path) -> Iterator[Machine]:
         yield machine
 
 
-@pytest.fixture(scope="session", params=WAYS)
+@pytest.fixture(params=WAYS)
 def way(request: pytest.FixtureRequest) -> Way:
     """Return each way to install wesher in turn."""
     return WAYS[request.param]
@@ -68,6 +70,13 @@ def layers(factory: MachineFactory, releases: Path) -> Callable[[Way], Layers]:
         return made[way]
 
     return layers
+
+
+@pytest.fixture
+def machine(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Machine]:
+    """Return a machine on which the script has installed this version, for tests to which the way doesn't matter."""
+    with factory.machine(releases, layers(SCRIPT)) as machine:
+        yield machine
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ There are two ways to install them, and the same tests for both.
 from __future__ import annotations
 
 import shutil
+import subprocess
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -17,11 +18,14 @@ LATER: Final = "99.0.1"
 
 EPOCH: Final = "1700000000"
 WHEELS: Final = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": "/srv/wheels", "SOURCE_DATE_EPOCH": EPOCH}
+LIB: Final = "/usr/local/lib/wesher"
+"""Where the script keeps a directory for each version."""
+
 HANDED_OVER: Final = ("wesher", "privhelper", "dist", "pyproject.toml", "README.md", "CHANGELOG.md", "LICENSE")
 
 
 def make_releases(factory: MachineFactory) -> Path:
-    """Return a directory with the sources and packages of all versions, and the wheels. It becomes a machine's /srv."""
+    """Return a machine's /srv: the wheels, and each version as sources, as a package, and as the script builds it."""
     return factory.get_cached_directory("releases", read_files(*HANDED_OVER), lambda srv: _fill(factory, srv))
 
 
@@ -46,9 +50,12 @@ def _fill(factory: MachineFactory, srv: Path) -> None:
     copy_sources(factory, srv)
     packages = srv / "packages"
     packages.mkdir()
+    (srv / "built").mkdir()
     with factory.machine(srv) as machine:
         for version in (NOW, LATER):
             machine.run_ok(f"/srv/{version}/dist/build.sh", "--output", "/var/tmp/out", environment=WHEELS)
+            machine.run_ok(f"/srv/{version}/dist/install.sh", environment=WHEELS)
+            subprocess.run(["cp", "--archive", machine.written_files / LIB[1:] / version, srv / "built"], check=True)
         for path in (machine.written_files / "var/tmp/out").iterdir():
             shutil.copy2(path, packages)
 
@@ -89,7 +96,13 @@ class Script:
     prefix = "/usr/local"
 
     def install(self, machine: Machine, version: str, *options: str) -> Result:
-        """Install the sources of this version."""
+        """Install this version quickly. The script spends most of its time building the version's directory, but uses
+        one that it finds."""
+        machine.run_ok("sh", "-ec", f"mkdir -p {LIB}; test -d {LIB}/{version} || cp -a /srv/built/{version} {LIB}")
+        return self.run(machine, version, *options)
+
+    def run(self, machine: Machine, version: str, *options: str) -> Result:
+        """Run the script as an operator does, with nothing prepared."""
         return machine.run(f"/srv/{version}/dist/install.sh", *options, environment=WHEELS)
 
     def uninstall(self, machine: Machine) -> Result:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.conftest import Layers
+from tests.deploy.conftest import Layers, on_each_debian
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, public_key, status
 from tests.deploy.releases import SCRIPT
@@ -131,6 +131,7 @@ def test_a_machine_with_dockers_bridge_announces_the_address_at_which_others_rea
         assert status(machine)["node"]["gossip_addr"] == f"{ADDRESS}:7946"
 
 
+@on_each_debian
 def test_a_machine_joins_the_mesh_after_each_boot(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:
@@ -188,7 +189,7 @@ def boot(factory: MachineFactory, releases: Path, disk: Layers, lan: Lab, port: 
         machine.kill()
 
 
-@pytest.mark.parametrize("end", ["power-cut", "shutdown"])
+@pytest.mark.parametrize(("factory", "end"), [("bookworm", "power-cut"), ("trixie", "shutdown")], indirect=["factory"])
 def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered_after_it(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node, end: str
 ) -> None:

@@ -15,7 +15,7 @@ from typing import Final
 import pytest
 
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
-from tests.deploy.releases import LATER, NOW, WHEELS
+from tests.deploy.releases import LATER, NOW, SCRIPT, WHEELS
 from tests.deploy.test_readme import NETWORKS, has_members, pings
 from tests.lab import Lab, until
 from tests.lab.ci import skip_but_in_ci
@@ -88,9 +88,8 @@ def assert_mesh(machines: Mapping[str, Machine]) -> None:
 
 def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machine], tmp_path: Path) -> None:
     """cloud-init runs the commands of `runcmd` one after the other. curl gets the source archive from a file here."""
-    install = f"/srv/{NOW}/dist/install.sh"
     for name in ("db1", "web1"):
-        fleet[name].run_ok(install, environment=WHEELS)
+        assert SCRIPT.install(fleet[name], NOW).status == 0
     fleet["db1"].run_ok("systemctl", "enable", "--now", "wesher")
     (by_ssh,) = (block for block in read_blocks() if block.startswith("ssh "))
     run(tmp_path, "bash", "-ec", by_ssh)

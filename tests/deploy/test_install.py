@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from tests.deploy.conftest import on_each_debian
 from tests.deploy.machine import Machine, differences
 from tests.deploy.mesh import (
     AGENT,
@@ -61,6 +62,7 @@ def test_a_machine_without_a_compiler_is_enough(installed: Machine, way: Way) ->
     assert 4 == len([name for name in names if name.startswith("l /usr/lib/python3/dist-packages/")]) == len(names)
 
 
+@on_each_debian
 def test_systemd_accepts_the_installed_units(installed: Machine, way: Way) -> None:
     """They name the programs in the directory of this installation."""
     units = installed.run_ok("sh", "-c", f"cd {way.prefix}/lib/systemd/system && ls -d $PWD/wesher*").split()
@@ -90,6 +92,7 @@ def test_a_second_installation_changes_nothing(installed: Machine, way: Way) -> 
     assert way is PACKAGE or pids == [main_pid(installed, unit) for unit in PAIR]
 
 
+@on_each_debian
 def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way) -> None:
     """Agent and helper start again. The next helper takes over the tunnels with their key."""
     start_pair(installed)
@@ -113,34 +116,35 @@ def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way)
         assert version == status(installed)["version"]
 
 
-def test_a_command_that_finds_no_daemon_names_the_stopped_service(installed: Machine, way: Way) -> None:
+def test_a_command_that_finds_no_daemon_names_the_stopped_service(machine: Machine) -> None:
     """An instance is named after somebody has enabled it, because systemd would start `wesher@typo` too."""
-    done = installed.run("wesher", "status")
+    done = machine.run("wesher", "status")
     assert (done.status, done.out) == (3, "")
     assert "wgoverlay.sock: the service wesher is inactive; to join a mesh, run: sudo wesher join; " in done.err
     lab = ("wesher", "status", "--interface", "lab")
-    assert installed.run(*lab).err.endswith("lab.sock; start it with: wesher --interface lab\n")
-    installed.run_ok("systemctl", "enable", "wesher@lab")
-    assert installed.run(*lab).err.endswith("wesher@lab is inactive; start it with: sudo systemctl start wesher@lab\n")
+    assert machine.run(*lab).err.endswith("lab.sock; start it with: wesher --interface lab\n")
+    machine.run_ok("systemctl", "enable", "wesher@lab")
+    assert machine.run(*lab).err.endswith("wesher@lab is inactive; start it with: sudo systemctl start wesher@lab\n")
 
 
-def test_the_port_of_wireguard_go_is_free_for_the_next_helper(installed: Machine, way: Way) -> None:
+def test_the_port_of_wireguard_go_is_free_for_the_next_helper(machine: Machine) -> None:
     """wireguard-go keeps the port after a helper has ended, for example after `wesher leave`."""
-    start_pair(installed)
-    installed.run_ok("systemctl", "stop", "wesher", "wesher-privhelper.socket", "wesher-privhelper")
-    assert "in use, probably by the helper" in installed.run_ok("wesher", "check", "--unit", "wesher")
+    start_pair(machine)
+    machine.run_ok("systemctl", "stop", "wesher", "wesher-privhelper.socket", "wesher-privhelper")
+    assert "in use, probably by the helper" in machine.run_ok("wesher", "check", "--unit", "wesher")
 
 
-def test_the_service_announces_the_address_at_which_others_reach_it(installed: Machine, way: Way) -> None:
+def test_the_service_announces_the_address_at_which_others_reach_it(machine: Machine) -> None:
     """The host also has docker's bridge. `check --unit` names the same address before the start."""
-    connect(installed)
-    installed.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
-    assert "192.168.77.1 is announced" in installed.run_ok("wesher", "check", "--unit", "wesher")
-    installed.run_ok("systemctl", "enable", "--now", "wesher")
-    start_peer(installed)
-    assert "192.168.77.1:7946" == status(installed)["node"]["gossip_addr"]
+    connect(machine)
+    machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
+    assert "192.168.77.1 is announced" in machine.run_ok("wesher", "check", "--unit", "wesher")
+    machine.run_ok("systemctl", "enable", "--now", "wesher")
+    start_peer(machine)
+    assert "192.168.77.1:7946" == status(machine)["node"]["gossip_addr"]
 
 
+@on_each_debian
 def test_a_removal_keeps_only_state_and_settings_and_a_purge_keeps_nothing(fresh: Machine, way: Way) -> None:
     """The test compares all files of the machine. wesher runs when it is removed. The mesh has an owner, so a node key
     belongs to the state."""
@@ -165,21 +169,12 @@ def test_a_removal_keeps_only_state_and_settings_and_a_purge_keeps_nothing(fresh
     assert {} == differences(before, fresh.snapshot())
 
 
-def test_a_purge_of_a_running_wesher_leaves_nothing(fresh: Machine, way: Way) -> None:
-    """Services that are enabled for the next boot are removed too."""
-    before = fresh.snapshot()
-    assert way.install(fresh, NOW).status == 0
-    start_pair(fresh)
-    done = way.purge(fresh)
-    assert done.status == 0, done
-    assert {} == differences(before, fresh.snapshot())
-
-
-def test_users_that_existed_before_the_installation_stay(fresh: Machine, way: Way) -> None:
-    """An administrator may have made them."""
+def test_a_purge_of_a_running_wesher_leaves_only_a_user_that_existed_before(fresh: Machine, way: Way) -> None:
+    """An administrator may have made it. Services that are enabled for the next boot are removed too."""
     fresh.run_ok("useradd", "--system", "--no-create-home", "--shell", "/usr/sbin/nologin", "wesher")
     before = fresh.snapshot()
     assert way.install(fresh, NOW).status == 0
+    start_pair(fresh)
     done = way.purge(fresh)
     assert done.status == 0, done
     assert {} == differences(before, fresh.snapshot())

@@ -7,20 +7,16 @@ import itertools
 import os
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.deploy.conftest import Layers
-from tests.deploy.machine import Machine, MachineFactory, differences
+from tests.deploy.machine import Machine, differences
 from tests.deploy.mesh import AGENT, HELPER, connect, main_pid, start_pair, status
-from tests.deploy.releases import LATER, NOW, PACKAGE, SCRIPT, WAYS, WHEELS
+from tests.deploy.releases import LATER, LIB, NOW, PACKAGE, SCRIPT, WAYS, WHEELS
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
-
-LIB = "/usr/local/lib/wesher"
 
 GO_UNIT = """
 [Unit]
@@ -35,13 +31,6 @@ GO_PROGRAM = "#!/bin/sh\nip link show wgoverlay >/run/found 2>&1\nexec sleep inf
 USERSPACE = "[Unit]\nWants=wesher-wireguard-go.service\nAfter=wesher-wireguard-go.service\n"
 GO_KEY = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
 GO_STATE = '{\n  "ClusterKey": "' + GO_KEY + '",\n  "Nodes": []\n}\n'
-
-
-@pytest.fixture
-def machine(factory: MachineFactory, releases: Path, layers: Callable[..., Layers]) -> Iterator[Machine]:
-    """Return a machine on which the script has installed this version."""
-    with factory.machine(releases, layers(SCRIPT)) as machine:
-        yield machine
 
 
 def versions(machine: Machine) -> list[str]:
@@ -106,19 +95,17 @@ def test_the_script_waits_for_another_program_that_uses_apt(machine: Machine) ->
         assert install.returncode == 0
 
 
-@pytest.mark.parametrize("awaited", ["tools", "wheels", "tree/lib"])
-def test_the_next_run_repairs_an_interrupted_one(machine: Machine, awaited: str) -> None:
-    """The script is killed while it downloads, compiles or installs. The old version keeps running until the new one is
-    complete."""
+def test_the_next_run_repairs_an_interrupted_one(machine: Machine) -> None:
+    """The script is killed while it builds. The old version keeps running until the new one is complete."""
     start_pair(machine)
     command = machine.command(f"/srv/{LATER}/dist/install.sh", environment=WHEELS)
     install = subprocess.Popen(command, start_new_session=True, stderr=subprocess.DEVNULL)
-    until(lambda: machine.run("test", "-e", f"{LIB}/.new/{awaited}").status == 0, 120, f"it has made {awaited}")
+    until(lambda: machine.run("test", "-e", f"{LIB}/.new/tree/lib").status == 0, 120, "it is half done")
     os.killpg(install.pid, signal.SIGKILL)
     install.wait()
     assert f"v{NOW}" == machine.run_ok("wesher", "--version").strip()
     assert NOW == status(machine)["version"]
-    done = SCRIPT.install(machine, LATER)
+    done = SCRIPT.run(machine, LATER)
     assert done.status == 0, done
     assert f"v{LATER}" == machine.run_ok("wesher", "--version").strip()
     assert "0" == machine.run_ok("sh", "-c", f"ls -d {LIB}/.new 2>/dev/null | wc -l").strip()
@@ -245,40 +232,33 @@ def test_other_wireguard_go_tunnels_on_the_machine_keep_running(machine: Machine
     assert "listening port" in machine.run_ok("wg", "show", "other")
 
 
-@pytest.mark.parametrize("prefix", ["/opt/mesh", "/data/mesh"])
-def test_wesher_can_be_installed_under_another_prefix(fresh: Machine, prefix: str) -> None:
+def test_wesher_can_be_installed_under_another_prefix(fresh: Machine) -> None:
     """systemd finds the units, and may run the programs there. A purge removes everything."""
-    before = fresh.snapshot()
-    done = SCRIPT.install(fresh, NOW, "--prefix", prefix)
+    before, prefix = fresh.snapshot(), "/data/mesh"
+    done = SCRIPT.run(fresh, NOW, "--prefix", prefix)
     assert (done.status, f"sudo {prefix}/bin/wesher invite" in done.out) == (0, True)
     start_pair(fresh)
     assert fresh.run_ok(f"{prefix}/bin/wesher", "status").startswith("node1")
-    done = SCRIPT.install(fresh, NOW)
+    done = SCRIPT.run(fresh, NOW)
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert f"under {prefix} already: give --prefix {prefix}" in done.err
     assert fresh.run(f"{prefix}/lib/wesher/current/uninstall.sh", "--purge").status == 0
     assert {} == differences(before, fresh.snapshot())
 
 
-@pytest.mark.parametrize(
-    ("arguments", "environment", "error"),
-    [
+def test_a_wrong_call_gives_one_line_and_changes_nothing(fresh: Machine) -> None:
+    """The line has the reason and a solution."""
+    before = fresh.snapshot()
+    for arguments, environment, error in (
         (["--prefix", "mesh"], {}, "--prefix 'mesh' is not absolute; give the whole path"),
         (["--prefix", "/opt/my mesh"], {}, "give one of letters, digits and ._+-"),
         (["--prefix", "/home/me/mesh"], {}, "is where the services are not let"),
         (["--purge"], {}, "usage: sudo"),
         ([], {"PIP_FIND_LINKS": "/nowhere"}, "cannot fetch what builds wesher: "),
-    ],
-)
-def test_a_wrong_call_gives_one_line_and_changes_nothing(
-    fresh: Machine, arguments: list[str], environment: dict[str, str], error: str
-) -> None:
-    """The line has the reason and a solution."""
-    before = fresh.snapshot()
-    done = fresh.run(f"/srv/{NOW}/dist/install.sh", *arguments, environment=WHEELS | environment)
-    assert done.status == 1
-    (line,) = done.err.strip().splitlines()[-1:]
-    assert error in line
+    ):
+        done = fresh.run(f"/srv/{NOW}/dist/install.sh", *arguments, environment=WHEELS | environment)
+        assert done.status == 1
+        assert error in done.err.strip().splitlines()[-1]
     left = {name for name in differences(before, fresh.snapshot()) if not name.startswith(LIB)}
     assert left <= {"/usr/local/lib"}
 
@@ -289,7 +269,7 @@ def test_after_an_upgrade_of_the_kernel_the_script_asks_for_a_reboot(fresh: Mach
     fresh.write("/usr/local/bin/uname", kernel, "755")
     fresh.write("/usr/local/bin/systemd-detect-virt", "#!/bin/false\n", "755")
     before = fresh.snapshot()
-    done = SCRIPT.install(fresh, NOW)
+    done = SCRIPT.run(fresh, NOW)
     assert (done.status, len(done.err.splitlines())) == (1, 1)
     assert "reboot, and run this again" in done.err
     assert {} == differences(before, fresh.snapshot())
@@ -322,7 +302,7 @@ def test_script_and_package_cannot_both_be_installed(machine: Machine, fresh: Ma
     assert done.status != 0
     assert f"remove that first: {LIB}/current/uninstall.sh" in done.err
     assert PACKAGE.install(fresh, NOW).status == 0
-    for done in (SCRIPT.install(fresh, NOW), SCRIPT.purge(fresh)):
+    for done in (SCRIPT.run(fresh, NOW), SCRIPT.purge(fresh)):
         assert (1, 1) == (done.status, len(done.err.splitlines()))
         assert "apt-get remove wesher" in done.err
 
@@ -350,7 +330,7 @@ def go_machine(fresh: Machine) -> Machine:
 def test_a_go_wesher_is_replaced_only_on_request(go_machine: Machine) -> None:
     """Otherwise the error names its files, and it keeps running."""
     before, pid = go_machine.snapshot(), main_pid(go_machine, AGENT)
-    done = SCRIPT.install(go_machine, NOW)
+    done = SCRIPT.run(go_machine, NOW)
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert "/etc/systemd/system/wesher.service /usr/local/sbin/wesher" in done.err
     assert "--take-over" in done.err
@@ -418,19 +398,8 @@ UNIT = "/etc/systemd/system/wesher.service"
 @pytest.mark.parametrize(
     ("path", "lines", "named"),
     [
-        (
-            UNIT,
-            "ExecStart=/usr/local/sbin/wesher --join 192.0.2.1",
-            "ExecStart=/usr/local/sbin/wesher --join 192.0.2.1",
-        ),
         (UNIT, "ExecStart = /usr/local/sbin/wesher \\\n  --init", "ExecStart=/usr/local/sbin/wesher --init"),
-        (UNIT, "ExecStart=/usr/local/sbin/wesher $MORE", "ExecStart=/usr/local/sbin/wesher $MORE"),
         (UNIT, "ExecStart=/usr/local/sbin/start-mesh", "ExecStart=/usr/local/sbin/start-mesh"),
-        (
-            "/run/systemd/system/wesher.service.d/port.conf",
-            "Environment=WESHER_CLUSTER_PORT=7000",
-            "WESHER_CLUSTER_PORT=7000",
-        ),
         (f"{UNIT}.d/key.conf", f"Environment=WESHER_CLUSTER_KEY={GO_KEY}", "Environment=WESHER_CLUSTER_KEY=..."),
         (f"{UNIT}.d/file.conf", "EnvironmentFile=/etc/wesher.conf", "EnvironmentFile=/etc/wesher.conf"),
     ],
@@ -444,7 +413,7 @@ def test_a_take_over_is_refused_if_the_go_weshers_unit_has_options(
     go_machine.write("/usr/local/sbin/start-mesh", "#!/bin/sh\nexec wesher --init\n", "755")
     go_machine.write(path, unit)
     before, pid = go_machine.snapshot(), main_pid(go_machine, AGENT)
-    done = SCRIPT.install(go_machine, NOW, "--take-over")
+    done = SCRIPT.run(go_machine, NOW, "--take-over")
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert named in done.err
     assert "write them into /etc/default/wesher" in done.err

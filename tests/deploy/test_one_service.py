@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
-
 import pytest
 
-from tests.deploy.conftest import Layers
-from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.machine import Machine
 from tests.deploy.mesh import (
     AGENT,
     HELPER,
@@ -27,11 +23,10 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
-def machine(factory: MachineFactory, releases: Path, layers: Callable[..., Layers]) -> Iterator[Machine]:
+def machine(machine: Machine) -> Machine:
     """Return a machine whose service is running."""
-    with factory.machine(releases, layers(SCRIPT)) as made:
-        start_pair(made)
-        yield made
+    start_pair(machine)
+    return machine
 
 
 def apply(machine: Machine, *settings: str) -> None:

@@ -1,4 +1,4 @@
-"""The quick start of the README, word for word, on two new machines like those that people have."""
+"""The quick start of the README, word for word, on three new machines like those that people have."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typing import Final
 
 import pytest
 
+from tests.deploy.conftest import on_each_debian
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import NOW, WHEELS
+from tests.deploy.releases import NOW, WHEELS, copy_sources
 from tests.deploy.test_boot import BRIDGE
 from tests.lab import Lab, until
 
@@ -42,11 +43,14 @@ def read_quick_start() -> list[str]:
     return re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
-def test_the_quick_start_of_the_readme_makes_a_mesh(factory: MachineFactory, releases: Path) -> None:
+@on_each_debian
+def test_the_quick_start_of_the_readme_makes_a_mesh(factory: MachineFactory) -> None:
     """The machines also have docker's bridge. Where the kernel has no WireGuard, the script starts wireguard-go."""
     install, choose_net, start, join = read_quick_start()
+    sources = factory.directory("sources")
+    copy_sources(factory, sources)
     with Lab(1) as lan, ExitStack() as stack:
-        machines = [stack.enter_context(factory.machine(releases)) for _ in range(3)]
+        machines = [stack.enter_context(factory.machine(sources)) for _ in range(3)]
         names = [f"server{number}" for number in range(11, 11 + len(machines))]
         for number, machine in enumerate(machines, start=11):
             lan.lan.ip(
