@@ -1,8 +1,8 @@
 """A hostile agent on a host whose kernel has WireGuard.
 
-The tests take some rows from the tables of tests/hostile. The CI runs one of each kind, because the guest is slow. The
-guest's kernel has fewer sandbox features than newer ones: no MDWE, and no landlock for truncate(2) and TCP. It also
-accepts descriptors that are sent with a message.
+The tests take those rows from the tables of tests/hostile in which the kernel plays a part. The CI runs one of each
+kind, because the guest is slow. The guest's kernel has fewer sandbox features than newer ones: no MDWE, and no landlock
+for truncate(2) and TCP. It also accepts descriptors that are sent with a message.
 """
 
 from __future__ import annotations
@@ -21,8 +21,6 @@ from tests.hostile import (
     test_owned_mesh,
     test_peer_sets,
     test_peers,
-    test_records,
-    test_request_order,
 )
 from tests.hostile.attack_case import Case, run_case
 from tests.hostile.helper_machine import HelperMachine
@@ -48,38 +46,13 @@ CASES = (
     *rows(test_descriptors.test_the_helper_keeps_no_descriptor_that_comes_with_a_message, "253 of /dev/null"),
     *nightly(test_message_header.test_a_message_must_have_its_exact_length, "the longest packet of a socket"),
     *nightly(test_message_header.test_a_message_must_have_its_exact_length, "the empty packet ends the connection"),
-    *nightly(
-        test_message_header.test_another_protocol_version_is_refused,
-        "version 1",
-        "version 1 in the first message gets an answer",
-    ),
-    *nightly(test_message_header.test_an_unknown_operation_is_a_violation, "operation 8"),
-    *nightly(test_message_header.test_an_unknown_flag_is_a_violation, "flag 1 of SET_PEERS"),
-    *nightly(test_message_header.test_a_wrong_record_count_is_a_violation, "SET_PEERS of 513"),
-    *nightly(test_message_header.test_a_wrong_sequence_number_is_a_violation, "a repeated number"),
-    *nightly(
-        test_request_order.test_a_request_at_the_wrong_time_is_a_violation,
-        "SET_PEERS when new",
-        "WRITE_HOSTS when staging",
-        "BYE when ended",
-    ),
-    *nightly(
-        test_records.test_a_malformed_peer_record_is_a_violation,
-        "another line for the hosts file",
-        "endpoint of family 2",
-    ),
-    *nightly(test_peer_sets.test_duplicates_and_too_many_records_are_violations, "a key twice", "too many records"),
+    *nightly(test_peer_sets.test_duplicates_and_too_many_records_are_violations, "too many records"),
     *nightly(
         test_disconnects.test_each_end_of_a_connection_has_the_right_effect,
         "close when configured",
-        "EOF when staging",
         "answers cannot be delivered",
     ),
-    *nightly(
-        test_descriptors.test_the_helper_keeps_no_descriptor_that_comes_with_a_message,
-        "a directory",
-        "25,300 of /dev/null",
-    ),
+    *nightly(test_descriptors.test_the_helper_keeps_no_descriptor_that_comes_with_a_message, "a directory"),
 )
 POLICY = (
     *rows(test_peers.test_only_the_free_address_of_the_name_is_accepted, "this node's own address"),
