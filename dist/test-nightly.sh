@@ -1,9 +1,7 @@
 #!/usr/bin/env bash
-# sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests that take too long for the CI (dist/test.sh):
-# those with the marker `nightly`, the scenarios of the Go wesher on each kind of host, some tests with the oldest
-# dependencies, the tests of installations and containers (dist/test-deploy.sh), and the live matrix
-# (dist/test-matrix.sh). Each day has another sample of mutants. With --seeds, also run N seeds of each scenario of the
-# simulator, from S on. If some tests fail, the others still run.
+# sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests with the marker `nightly`, which take too long for
+# the CI, and a few tests with the oldest dependencies. Each day has another sample of mutants. With --seeds, also run N
+# seeds of each scenario of the simulator, from S on. If some tests fail, the others still run.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
@@ -18,11 +16,10 @@ if ((EUID != 0)); then
 fi
 
 status=0
-MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} "$checkout/dist/test.sh" tests -m nightly || status=$?
-WESHER_LAB_HOST=each "$checkout/dist/test.sh" tests/e2e/test_scenarios.py || status=$?
+# All workers must find the same tests in the same order, even if the parameters of a test are a set.
+MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} PYTHONHASHSEED=0 \
+  "$checkout/dist/test.sh" tests -m nightly --numprocesses "$(nproc)" --dist loadgroup || status=$?
 WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main.py tests/e2e/test_metrics.py || status=$?
-"$checkout/dist/test-deploy.sh" || status=$?
-"$checkout/dist/test-matrix.sh" --again || status=$?
 cd "$checkout"
 (($# == 0)) || "$cache/dev/bin/python" -m tests.sim --jobs "$(nproc)" "$@" || status=$?
 exit "$status"

@@ -1,8 +1,7 @@
 """The five scenarios with which the original is tested, in both layouts and on typical machines.
 
-In a normal run, the restart scenario runs on the host profiles that other tests do not have. The others run in one
-layout and on one profile each.
-WESHER_LAB_HOST=each runs every scenario in both layouts on every profile.
+The restart scenario runs on every host profile: in the CI on those that no other test has, and nightly on the rest. The
+others run on one profile each. WESHER_LAB_HOST=each runs every scenario in both layouts on every profile.
 """
 
 import os
@@ -26,7 +25,7 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Lab, Node, until
 from tests.lab.hosts import HOSTS
-from tests.lab.turns import CHOSEN, EACH, FOR_SCENARIOS
+from tests.lab.turns import CHOSEN, EACH, FOR_SCENARIOS, IN_TURN
 
 pytestmark = pytest.mark.root
 
@@ -41,16 +40,24 @@ CLUSTERS = {
 }
 
 
+def when(host: str) -> list[pytest.MarkDecorator]:
+    """Return the mark that leaves a profile to the nightly run, if other tests of the CI have it too."""
+    return [] if host in FOR_SCENARIOS or os.environ.get(CHOSEN) == EACH else [pytest.mark.nightly]
+
+
 def on(places: Iterable[tuple[str, str]]) -> pytest.MarkDecorator:
     """Return a mark that runs a scenario once for each pair of a layout and a host profile."""
-    rows = [pytest.param(layout, marks=pytest.mark.hosts(host), id=f"{layout}-{host}") for layout, host in places]
+    rows = [
+        pytest.param(layout, marks=[pytest.mark.hosts(host), *when(host)], id=f"{layout}-{host}")
+        for layout, host in places
+    ]
     return pytest.mark.parametrize("layout", rows, indirect=True)
 
 
 if os.environ.get(CHOSEN) == EACH:
-    on_slow_hosts = on_any_host = on(product(LAYOUTS, HOSTS))
+    on_each_host = on_any_host = on(product(LAYOUTS, HOSTS))
 else:
-    on_slow_hosts = on(zip(cycle(LAYOUTS), FOR_SCENARIOS, strict=False))
+    on_each_host = on(zip(cycle(LAYOUTS), (*FOR_SCENARIOS, *IN_TURN), strict=False))
     on_any_host = pytest.mark.usefixtures("layout")
 
 
@@ -79,7 +86,7 @@ def test_five_nodes_become_a_mesh(layout: Layout, make_lab: Callable[[int], Lab]
 
 
 @pytest.mark.guards("F-25", "C-71", "C-77")
-@on_slow_hosts
+@on_each_host
 def test_a_restarted_node_returns_to_the_mesh_with_a_new_key(layout: Layout, lab: Lab) -> None:
     """It finds the mesh by its state file alone. The other nodes use its new key as soon as it is up."""
     running = join_up(layout.start, lab.nodes)
