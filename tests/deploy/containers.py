@@ -193,9 +193,7 @@ def _download_wheels() -> None:
 
 
 def _run(command: list[str], **environment: str) -> None:
-    done = subprocess.run(
-        ["nice", *command], env=_env() | environment, capture_output=True, text=True, check=False, timeout=1800
-    )
+    done = subprocess.run(command, env=_env() | environment, capture_output=True, text=True, check=False, timeout=1800)
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {done.stdout[-2000:]}{done.stderr[-4000:]}")
 
