@@ -111,6 +111,7 @@ if (($# == 0)); then
   for tier in "${tiers[@]}"; do
     [[ ! -d $checkout/tests/$tier ]] || set -- "$@" "tests/$tier"
   done
+  set -- "$@" -m "not nightly"
 fi
 # Keep only the caller's variables for pip, proxies, CI and the terminal.
 kept=()

@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
-# sudo dist/test.sh [pytest arguments]: run all checks and tests of the CI. With arguments, run only pytest with them.
-# The script installs what the chosen tests need. Without root, it skips the tests that need root, and reports this at
-# the end.
+# sudo dist/test.sh: run the linters, the unit tests and the main path of every live tier.
+# dist/test.sh: without root, run the linters and the unit tests.
+# [sudo] dist/test.sh ARGUMENTS: only run pytest, with these arguments.
+#
+# The script first installs what the chosen tests need. tests/levels.py says which command runs which tests.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
@@ -72,44 +74,38 @@ export HYPOTHESIS_STORAGE_DIRECTORY=$cache/tools/hypothesis
 export WESHER_TEST_PATIENCE=${WESHER_TEST_PATIENCE:-6}
 run() { "$venv/bin/python" -m "$@"; }
 
-# Background processes of a shell ignore SIGINT. Without --default-signal, programs that a test interrupts would, too.
-tests=(env --default-signal=INT "$venv/bin/python" -m pytest -o "cache_dir=$cache/tools/pytest" ${CI:+--durations=60})
+check_types() {
+  run mypy &&
+    run mypy tests/lab tests/vm/guest.py tests/vm/marker.py &&
+    run mypy --follow-imports silent -p security.fuzz -p security.privileges -p tests.mutants -p tests.soak \
+      -p tests.deploy -p tests.matrix
+}
+
+# A shell's background processes ignore SIGINT, and without --default-signal so would the programs that tests interrupt.
+# All workers must collect the tests in the same order, even if their parameters are a set, hence PYTHONHASHSEED.
+pytest=(env --default-signal=INT PYTHONHASHSEED=0 "$venv/bin/python" -m pytest -o "cache_dir=$cache/tools/pytest")
+pytest+=(--dist loadgroup --no-loadscope-reorder ${CI:+--durations=60})
+# Live tests mostly wait, so each CPU gets two workers. With three, Go nodes timed out in one run out of two.
+workers=$(($(nproc) * 2))
 status=0
 if (($#)); then
-  "${tests[@]}" "$@" || status=$?
+  "${pytest[@]}" "$@" || status=$?
 else
   run ruff check
   run ruff format --check
-  # The types are checked beside the tests, which mostly wait.
-  types=$(mktemp) collected=$(mktemp)
-  {
-    run mypy &&
-      run mypy tests/lab tests/vm/guest.py tests/vm/marker.py &&
-      run mypy --follow-imports silent -p security.fuzz -p security.privileges -p tests.mutants -p tests.deploy -p tests.soak \
-        -p tests.matrix
-  } >"$types" 2>&1 &
-  # Several processes take the next file from one queue. So those with the longest tests come first, and those with the
-  # shortest come last.
-  first=(tests/vm tests/sim tests/e2e) last=(tests/architecture tests/golden tests/unit)
-  for directory in $(find tests -name 'test_*.py' -not -path 'tests/deploy/*' | cut -d/ -f1-2 | sort -u); do
-    [[ " ${first[*]} ${last[*]} " == *" $directory "* ]] || first+=("$directory")
-  done
-  # Tests of daemons often wait, so there are two processes for each processor. With three, Go nodes timed out in one
-  # of two complete runs.
-  queue=(--numprocesses $(($(nproc) * 2)) --dist loadgroup --no-loadscope-reorder)
-  # One process compiles the tests first. Otherwise each of them would. It also shows that one process can import all
-  # tests, as dist/test-nightly.sh does.
-  "${tests[@]}" --collect-only -qq tests >"$collected" || { status=$? && cat "$collected"; }
-  # All processes must find the same tests in the same order, also if the parameters of a test are a set.
-  PYTHONHASHSEED=0 "${tests[@]}" "${queue[@]}" "${first[@]}" "${last[@]}" || status=$?
+  types=$(mktemp)
+  check_types >"$types" 2>&1 &
+  if ((EUID == 0)); then
+    # Compile the tests once, instead of in every worker.
+    collected=$("${pytest[@]}" --collect-only -qq tests) || { status=$? && echo "$collected"; }
+    "${pytest[@]}" --numprocesses "$workers" tests --level quick --level smoke || status=$?
+  else
+    "${pytest[@]}" --numprocesses "$workers" || status=$?
+  fi
   wait $! || status=$?
   cat "$types"
-  rm "$types" "$collected"
-  say "NOT RUN: tests/deploy (installing and containers, on real systemds and engines). Run it: sudo dist/test-deploy.sh"
-  say "NOT RUN: tests/matrix (each guide through reboots and other events). Run it: sudo dist/test-matrix.sh"
+  rm "$types"
+  ((EUID != 0)) || say "these were the main paths. To run the other live tests too: sudo .ci/run"
 fi
-if ((EUID != 0)); then
-  say "NOT ROOT: every test marked 'root' or 'vm' was skipped (namespaces, real uids, /dev/net/tun, a guest)." \
-    "Run them: sudo dist/test.sh"
-fi
+((EUID == 0)) || say "the tests that need root did not run. To run them: sudo dist/test.sh"
 exit "$status"

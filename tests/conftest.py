@@ -1,4 +1,4 @@
-"""Hooks for all tests: the CI leaves some tests out, and one process runs the tests that share something."""
+"""Hooks for all tests: choosing levels, and dividing the tests among parallel workers."""
 
 from __future__ import annotations
 
@@ -8,36 +8,41 @@ from typing import Any
 
 import pytest
 
+from tests import levels
 from tests.lab.requirements import pytest_runtest_setup
-from tests.vm.marker import GUEST_VARIABLE
 
 # Tests in other directories also import these modules, and pytest can only rewrite assertions before the first import.
 pytest.register_assert_rewrite("tests.hostile")
 
-__all__ = ["pytest_collection_modifyitems", "pytest_report_to_serializable", "pytest_runtest_setup"]
+__all__ = ["pytest_runtest_setup"]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    explanation = "run only the tests of this level; can be repeated (see tests/levels.py)"
+    parser.addoption("--level", action="append", choices=levels.LEVELS, help=explanation)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests with the marker `nightly`. `-m nightly` runs them, as dist/test-nightly.sh does.
-
-    If several processes run the tests, each file goes to one of them, because its tests share fixtures. All tests in
-    the guest share one guest.
-    """
-    if GUEST_VARIABLE in os.environ:  # the host has already selected the tests
-        return
-    if "nightly" not in config.getoption("markexpr"):
-        left_out = [item for item in items if item.get_closest_marker("nightly") is not None]
-        items[:] = [item for item in items if item.get_closest_marker("nightly") is None]
-        config.hook.pytest_deselected(items=left_out)
+    if wanted := config.getoption("level"):
+        config.hook.pytest_deselected(items=[item for item in items if levels.get_level(item) not in wanted])
+        items[:] = levels.select(items, wanted)
     if "PYTEST_XDIST_WORKER" in os.environ:
         for item in items:
-            group = "guest" if item.get_closest_marker("vm") is not None else str(item.path)
-            item.add_marker(pytest.mark.xdist_group(group))
+            item.add_marker(pytest.mark.xdist_group(choose_group(item)))
+
+
+def choose_group(item: pytest.Item) -> str:
+    """Return a name that is the same for all tests that must run in one worker, because they share something."""
+    if item.get_closest_marker("vm") is not None:
+        return "guest"
+    if levels.get_directory(item) == "e2e" and "make_lab" in getattr(item, "fixturenames", ()):
+        return item.nodeid  # it builds a lab of its own
+    return str(item.path)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_report_to_serializable() -> Generator[None, dict[str, Any] | None, Any]:
-    """Escape halves of characters, because one process cannot send them to another. Some tests log such names."""
+    """Escape lone surrogates, which some tests log, because a worker cannot send them in its report."""
     return escape_surrogates((yield))
 
 

@@ -41,8 +41,8 @@ def lab(make_lab: Callable[[int], Lab]) -> Lab:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Give a test with the fixture `layout` both layouts. The CI runs one of them, which follows from the test's name,
-    and the nightly run the other one. A test can also choose its layouts."""
+    """Give a test with the fixture `layout` both layouts. One of them, chosen by the test's name, is marked
+    `nightly`. A test can also choose its own layouts."""
     chosen = metafunc.definition.iter_markers("parametrize")
     if "layout" in metafunc.fixturenames and not any(mark.args[0] == "layout" for mark in chosen):
         turn = crc32(metafunc.definition.nodeid.encode()) % len(LAYOUTS)
