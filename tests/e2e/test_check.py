@@ -77,6 +77,7 @@ def last_words(daemon: Daemon) -> tuple[int, str]:
 
 
 @on_ipv4
+@pytest.mark.smoke
 def test_a_check_of_a_good_host_has_only_good_lines(node: Node) -> None:
     """A start then gives the node the overlay address that the check has named."""
     node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())

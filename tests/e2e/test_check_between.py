@@ -75,6 +75,7 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:
     assert status(first)["cluster"]["size"] == 1
 
 
+@pytest.mark.smoke
 def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab) -> None:
     """A stateful firewall accepts answers, but drops the packets that a member sends first. After the commands, the
     packets of the member arrive, and the check has no warning."""

@@ -270,6 +270,7 @@ def _kill_all(pair: Pair, running: Daemon) -> None:
 
 
 @pytest.mark.parametrize("ends", [_kill_all, _delete_link])
+@pytest.mark.smoke
 def test_a_crashed_node_leaves_the_addresses_of_its_peers_closed(
     make_pair: Callable[..., Pair], ends: Callable[[Pair, Daemon], None]
 ) -> None:

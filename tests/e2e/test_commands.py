@@ -64,6 +64,7 @@ def test_a_node_that_no_contact_answers_is_degraded(lab: Lab) -> None:
     until(lambda: check(first) == (0, []), 30, "joined")
 
 
+@pytest.mark.smoke
 def test_the_log_can_be_json(lab: Lab) -> None:
     """Every line of agent and helper is JSON."""
     node = lab.nodes[0]

@@ -34,6 +34,7 @@ IDLE_S = 20
         pytest.param(AGENT, 340, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )
+@pytest.mark.smoke
 def test_a_process_imports_only_what_it_needs(imports: str, most: int, never: set[str]) -> None:
     """Imports take most of the time of a start."""
     script = f"{imports}\nimport sys\nprint(*sys.modules)"

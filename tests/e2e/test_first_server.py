@@ -13,6 +13,7 @@ from wesher.cli.answers import InvitationData
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 
+@pytest.mark.smoke
 def test_a_neighbour_does_not_take_the_public_address_from_the_first_server(make_lab: Callable[[int], Lab]) -> None:
     """The neighbour joins at the private address, and so sees only that one. A machine at home still needs the public
     one, and so does the next token."""

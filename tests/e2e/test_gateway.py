@@ -137,6 +137,7 @@ def machines() -> Iterator[Machines]:
 
 
 @pytest.mark.guards("T-67")
+@pytest.mark.smoke
 def test_a_member_reaches_the_network_behind_the_gateway_and_no_other(machines: Machines) -> None:
     """The host there has no route to the mesh. It sees the address of the gateway. A host in another network has such
     a route, but no packet of the member arrives there."""

@@ -67,6 +67,7 @@ def guests(make_lab: Callable[[int], Lab]) -> Guests:
     return Guests(server, database, laptop)
 
 
+@pytest.mark.smoke
 def test_a_laptop_reaches_members_and_networks_with_the_printed_text_alone(guests: Guests) -> None:
     """Later changes do not interrupt its tunnel. When its access ends, it reaches nothing."""
     server, database, laptop = guests

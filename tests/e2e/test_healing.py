@@ -56,6 +56,7 @@ def test_two_halves_that_consider_each_other_failed_are_one_mesh_again_in_half_a
     assert keys == [public_key(node) for node in lab.nodes]
 
 
+@pytest.mark.smoke
 def test_a_mesh_that_lost_its_power_comes_back_without_an_option(make_lab: Callable[[int], Lab]) -> None:
     """All nodes failed at once. Each has a new WireGuard key, and remembers the members by its state file."""
     nodes = make_lab(3).nodes

@@ -59,6 +59,7 @@ def telling() -> Iterator[str]:
         yield str(home / "bin/wesher")
 
 
+@pytest.mark.smoke
 def test_the_running_helper_has_few_modules_and_none_that_starts_programs(
     telling: str, make_lab: Callable[[int], Lab], layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -77,6 +77,7 @@ def test_a_token_contradicts_no_setting_of_the_administrator(
 
 
 @pytest.mark.guards("F-77", "F-78")
+@pytest.mark.smoke
 def test_a_mesh_with_default_settings_gives_all_files(tmp_path: Path) -> None:
     """The commands for the containers name them, also an empty one."""
     assert join(tmp_path, replace(TOKEN, overlay_net="10.0.0.0/8")).returncode == 0

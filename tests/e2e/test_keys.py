@@ -56,6 +56,7 @@ def everybody_seals(node: Node) -> bool:
 
 
 @pytest.mark.guards("T-45")
+@pytest.mark.smoke
 def test_all_members_use_a_new_key_and_none_is_lost(layout: Layout, make_lab: Callable[[int], Lab]) -> None:
     """All members keep both keys for the grace. No log has either key."""
     nodes = make_lab(3).nodes

@@ -37,6 +37,7 @@ pytestmark = pytest.mark.root
 
 
 @pytest.mark.guards("C-61")
+@pytest.mark.smoke
 def test_the_leave_command_takes_a_node_out_of_the_mesh_and_ends_its_daemon(
     layout: Layout, make_lab: Callable[[int], Lab]
 ) -> None:

@@ -70,6 +70,7 @@ def pair(layout: Layout, make_lab: Callable[[int], Lab]) -> tuple[Node, Running,
     return first, running, second
 
 
+@pytest.mark.smoke
 def test_the_helper_repairs_link_address_and_routes_after_changes_by_other_programs(
     pair: tuple[Node, Running, Node],
 ) -> None:

@@ -86,6 +86,7 @@ def test_a_name_is_free_soon_after_its_node_has_failed(make_lab: Callable[[int],
     await_mesh([first, heir])
 
 
+@pytest.mark.smoke
 def test_a_host_whose_name_has_an_underscore_is_reached_by_name(make_lab: Callable[[int], Lab]) -> None:
     """Many hosts have such a name, and glibc finds it in the hosts file. The original writes such names too."""
     first, second = make_lab(2).nodes

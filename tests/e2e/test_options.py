@@ -91,6 +91,7 @@ def await_tunnels(nodes: list[Node]) -> None:
 
 @pytest.mark.guards("C-37", "C-38", "C-40", "C-80")
 @on_ipv4
+@pytest.mark.smoke
 def test_the_options_set_interface_mtu_keepalive_and_ports(pair: list[Node], layout: Layout) -> None:
     """They apply to the link, to WireGuard and to the gossip sockets. All nodes of a mesh must have the same ports."""
     ports = ("--wireguard-port", "51999", "--cluster-port", "7950")

@@ -40,6 +40,7 @@ def knows(node: Node, key: bytes, name: str) -> bool:
     return has_tunnel or name in managed_names(node) or name in {peer["name"] for peer in status(node)["peers"]}
 
 
+@pytest.mark.smoke
 def test_a_node_is_in_the_mesh_within_seconds_after_its_approval_and_not_before(make_lab: Callable[[int], Lab]) -> None:
     """Until then, it has no tunnel, no name and no hosts line. Its log says once that it waits."""
     first, second, new = make_lab(3).nodes

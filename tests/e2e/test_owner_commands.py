@@ -96,6 +96,7 @@ def test_a_node_is_evicted_although_another_one_is_not_signed(make_lab: Callable
     )
 
 
+@pytest.mark.smoke
 def test_a_node_with_a_new_key_replaces_the_former_one(make_lab: Callable[[int], Lab]) -> None:
     """The machine was installed again. The owner is asked, because an attacker could have the same wish."""
     first, second = nodes = make_lab(2).nodes

@@ -40,6 +40,7 @@ def await_key(nodes: Sequence[Node], new: NewKey) -> str:
 
 
 @pytest.mark.guards("T-62")
+@pytest.mark.smoke
 def test_members_get_the_new_cluster_key_and_an_evicted_node_does_not(make_lab: Callable[[int], Lab]) -> None:
     """The eviction alone leaves the old key in use, and the status says so. The node that has made the key restarts
     before the owner signs the order."""

@@ -35,6 +35,7 @@ def is_well(node: Node) -> bool:
     return node.wesher("status", "--check", check=False).returncode == 0
 
 
+@pytest.mark.smoke
 def test_two_groups_of_servers_share_a_mesh_and_cannot_talk(make_lab: Callable[[int], Lab]) -> None:
     """Inside a group, everything works. Each node still knows all members, and none counts as failed."""
     nodes = make_lab(4).nodes

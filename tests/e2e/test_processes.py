@@ -183,6 +183,7 @@ def pair(pairs: dict[str, Pair]) -> Pair:
 
 
 @pytest.mark.guards("F-66")
+@pytest.mark.smoke
 def test_each_process_has_its_own_uid_and_only_its_capabilities(either: Pair) -> None:
     """The agent has none, and the helper has CAP_NET_ADMIN. No process can get more, and none is in a group of root."""
     _, running = either

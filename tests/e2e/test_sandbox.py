@@ -77,6 +77,7 @@ def test_the_mode_available_runs_without_landlock_and_logs_it(node: Node) -> Non
     until(lambda: "WARNING helper: sandbox without landlock" in running.stderr_text(), 5, "the log names landlock")
 
 
+@pytest.mark.smoke
 def test_an_agent_in_its_sandbox_can_read_a_hosts_file_that_was_replaced(make_lab: Callable[[int], Lab]) -> None:
     """An editor replaces the file by a new one. landlock's permissions are for one file, so the agent gets permission
     for the directory."""

@@ -63,6 +63,7 @@ else:
 
 @pytest.mark.guards("C-77")
 @on_any_host
+@pytest.mark.smoke
 def test_three_nodes_become_a_mesh(layout: Layout, lab: Lab) -> None:
     """Every node pings every other by name. `status`, hosts file, routes and WireGuard agree."""
     join_up(layout.start, lab.nodes)

@@ -153,6 +153,7 @@ def test_a_node_leaves_the_mesh_if_its_helper_is_stopped(pair: tuple[Split, Node
     assert complaints(split.stderr_text()) == []
 
 
+@pytest.mark.smoke
 def test_a_node_leaves_the_mesh_if_helper_and_agent_are_stopped_together(pair: tuple[Split, Node]) -> None:
     """After its signal, the agent waits for a second. In this time, the helper can report that it ends too."""
     split, second = pair

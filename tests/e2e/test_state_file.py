@@ -504,6 +504,7 @@ def test_a_read_only_state_directory_of_root_is_refused_in_one_line(node: Node) 
     assert line.startswith(f"wesher: error: {FILE} cannot be given to uid {AGENT_UID}: {READ_ONLY}; run: chown ")
 
 
+@pytest.mark.smoke
 def test_a_killed_daemon_returns_with_its_key_and_its_members(node: Node) -> None:
     """All its processes are killed at once, as in a power failure. The test does this several times."""
     node.write(FILE, GO_MASTER)

@@ -27,6 +27,7 @@ def findings(node: Node) -> list[str]:
     return lines
 
 
+@pytest.mark.smoke
 def test_a_node_reports_a_missing_hosts_file_and_a_contact_that_is_the_node_itself(
     make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:

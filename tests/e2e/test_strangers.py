@@ -63,6 +63,7 @@ def let_in(node: Node, members: Mapping[str, bytes], join: str, clock_ahead_s: i
 
 
 @pytest.mark.guards("T-36", "C-83", "C-93")
+@pytest.mark.smoke
 def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> None:
     """They have invalid metadata, an invalid key, a newline in the name, a taken address, or an address outside the
     net."""

@@ -51,6 +51,7 @@ def assert_good(node: Node, other: Node) -> None:
     until(lambda: set(why(node, other.name).links.values()) == {"ok"}, 30, "no link is broken")
 
 
+@pytest.mark.smoke
 def test_no_link_of_a_healthy_tunnel_is_broken(make_lab: Callable[[int], Lab]) -> None:
     """The text for people says so, too. `wesher ping` shows both paths. A third member can ask about both ends."""
     nodes = make_lab(3).nodes

@@ -47,6 +47,7 @@ def assert_blocked(hidden: Node, public: Node) -> None:
     assert found.remedy.startswith(f"open UDP port 51820 of {public.name}; if it is open, let the router or firewall")
 
 
+@pytest.mark.smoke
 def test_the_relay_of_a_healthy_tunnel_is_named(homes: tuple[Node, Node, Node, Router]) -> None:
     """No step is broken for any of them."""
     server, laptop, desktop, _ = homes

@@ -38,7 +38,7 @@ from wesher.agent.tunnels.helper_protocol import (
     WriteHosts,
 )
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.full]
 
 UNREAD_REQUESTS = 5_000
 """Requests that are sent without reading replies. This is far more than the sockets can store."""

@@ -15,9 +15,8 @@ from tests.sim.scenarios import SCENARIOS
 ROOT = Path(__file__).parent.parent.parent
 
 
-@pytest.mark.parametrize(
-    "scenario", [pytest.param(name, marks=() if name == "everything" else pytest.mark.nightly) for name in SCENARIOS]
-)
+@pytest.mark.nightly
+@pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_same_seed_gives_the_same_run(scenario):
     """Another seed gives another run. A run does not depend on the hash seed, although Python orders sets of strings by
     their hashes, which differ between processes."""

@@ -14,7 +14,7 @@ one."""
 
 
 @pytest.mark.guards("T-39")
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.smoke), *range(1, SEEDS)])
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_the_mesh_keeps_all_rules_and_is_complete_in_time(scenario, seed):
     """The output of a failed run names the command that repeats it."""
