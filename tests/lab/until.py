@@ -17,6 +17,8 @@ PATIENCE = "WESHER_TEST_PATIENCE"
 GUEST_PATIENCE = 40
 """The factor in a QEMU guest. Without hardware acceleration, everything takes 12 to 16 times as long, and on a busy
 machine more than twice that."""
+GUEST_INTERVAL = 0.3
+"""The shortest pause between polls in a QEMU guest, where polling would otherwise keep a whole CPU busy."""
 
 NOT_YET = (OSError, ValueError, LookupError, AssertionError, subprocess.SubprocessError)
 """Exceptions that mean "not yet", because the tested program is still starting. All others are mistakes, and end the
@@ -38,6 +40,8 @@ def until(condition: Callable[[], object], within: float, what: str, interval: f
     """
     start = time.monotonic()
     limit = bound(within)
+    if "WESHER_INSIDE_GUEST" in os.environ:
+        interval = max(interval, GUEST_INTERVAL)
     while True:
         try:
             value = condition()

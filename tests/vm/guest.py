@@ -58,8 +58,10 @@ TOOLS: Final = {
 
 KERNEL_ARGUMENTS: Final = (
     "console=ttyS0 quiet panic=-1 systemd.unit=job.service systemd.show_status=0 audit=0 cryptomgr.notests "
-    "mitigations=off tsc=reliable no_timer_check rcupdate.rcu_expedited=1 random.trust_cpu=on"
+    "mitigations=off tsc=reliable no_timer_check rcupdate.rcu_expedited=1 random.trust_cpu=on "
+    "norandmaps init_on_alloc=0"
 )
+"""Chosen for speed under emulation. The last two alone save about a quarter of the CPU time."""
 
 
 @dataclass(frozen=True)
@@ -119,7 +121,10 @@ class Guest:
             with (work / "errors").open("w") as errors:
                 # With PDEATHSIG, the guest ends when the tests end, whatever the reason is.
                 command = ["setpriv", "--pdeathsig", "KILL", "--", *_qemu(self._image, work)]
-                qemu = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=errors, stderr=errors)
+                # Linux shares the CPUs fairly among sessions, and a run cannot finish before the guest does.
+                qemu = subprocess.Popen(
+                    command, stdin=subprocess.DEVNULL, stdout=errors, stderr=errors, start_new_session=True
+                )
                 try:
                     has_ended = wait_while_it_writes(qemu, [work / "output", work / "console"], longest_silence)
                 finally:
