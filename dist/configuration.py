@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from wesher.mesh.announced_networks import MAX_ANNOUNCED_NETWORKS
+from wesher.mesh.advertised_subnets import MAX_ANNOUNCED_NETWORKS
 from wesher.options import (
     DAEMON_OPTIONS,
     HELPER_OPTIONS,

@@ -526,3 +526,7 @@ def list_names(names: Iterable[str], limit: int = 3) -> str:
     """Return the names of members, or of hosts in --join, as the value of `names`."""
     shown = [*map(escape_name, names)]
     return ",".join(shown[:limit]) + (f"+{len(shown) - limit}" if len(shown) > limit else "")
+
+
+class CommandRefused(Exception):
+    """A command was not carried out. The text is one of wesher/faults.py, because the commands show no other."""

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.policy import NOT_HOSTS, AcceptedNetwork, Pinned, is_foreign_unicast, is_named
 from privhelper.protocol import MAX_INTERFACE, MAX_NAME, MAX_PEERS_LIMIT
-from wesher.mesh.announced_networks import MAX_ANNOUNCED_NETWORKS
+from wesher.mesh.advertised_subnets import MAX_ANNOUNCED_NETWORKS
 from wesher.swim.config import PROFILES
 from wesher.swim.io import Endpoint
 from wesher.wire.limits import CLUSTER_KEY_SIZE

@@ -24,7 +24,7 @@ from tests.lab.helper_side import encode_reply
 from tests.lab.owner import Owner
 from wesher.agent.tunnels import helper_protocol
 from wesher.mesh import metadata as node_meta
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
 from wesher.wire.codec import encode

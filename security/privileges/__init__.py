@@ -8,8 +8,8 @@
 - `facts` reads everything.
 - `document` has the text.
 
-tests/e2e/test_privileges.py reads the processes again and compares. tests/unit/launcher/test_profiles_document.py
-compares the table of the profiles, and needs no root.
+tests/e2e/test_privileges.py reads the processes again and compares.
+tests/unit/launcher/sandbox/test_profiles_document.py compares the table of the profiles, and needs no root.
 """
 
 from pathlib import Path

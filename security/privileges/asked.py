@@ -26,7 +26,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Final
 
-from wesher.launcher.privileges.seccomp import resolve_syscall_number
+from wesher.launcher.sandbox.seccomp import resolve_syscall_number
 
 _SINGLESTEP: Final = 9
 _GETREGS: Final = 12

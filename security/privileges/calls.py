@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import Final
 
-from wesher.agent.source_addr import IPV6_ADDR_PREFERENCES
-from wesher.launcher.privileges import seccomp_profiles as profiles
-from wesher.launcher.privileges.seccomp_profiles import (
+from wesher.host.addresses import IPV6_ADDR_PREFERENCES
+from wesher.launcher.sandbox import profiles
+from wesher.launcher.sandbox.profiles import (
     AGENT_PROFILE,
     ANY_OTHER,
     HELPER_PROFILE,

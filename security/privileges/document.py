@@ -60,7 +60,7 @@ signals too, except to the helper. Otherwise the kernel would not end wireguard-
 _CALLS: Final = """\
 ## System calls
 
-This table comes from `wesher/launcher/privileges/seccomp_profiles.py`. If a row has several values, each is meant.
+This table comes from `wesher/launcher/sandbox/profiles.py`. If a row has several values, each is meant.
 
 - `yes`: the kernel carries out the call.
 - `killed`: the kernel kills the process (SIGSYS).

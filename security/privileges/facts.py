@@ -30,8 +30,8 @@ from tests.e2e.test_processes import descriptors, proc_status
 from tests.lab import Lab, Node, children, until
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
-from wesher.launcher.privileges.credentials import is_mdwe_supported
-from wesher.launcher.processes.log_process import COMMAND
+from wesher.host.users import is_mdwe_supported
+from wesher.launcher.log_process import COMMAND
 
 COLUMNS: Final = ("agent", "helper", "log process", "wireguard-go")
 NOT_THERE: Final = "not there"

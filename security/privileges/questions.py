@@ -22,8 +22,9 @@ from security.privileges.asked import Stopped
 from security.privileges.calls import holds
 from tests.e2e.mesh import INTERFACE, KEY_FILE
 from tests.lab import Node
-from wesher.launcher.privileges import credentials, landlock
-from wesher.launcher.privileges.seccomp_profiles import ANY_OTHER, Profile
+from wesher.host import users
+from wesher.launcher.sandbox import landlock
+from wesher.launcher.sandbox.profiles import ANY_OTHER, Profile
 
 YES: Final = "yes"
 NO: Final = "no"
@@ -245,5 +246,5 @@ TABLES: Final[dict[str, dict[str, Question]]] = {
 def can_be_denied(title: str, said: str) -> bool:
     """Whether this kernel has what denies it to the processes that are locked down."""
     if title == "Memory":
-        return credentials.is_mdwe_supported()
+        return users.is_mdwe_supported()
     return landlock.get_abi_version() >= {"Files": 1, "Network": 4 if "TCP" in said else 0, "Signals": 6}[title]

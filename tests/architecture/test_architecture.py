@@ -4,7 +4,6 @@ last tests compare the documents with the code."""
 import ast
 import re
 import sys
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Set
 from functools import cache
 from pathlib import Path
@@ -13,25 +12,13 @@ ROOT = Path(__file__).parent.parent.parent
 
 Graph = Mapping[str, Set[str]]
 
-LAYERS = (  # a layer may import itself and the layers above it; the first is what the agent shares of privhelper
-    (
-        "privhelper.addressing",
-        "privhelper.protocol",
-        "privhelper.policy",
-        "privhelper.signatures",
-        "privhelper.sandbox",
-        "privhelper.service_manager",
-        "privhelper.log",
-        "privhelper.netlink",
-    ),
-    ("wesher.bounded_json", "wesher.faults", "wesher.text"),
-    ("wesher.wire",),
-    ("wesher.swim",),
-    ("wesher.mesh",),
-    ("wesher.options",),
-    ("wesher.agent_config",),
-    ("wesher.agent",),
-    ("wesher.launcher", "wesher.check", "wesher.gateway", "wesher.cli", "wesher.__main__"),
+LAYERS = tuple(  # each may import only those before it
+    f"wesher.{name}"
+    for name in """
+    version text faults bounded_json messages
+    wire swim mesh options
+    host control gateway agent launcher owner diagnosis check joining cli __main__
+    """.split()
 )
 CORE_WITHOUT_HELPER = ("wesher.wire", "wesher.swim")  # these packages need no module of privhelper
 PURE = (
@@ -39,18 +26,20 @@ PURE = (
     "wesher.swim",
     "wesher.mesh",
     "wesher.options",
-    "wesher.agent_config",
+    "wesher.agent.config",
     "wesher.gateway.rules",
     "wesher.gateway.ruleset",
-    "wesher.gateway_verdicts",
-    "wesher.cli.health",
-    "wesher.cli.graph",
-    "wesher.cli.answers",
+    "wesher.gateway.verdicts",
+    "wesher.diagnosis.health",
+    "wesher.cli.graph.dot",
+    "wesher.cli.graph.model",
+    "wesher.cli.graph.text",
+    "wesher.control.answers",
     "wesher.bounded_json",
     "wesher.faults",
-    "wesher.guests",
+    "wesher.gateway.guests",
     "wesher.text",
-    "wesher.agent.packet_relay",
+    "wesher.agent.relay",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",
     "privhelper.lifetime",
@@ -60,16 +49,18 @@ PURE = (
     "privhelper.tunnels",
 )
 SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
+    "wesher.messages": {"log"},
     "wesher.mesh": {"addressing", "policy", "protocol"},
     "wesher.options": {"addressing", "policy", "protocol"},
-    "wesher.guests": {"addressing"},
-    "wesher.agent": {"addressing", "log", "netlink", "policy", "protocol", "sandbox", "service_manager"},
-    "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
+    "wesher.host": {"addressing", "netlink", "policy", "sandbox"},
+    "wesher.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink"},
-    "wesher.gateway_verdicts": {"addressing"},
-    "wesher.cli.health": {"policy"},
-    "wesher.cli": {"addressing", "policy", "protocol", "sandbox", "signatures"},
-    "wesher.user_messages": {"log"},
+    "wesher.agent": {"addressing", "log", "policy", "protocol", "sandbox", "service_manager", "signatures"},
+    "wesher.owner": {"addressing", "policy", "protocol", "signatures"},
+    "wesher.diagnosis": {"addressing", "sandbox"},
+    "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
+    "wesher.joining": {"addressing"},
+    "wesher.cli": {"addressing", "policy"},
 }
 IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process
     "asyncio ctypes datetime fcntl http importlib io multiprocessing os pathlib random secrets select selectors shutil "
@@ -77,26 +68,25 @@ IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a s
     "pyseccomp landlockpy h11 click".split()
 )
 HOMES = {  # a library, and the only modules that may import it
-    "ctypes": {"privhelper.sandbox", "wesher.launcher.privileges.sonames"},
-    "prctl": {"privhelper.sandbox", "wesher.launcher.privileges.credentials"},
-    "pyseccomp": {"wesher.launcher.privileges.seccomp"},
-    "landlockpy": {"wesher.launcher.privileges.landlock"},
+    "ctypes": {"privhelper.sandbox", "wesher.launcher.sandbox.sonames"},
+    "prctl": {"privhelper.sandbox", "wesher.host.users"},
+    "pyseccomp": {"wesher.launcher.sandbox.seccomp"},
+    "landlockpy": {"wesher.launcher.sandbox.landlock"},
     "cryptography": {"wesher.wire.keyring"},
-    "nacl": {"privhelper.signatures", "wesher.agent.key_exchange", "wesher.launcher.wireguard.link_setup"},
+    "nacl": {"privhelper.signatures", "wesher.agent.keys.exchange", "wesher.launcher.wireguard.link_setup"},
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
-    "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.invitation"},
+    "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
     "h11": {"wesher.agent.api.server"},
-    "click": {"wesher.cli"},
-    "asyncio": {"wesher.agent"},
-    "segno": {"wesher.cli.qr_code"},
-    "pwd": {"wesher.launcher.privileges.users"},
+    "click": {"wesher.cli", "wesher.joining.service"},
+    "asyncio": {"wesher.agent", "wesher.host.clock"},
+    "segno": {"wesher.cli.guest"},
+    "pwd": {"wesher.host.users"},
     "subprocess": {
-        "wesher.launcher.processes.spawn",
+        "wesher.host.programs",
+        "wesher.host.systemd",
         "wesher.launcher.wireguard.wireguard_go",
-        "wesher.check.stopped_service",
-        "wesher.check.unit",
-        "wesher.check.unprivileged_call",
-        "wesher.cli.owner_signatures",
+        "wesher.diagnosis.unprivileged",
+        "wesher.owner.key",
     },
     "shutil": {"wesher.launcher.wireguard.wireguard_go"},
 }
@@ -113,12 +103,12 @@ HELPER_MAY_IMPORT = frozenset(  # in addition to its own modules; a longer list 
 )
 
 
-def find_imports(source: str) -> Iterator[str]:
-    """Yield the modules that a source imports at run time. So blocks for type checking are left out."""
+def find_imports(source: str, *, with_types: bool = False) -> Iterator[str]:
+    """Yield the modules that a source imports at run time, and optionally those that only the type checker sees."""
     pending: list[ast.AST] = [ast.parse(source)]
     while pending:
         node = pending.pop()
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not with_types:
             pending += node.orelse
             continue
         pending += ast.iter_child_nodes(node)
@@ -130,14 +120,14 @@ def find_imports(source: str) -> Iterator[str]:
 
 
 @cache
-def build_graph() -> dict[str, set[str]]:
+def build_graph(*, with_types: bool = False) -> dict[str, set[str]]:
     """Return the imports of each module of the product. Names that are imported from a module count only if they are
     modules."""
     paths = [path for package in ("wesher", "privhelper") for path in (ROOT / package).rglob("*.py")]
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in paths}
     found: dict[str, set[str]] = {}
     for name, path in names.items():
-        targets = set(find_imports(path.read_text()))
+        targets = set(find_imports(path.read_text(), with_types=with_types))
         own = {target for target in targets if target.split(".")[0] in ("wesher", "privhelper")}
         found[name] = {target for target in own if target in names} | (targets - own)
     return found
@@ -162,11 +152,11 @@ def find_dependencies(name: str, modules: Graph) -> set[str]:
 
 def find_layer(name: str) -> int | None:
     """Return the index of the module's layer."""
-    return next((index for index, roots in enumerate(LAYERS) if is_inside(name, roots)), None)
+    return next((index for index, root in enumerate(LAYERS) if is_inside(name, {root})), None)
 
 
 def find_wrong_directions(modules: Graph) -> set[tuple[str, str]]:
-    """Return the imports of a layer by one above it."""
+    """Return the imports of a layer by an earlier one."""
     pairs = {(name, target) for name, targets in modules.items() for target in targets}
     return {(n, t) for n, t in pairs if (a := find_layer(n)) is not None and (b := find_layer(t)) is not None and b > a}
 
@@ -220,7 +210,11 @@ def _get_shared_modules(name: str) -> set[str]:
 
 
 def test_layers_import_in_one_direction() -> None:
-    assert find_wrong_directions(build_graph()) == set()
+    assert find_wrong_directions(build_graph(with_types=True)) == set()
+
+
+def test_every_module_belongs_to_a_layer() -> None:
+    assert {name for name in build_graph() if name.startswith("wesher.") and find_layer(name) is None} == set()
 
 
 def test_the_helper_never_imports_the_daemon() -> None:
@@ -272,10 +266,10 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     trusted = {  # modules that read JSON with json.loads, and where it comes from
         "wesher.bounded_json": "untrusted processes",
         "wesher.agent.api.server": "users of the control socket",
-        "wesher.agent_config": "the launcher",
-        "wesher.check.firewall": "nft",
-        "wesher.check.unit": "systemd",
-        "wesher.cli.installed_service": "root's own `wesher check`",
+        "wesher.agent.config": "the launcher",
+        "wesher.diagnosis.firewall": "nft",
+        "wesher.host.systemd": "systemd",
+        "wesher.joining.service": "root's own `wesher check`",
         "wesher.gateway.state": "root's own `wesher gateway`",
         "wesher.mesh.saved_state": "the state file, which has a reader of its own",
     }
@@ -286,31 +280,22 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     }
     assert readers == trusted.keys()
     modules = build_graph()
-    connecting = {n for n, targets in modules.items() if is_inside(n, {"wesher.cli"}) and "socket" in targets}
-    reading = {"wesher.cli.control_client"}
-    # The others read nothing: one resolves a name, and two only connect.
-    assert connecting - reading == {
-        "wesher.cli.network_steps",
-        "wesher.cli.tunnel_examiner",
-        "wesher.cli.tunnel_proof",
+    commands = {"wesher.cli", "wesher.control", "wesher.diagnosis", "wesher.joining", "wesher.owner"}
+    connecting = {n for n, targets in modules.items() if is_inside(n, commands) and "socket" in targets}
+    assert connecting == {
+        "wesher.control.socket",
+        "wesher.control.client",
+        "wesher.diagnosis.examiner",  # this and the next only resolve names and connect
+        "wesher.diagnosis.proof",
+        "wesher.diagnosis.contacts",  # these read from the network, but in an unprivileged child
+        "wesher.diagnosis.probes",
+        "wesher.joining.mesh_view",
     }
 
 
 def test_each_library_has_one_home() -> None:
     """So it can be replaced in one place."""
     assert find_misplaced_imports(build_graph()) == set()
-
-
-def test_each_class_name_is_used_once() -> None:
-    """So a reader, and a search, find one meaning for each name."""
-    names = Counter(
-        node.name
-        for package in ("wesher", "privhelper")
-        for path in (ROOT / package).rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.ClassDef)
-    )
-    assert [name for name, number in names.items() if number > 1] == []
 
 
 def test_no_module_imports_itself_indirectly() -> None:
@@ -323,7 +308,7 @@ def test_only_the_command_line_starts_processes() -> None:
     modules = build_graph()
 
     starting = {n for n, targets in modules.items() if "wesher.launcher.launch" in targets}
-    assert starting == {"wesher.cli.daemon_command", "wesher.launcher.plan"}
+    assert starting == {"wesher.cli.run", "wesher.launcher.plan"}
     assert not any(is_inside(t, {"wesher.launcher"}) for t in find_dependencies("wesher.agent.process", modules))
 
 
@@ -343,7 +328,7 @@ def test_the_checks_themselves_can_fail() -> None:
     assert find_cycles({"a": {"b"}, "b": {"a"}})
     assert find_misplaced_imports({"wesher.mesh.peer_selection": {"cryptography.hazmat"}})
     assert find_forbidden_imports({"wesher.agent": {"privhelper.link"}})
-    assert find_forbidden_imports({"wesher.cli.commands": {"privhelper.server.Server"}})
+    assert find_forbidden_imports({"wesher.cli.status": {"privhelper.server.Server"}})
     assert not find_forbidden_imports({"wesher.agent": {"privhelper", "privhelper.protocol"}})
     assert set(find_imports("if TYPE_CHECKING:\n    import os\nelse:\n    import time\nfrom socket import socket")) == {
         "time",

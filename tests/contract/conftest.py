@@ -15,7 +15,7 @@ import pytest
 
 from tests.contract.device_contract import PINNED
 from tests.lab.namespaces import ENV, Namespaces, inside
-from wesher.launcher.wireguard import wireguard_link
+from wesher.launcher.wireguard import link
 
 SET_UP = "mount -t tmpfs tmpfs /run; mkdir /run/wireguard; ip link set lo up"
 
@@ -38,8 +38,8 @@ class Machine:
             command, env=ENV, cwd="/", stdin=subprocess.DEVNULL, capture_output=True, timeout=30, check=False
         )
         assert done.returncode == 0, done.stderr.decode()
-        with wireguard_link.connect_uapi(interface) as uapi:
-            wireguard_link.read_userspace_device(uapi, PINNED)
+        with link.connect_uapi(interface) as uapi:
+            link.read_userspace_device(uapi, PINNED)
 
     def ip(self, *commands: str) -> None:
         """Run `ip` commands."""
@@ -53,7 +53,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
     try:
         with inside(namespaces):
             made = Machine(namespaces)
-            monkeypatch.setattr(wireguard_link, "UAPI_DIRECTORY", str(made.wireguard_directory))
+            monkeypatch.setattr(link, "UAPI_DIRECTORY", str(made.wireguard_directory))
             names = [name for _, name in socket.if_nameindex()]
             assert names == ["lo"], "this is not a separate network"
             yield made

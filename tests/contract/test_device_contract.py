@@ -27,7 +27,7 @@ from tests.contract.device_contract import (
 )
 from tests.contract.fakes import FakeDevice, public_half
 from tests.lab.keys import public_key_of
-from wesher.launcher.wireguard import wireguard_link
+from wesher.launcher.wireguard import link
 
 IDS = [check.__name__ for check in CLAIMS]
 INTERFACE = "wgcontract"
@@ -118,7 +118,7 @@ class UserspaceSubject:
     def _request(*lines: str) -> list[str]:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(10)
-            connection.connect(wireguard_link.locate_uapi_socket(INTERFACE))
+            connection.connect(link.locate_uapi_socket(INTERFACE))
             connection.sendall("\n".join([*lines, "", ""]).encode())
             answer = b""
             while not answer.endswith(b"\n\n"):
@@ -139,7 +139,7 @@ def make_userspace(machine: Machine) -> AbstractContextManager[Subject]:
     @contextmanager
     def make() -> Iterator[Subject]:
         machine.start_wireguard(INTERFACE)
-        with wireguard_link.connect_uapi(INTERFACE) as uapi:
+        with link.connect_uapi(INTERFACE) as uapi:
             device = UserspaceDevice(uapi, PINNED)
             device.reset(PRIVATE)
             assert {} == device.read()
@@ -166,7 +166,7 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(mac
     """Here another program uses the port. The error has a number."""
     machine.start_wireguard(INTERFACE)
     machine.ip(f"link set {INTERFACE} up")  # otherwise it does not listen yet
-    with wireguard_link.connect_uapi(INTERFACE) as uapi:
+    with link.connect_uapi(INTERFACE) as uapi:
         device = UserspaceDevice(uapi, PINNED)
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
             taken.bind(("0.0.0.0", PORT))
@@ -181,7 +181,7 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(mac
 def test_the_connection_is_readable_when_wireguard_go_ends(machine: Machine) -> None:
     """The helper waits for this. wireguard-go ends when its link is deleted."""
     machine.start_wireguard(INTERFACE)
-    with wireguard_link.connect_uapi(INTERFACE) as uapi:
+    with link.connect_uapi(INTERFACE) as uapi:
         device = UserspaceDevice(uapi, PINNED)
         device.reset(PRIVATE)
         machine.ip(f"link del {INTERFACE}")

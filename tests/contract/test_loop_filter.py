@@ -18,8 +18,8 @@ from privhelper.policy import own_address
 from tests.contract.conftest import Machine
 from tests.contract.device_contract import PINNED
 from tests.lab import bound
+from wesher.launcher.wireguard.link import open_rtnetlink
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
-from wesher.launcher.wireguard.wireguard_link import open_rtnetlink
 
 pytestmark = pytest.mark.root
 

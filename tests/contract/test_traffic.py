@@ -11,7 +11,7 @@ from privhelper.wireguard_userspace import UserspaceDevice
 from tests.contract.conftest import Machine
 from tests.contract.device_contract import PINNED, Device
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
-from wesher.launcher.wireguard import wireguard_link
+from wesher.launcher.wireguard import link
 
 pytestmark = pytest.mark.root
 
@@ -31,9 +31,9 @@ def test_packets_pass_through_wireguard_go(
     with ExitStack() as opened:
 
         def make(there: Machine, private_key: bytes) -> Device:
-            monkeypatch.setattr(wireguard_link, "UAPI_DIRECTORY", str(there.wireguard_directory))
+            monkeypatch.setattr(link, "UAPI_DIRECTORY", str(there.wireguard_directory))
             there.start_wireguard(INTERFACE)
-            uapi = opened.enter_context(wireguard_link.connect_uapi(INTERFACE))
+            uapi = opened.enter_context(link.connect_uapi(INTERFACE))
             device = UserspaceDevice(uapi, PINNED)
             device.reset(private_key)
             return device

@@ -49,7 +49,7 @@ TRY_CHANGES = """
 import os, sys
 from privhelper.host_networks import ADDRESS, IFA_LOCAL, IFLA_MTU, LINK, ROUTE, RTA_DST, RTA_OIF
 from privhelper.netlink import CREATE, attribute, u32
-from wesher.launcher.wireguard import wireguard_link
+from wesher.launcher.wireguard import link as wireguard_link
 def tried(act):
     try:
         act()

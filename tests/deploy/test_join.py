@@ -20,9 +20,9 @@ from tests.deploy.releases import SCRIPT, Way
 from tests.deploy.test_readme import NETWORKS, has_members, pings
 from tests.lab import Lab, until
 from tests.lab.owner import Owner, as_argument
-from wesher.cli.answers import AcceptedStatements
-from wesher.cli.control_client import locate_control_socket, post
-from wesher.invitation import TokenContact, decode_token, encode_token
+from wesher.control.answers import AcceptedStatements
+from wesher.control.client import locate_control_socket, post
+from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.wire.extensions import SignedStatement
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]

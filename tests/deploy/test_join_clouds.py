@@ -20,7 +20,7 @@ from tests.deploy.test_join import join
 from tests.deploy.test_readme import pings
 from tests.e2e.test_check_between import ONLY_ANSWERS
 from tests.lab import Cloud, Lab, Router, until
-from wesher.invitation import decode_token
+from wesher.joining.token import decode_token
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 

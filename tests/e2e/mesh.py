@@ -11,9 +11,9 @@ from typing import Any, TypeVar
 
 from tests.lab import Daemon, Node, until
 from wesher.bounded_json import to_json
-from wesher.cli.answers import NodeStatus
-from wesher.cli.control_client import Answer, get, locate_control_socket, post
-from wesher.user_messages import UserError
+from wesher.control.answers import NodeStatus
+from wesher.control.client import Answer, get, locate_control_socket, post
+from wesher.messages import UserError
 
 USERS = "61001:61002"
 AGENT_UID, HELPER_UID = 61001, 61002

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from tests.e2e.mesh import await_mesh, public_key, send, start, status
 from tests.lab import Daemon, Node, until
 from tests.lab.owner import Owner, as_argument
-from wesher.cli.answers import AcceptedStatements
+from wesher.control.answers import AcceptedStatements
 from wesher.wire.extensions import SignedStatement
 
 OWNER, OTHER_OWNER = Owner(), Owner(b"another owner has another key ..")

@@ -11,10 +11,11 @@ import sys
 from ipaddress import ip_address
 from random import Random
 
-from wesher.agent import clock, transport
-from wesher.agent.clock import monotonic
+from wesher.agent import transport
 from wesher.agent.transport import GossipTransport
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.host import clock
+from wesher.host.clock import monotonic
+from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity

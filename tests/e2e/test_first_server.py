@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.mesh import ask, start, states, status
 from tests.lab import Cloud, Lab, Router, until
-from wesher.cli.answers import InvitationData
+from wesher.control.answers import InvitationData
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

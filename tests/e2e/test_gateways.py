@@ -12,8 +12,8 @@ from tests.e2e.mesh import ask, managed_names, start, status
 from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.office import Office
-from wesher.cli.answers import MemberList
-from wesher.gateway_verdicts import VERDICTS_FILE
+from wesher.control.answers import MemberList
+from wesher.gateway.verdicts import VERDICTS_FILE
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -25,7 +25,7 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.lab import Daemon, Lab, Node, until
-from wesher.cli.answers import Keys
+from wesher.control.answers import Keys
 
 pytestmark = pytest.mark.root
 

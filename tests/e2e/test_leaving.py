@@ -31,7 +31,7 @@ from tests.e2e.mesh import (
 from tests.e2e.split import as_user, start_agent, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
-from wesher.cli.answers import MemberList
+from wesher.control.answers import MemberList
 
 pytestmark = pytest.mark.root
 

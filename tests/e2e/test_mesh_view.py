@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 SCRIPT = """
 import json, sys
 from wesher.bounded_json import to_json
-from wesher.check.mesh_view import view_mesh
-from wesher.launcher.privileges.credentials import Credentials
+from wesher.joining.mesh_view import view_mesh
+from wesher.host.users import Credentials
 from wesher.options import Contact
 uid, hosts, key, name, own_key = json.loads(sys.argv[1])
 contacts = [Contact(host, 7946) for host in hosts]

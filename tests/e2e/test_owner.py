@@ -26,7 +26,7 @@ from tests.e2e.owned_mesh import OWNED, OWNER, approve, key_of, problems, publis
 from tests.e2e.test_strangers import let_in
 from tests.lab import Lab, Node, until
 from tests.lab.owner import NET, as_argument
-from wesher.cli.answers import MemberList
+from wesher.control.answers import MemberList
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 
 pytestmark = pytest.mark.root

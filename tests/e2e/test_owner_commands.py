@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.mesh import ask, await_mesh, managed_names, public_key, start, status
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
-from wesher.cli.answers import Keys
+from wesher.control.answers import Keys
 
 pytestmark = pytest.mark.root
 

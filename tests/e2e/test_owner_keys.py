@@ -9,9 +9,9 @@ import pytest
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, ask, await_mesh, send, start, status
 from tests.e2e.owned_mesh import OWNED, OWNER, key_of, problems, publish, start_signed
 from tests.lab import Lab, Node, until
-from wesher.cli.answers import Key, Keys, NewKey, Rotation
-from wesher.cli.control_client import CommandError
+from wesher.control.answers import Key, Keys, NewKey, Rotation
 from wesher.faults import Fault
+from wesher.messages import CommandError
 from wesher.wire.extensions import SignedStatement
 
 pytestmark = pytest.mark.root

@@ -18,8 +18,8 @@ from tests.e2e.test_remedies import Machine
 from tests.lab import Lab, Node, until, wesher_command
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
-from wesher.cli.answers import MemberList
-from wesher.cli.control_client import CommandError
+from wesher.control.answers import MemberList
+from wesher.messages import CommandError
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner does not depend on the host's networks")]
 

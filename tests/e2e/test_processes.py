@@ -31,8 +31,8 @@ from tests.e2e.mesh import (
 from tests.e2e.split import as_user, helper_socket, start_helper, start_wireguard
 from tests.lab import Lab, Node, children, until
 from tests.lab.lab import wesher_command
-from wesher.launcher.processes.log_process import COMMAND
-from wesher.launcher.processes.running_helper import SETTINGS_DIRECTORY
+from wesher.host.running_helper import SETTINGS_DIRECTORY
+from wesher.launcher.log_process import COMMAND
 
 pytestmark = pytest.mark.root
 

@@ -12,7 +12,7 @@ from tests.e2e.layouts import Layout, Running
 from tests.e2e.mesh import KEY_FILE, USERS, managed_names, start, states, status
 from tests.lab import Lab, Node, until
 from tests.lab.lab import wesher_command
-from wesher.launcher.privileges import landlock
+from wesher.launcher.sandbox import landlock
 
 pytestmark = pytest.mark.root
 

@@ -14,7 +14,7 @@ from tests.e2e.mesh import await_mesh, start, start_mesh, states, status
 from tests.e2e.test_check_between import dropping, rules
 from tests.e2e.test_why import why
 from tests.lab import Lab, Node, Router, make_public, until
-from wesher.cli.health import MIN_MISSED_PINGS
+from wesher.diagnosis.health import MIN_MISSED_PINGS
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -21,7 +21,7 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.lab import Daemon, Lab, Node, until
-from wesher.invitation import decode_token
+from wesher.joining.token import decode_token
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.swim.members import MAX_VALID_TIME_S
 

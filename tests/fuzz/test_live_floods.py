@@ -16,9 +16,9 @@ from random import Random
 import pytest
 
 from tests.unit.wire.worst_inputs import PACKETS, STREAMS
-from wesher.agent.clock import monotonic
 from wesher.agent.transport import GossipTransport
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.host.clock import monotonic
+from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity

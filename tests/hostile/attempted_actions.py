@@ -19,7 +19,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from wesher.launcher.privileges.seccomp import resolve_syscall_number
+from wesher.launcher.sandbox.seccomp import resolve_syscall_number
 
 DONE = "done"
 KILLED = "killed"

@@ -15,10 +15,9 @@ import signal
 import sys
 
 from privhelper.sandbox import Sandbox, give_up
-from wesher.launcher.privileges import sandbox
-from wesher.launcher.privileges import seccomp_profiles as profiles
-from wesher.launcher.privileges.credentials import Credentials, set_resource_limits
-from wesher.launcher.privileges.landlock import Grants
+from wesher.host.users import Credentials, set_resource_limits
+from wesher.launcher.sandbox import prepare, profiles
+from wesher.launcher.sandbox.landlock import Grants
 
 NOBODY = Credentials(61003, 61003)
 DONE = 255
@@ -54,7 +53,7 @@ def outcome(call: list) -> str:
 
 profile = None if sys.argv[1] == "none" else getattr(profiles, f"{sys.argv[1]}_PROFILE")
 calls = json.load(sys.stdin)
-prepared = sandbox.prepare("available", profile or (), Grants())
+prepared = prepare.prepare("available", profile or (), Grants())
 if os.geteuid() == 0:
     NOBODY.assume()
 give_up()

@@ -17,9 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from wesher.launcher.privileges import seccomp
-from wesher.launcher.privileges import seccomp_profiles as profiles
-from wesher.launcher.privileges.seccomp import resolve_syscall_number
+from wesher.launcher.sandbox import profiles, seccomp
+from wesher.launcher.sandbox.seccomp import resolve_syscall_number
 
 pytestmark = pytest.mark.needs(seccomp.is_available(), "seccomp")
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, start, status
 from tests.lab import Lab, until
-from wesher.invitation import decode_token
+from wesher.joining.token import decode_token
 
 pytestmark = pytest.mark.root
 

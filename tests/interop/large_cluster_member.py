@@ -17,9 +17,9 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from wesher.agent.clock import monotonic, seconds_since_2020
 from wesher.agent.transport import GossipTransport
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig, push_pull_interval, retransmit_limit
 from wesher.swim.event import Event, MemberJoined
 from wesher.swim.io import Endpoint

@@ -22,9 +22,9 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from tests.lab.until import until
-from wesher.agent.clock import monotonic, seconds_since_2020
 from wesher.agent.transport import GossipTransport
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
 from wesher.swim.event import (
     Event,

@@ -9,8 +9,7 @@ import pytest
 
 from tests.interop.local_cluster import LocalCluster, at
 from tests.interop.our_peers import KEY, OTHER_KEY
-from wesher.check.endpoint_probe import EndpointProbe, EndpointResult, ProbeSettings, compute_packet_size
-from wesher.check.own_port import OwnPort
+from wesher.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings, compute_packet_size
 from wesher.swim.io import Endpoint
 
 pytestmark = pytest.mark.go

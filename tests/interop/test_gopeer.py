@@ -11,7 +11,7 @@ from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.go import QUICK, GoPeer, GoPeers, WesherMeta, decode
 from tests.interop.loopback import Loopback
 from tests.lab import until
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 from wesher.mesh.metadata import MAX_ANNOUNCED_KEYS, AddressClaim, MetaFormat, NodeMeta, encode
 
 pytestmark = pytest.mark.go

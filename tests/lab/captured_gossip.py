@@ -10,7 +10,7 @@ import sys
 from dataclasses import fields, is_dataclass
 from enum import IntEnum
 
-from wesher.launcher.files.key_file import read_key_file
+from wesher.launcher.keys import read_key_file
 from wesher.wire.errors import WireError
 from wesher.wire.keyring import Keyring
 from wesher.wire.messages import (

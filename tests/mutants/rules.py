@@ -78,10 +78,10 @@ SETS: Final = {
             "wesher.swim.rate_limit": ALL,
             "wesher.swim.stream_table": ALL,
             "wesher.swim.io": ("make_endpoint",),
-            "wesher.agent.packet_relay": ALL,
+            "wesher.agent.relay": ALL,
         },
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),
-        tests=("tests/unit/swim", "tests/unit/agent/test_packet_relay.py"),
+        tests=("tests/unit/swim", "tests/unit/agent/test_relay.py"),
         left_out=("tests/unit/swim/test_profiles.py",),
         excuses={
             "Members.sample: * > tries -> * >= tries": "at the threshold, both ways are right",
@@ -130,9 +130,9 @@ SETS: Final = {
         },
     ),
     "networks": Rules(
-        modules={"wesher.mesh.gateways": ALL, "wesher.mesh.announced_networks": ALL},
+        modules={"wesher.mesh.gateways": ALL, "wesher.mesh.advertised_subnets": ALL},
         enums=(),
-        tests=("tests/unit/mesh/test_gateways.py", "tests/unit/mesh/test_announced_networks.py"),
+        tests=("tests/unit/mesh/test_gateways.py", "tests/unit/mesh/test_advertised_subnets.py"),
         tables=True,
         excuses={"GatewayLiveness.__init__: True -> False": "before the first call of `update`, no suspicion waits"},
     ),
@@ -159,7 +159,7 @@ SETS: Final = {
             "tests/unit/privhelper/test_relays.py",
             "tests/unit/privhelper/test_closed_addresses.py",
             "tests/unit/privhelper/test_accepted_networks.py",
-            "tests/unit/launcher/test_overlay_check.py",
+            "tests/unit/launcher/wireguard/test_overlay_check.py",
         ),  # without test_against_a_model.py, because each rule should have a test that explains it
         tables=True,
         excuses={

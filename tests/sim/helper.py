@@ -21,7 +21,7 @@ from privhelper.tunnels import Lost, Tunnels
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeLink, Kernel, public_half
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay
-from wesher.agent.clock import EPOCH_2020
+from wesher.host.clock import EPOCH_2020
 
 LINGER: Final = 300.0
 """Seconds for which a listening helper keeps the tunnels after the agent has disconnected without BYE. It is the

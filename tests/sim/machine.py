@@ -34,16 +34,16 @@ from tests.sim.loop import VirtualLoop
 from tests.sim.network import KEY, PORT
 from tests.sim.sockets import LineEnd, Ports
 from tests.sim.underlay import START, TODAY, Underlay
+from wesher.agent.address.advertised import replace_announced_address
 from wesher.agent.agent import Agent
-from wesher.agent.announced_addr import replace_announced_address
-from wesher.agent.api.server import CommandRefused
-from wesher.agent.interfaces import InterfaceAddress
+from wesher.agent.config import AgentConfig
+from wesher.agent.leave import StopRequest
 from wesher.agent.process import _open_session_unless_stopped
-from wesher.agent.shutdown import StopRequest
-from wesher.agent.state.load import StartError, prepare_state, read_state
+from wesher.agent.state import StartError, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import SessionError
-from wesher.agent_config import AgentConfig
+from wesher.faults import CommandRefused
+from wesher.host.addresses import InterfaceAddress
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedState, parse_state, render_state
 from wesher.options import Contact, Route
@@ -57,7 +57,7 @@ FORGET_AFTER: Final = 72 * 3600.0
 
 
 class Disk:
-    """A machine's state file. It replaces `wesher.agent.state.file.StateFile`, and keeps the bytes in memory."""
+    """A machine's state file. It replaces `wesher.agent.state.StateFile`, and keeps the bytes in memory."""
 
     path = "/var/lib/wesher/wgoverlay.json"
 

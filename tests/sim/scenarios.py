@@ -33,8 +33,8 @@ from tests.sim.hostile_member import MAX_FAKES, Attacker
 from tests.sim.machine import Machine
 from tests.sim.underlay import TODAY
 from tests.sim.world.second_day import second_day
-from wesher.agent.key_rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
-from wesher.agent.statement_exchange import REQUEST_INTERVAL_S
+from wesher.agent.keys.rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
+from wesher.agent.keys.statements import REQUEST_INTERVAL_S
 from wesher.agent.tunnels.peer_sync import RETRY_INTERVAL_S
 from wesher.mesh.backoff import MAX_DELAY_S
 from wesher.mesh.own_address import INITIAL_MOVE_DELAY_S

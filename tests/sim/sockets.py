@@ -18,7 +18,7 @@ from privhelper.addressing import Address
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import SocketBuffer
 from tests.sim.underlay import Pipe, Underlay
-from wesher.agent.source_addr import IP_PKTINFO
+from wesher.host.addresses import IP_PKTINFO
 from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
 
 

@@ -13,8 +13,8 @@ from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC
 from tests.sim.virtual_system import virtual_system
-from wesher.agent import network_probe
-from wesher.agent.clock import monotonic
+from wesher.agent import subnets
+from wesher.host.clock import monotonic
 from wesher.options import Route
 
 OFFICE = ip_network("192.168.7.0/24")
@@ -35,7 +35,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Answers]:
         await asyncio.sleep(0.001 if is_there else 1)
         return is_there
 
-    monkeypatch.setattr(network_probe, "_is_answered", is_answered)
+    monkeypatch.setattr(subnets, "_is_answered", is_answered)
     with virtual_system():
         yield table
 

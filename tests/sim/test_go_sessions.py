@@ -14,7 +14,7 @@ from tests.sim import machine
 from tests.sim.cluster import Cluster
 from tests.sim.virtual_system import virtual_system
 from wesher.agent import local_node
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 from wesher.mesh.metadata import NodeMeta, encode
 
 

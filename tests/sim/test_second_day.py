@@ -14,7 +14,7 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.second_day import World
-from wesher.agent.outer_address import OuterAddress
+from wesher.agent.address.outer import OuterAddress
 from wesher.mesh.paths import Paths
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)

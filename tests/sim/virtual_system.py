@@ -19,9 +19,9 @@ from tests.sim.loop import LogLine, VirtualLoop
 from tests.sim.sockets import Ports
 from tests.sim.underlay import START
 from tests.sim.world.host import TUNNEL_INDEX
-from wesher.agent.clock import EPOCH_2020
-from wesher.agent.packet_relay import Index
+from wesher.agent.relay import Index
 from wesher.faults import Fault
+from wesher.host.clock import EPOCH_2020
 
 
 def _process() -> VirtualLoop:
@@ -113,6 +113,7 @@ class _ToProcess(logging.Handler):
             self._report(f"{process.time() - START:9.3f}      {process.name}: {level}: {text}")
 
 
+_PACKAGES: Final = ("wesher.agent.", "wesher.host.")
 _EVERYWHERE: Final = {
     "time": _Time,
     "secrets": _Secrets,
@@ -122,11 +123,11 @@ _EVERYWHERE: Final = {
     "send_into_tunnel": lambda to, own: _network().send_into_tunnel(to, own),
     "read_index": lambda _: TUNNEL_INDEX,
 }
-"""The replacements for these names in all modules of the agent, so that a new use cannot reach the real system."""
+"""The replacements for these names in all modules of _PACKAGES, so that a new use cannot reach the real system."""
 
 _IN_ONE_MODULE: Final = {
     "agent.RelayIndexFile": _RelayIndexFile,
-    "network_probe._read_verdict": lambda *_: Fault.ACCEPTED,
+    "subnets._read_verdict": lambda *_: Fault.ACCEPTED,
     "tunnels.first_packets.random": _Random,
     "tunnels.session.VERSION": "0",
     "tunnels.session.socket": _Socket,
@@ -140,7 +141,7 @@ def virtual_system(*, level: int = logging.WARNING, report: Callable[[str], None
     log = logging.getLogger("agent")
     handler, before, propagates = _ToProcess(report), log.level, log.propagate
     with ExitStack() as replaced:
-        for module in [module for name, module in sys.modules.items() if name.startswith("wesher.agent.")]:
+        for module in [module for name, module in sys.modules.items() if name.startswith(_PACKAGES)]:
             for name in _EVERYWHERE.keys() & vars(module).keys():
                 replaced.enter_context(patch.object(module, name, _EVERYWHERE[name]))
         for name, what in _IN_ONE_MODULE.items():

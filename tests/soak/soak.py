@@ -67,7 +67,7 @@ def _can_rotate(node: Node) -> bool:
 
 
 def _follows_addresses(node: Node) -> bool:
-    return find_spec("wesher.agent.announced_addr_choice") is not None
+    return find_spec("wesher.agent.address.choice") is not None
 
 
 ABILITIES: Final[dict[str, Callable[[Node], bool]]] = {

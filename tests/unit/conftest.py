@@ -12,6 +12,9 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab.namespaces import Namespaces, inside
+from tests.unit.command_line import ask_daemon, by_hand, directory, get_findings, helper, run
+
+__all__ = ["ask_daemon", "by_hand", "directory", "get_findings", "helper", "run"]
 
 
 @pytest.fixture(scope="package", autouse=True)

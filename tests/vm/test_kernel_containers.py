@@ -32,7 +32,7 @@ KEY = "/run/cluster.key"
 SOCKET = "/run/wesher-priv/wgoverlay.sock"
 ROOT = ("--rootfs", "--volume=/srv/job/checkout:/srv/job/checkout:ro")
 DELETE = """
-from wesher.launcher.wireguard import wireguard_link
+from wesher.launcher.wireguard import link as wireguard_link
 netlink = wireguard_link.open_rtnetlink()
 wireguard_link.delete_link(netlink, wireguard_link.find_link(netlink, "wgoverlay").index)
 """

@@ -33,8 +33,8 @@ from tests.contract.device_contract import (
     assert_has,
     check_device,
 )
-from wesher.launcher.wireguard import wireguard_link
-from wesher.launcher.wireguard.wireguard_link import is_unconfigured
+from wesher.launcher.wireguard import link
+from wesher.launcher.wireguard.link import is_unconfigured
 
 pytestmark = pytest.mark.vm
 
@@ -58,7 +58,7 @@ class KernelSubject:
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self._generic = wireguard_link.open_generic_netlink()
+        self._generic = link.open_generic_netlink()
         self.make_link()
         self.device = self.connect()
         self.device.reset(PRIVATE)
@@ -69,7 +69,7 @@ class KernelSubject:
 
     def connect(self) -> KernelDevice:
         """Return the device on the present link."""
-        family = wireguard_link.find_wireguard_family()
+        family = link.find_wireguard_family()
         assert family is not None
         return KernelDevice(self._generic, family, self.index(), PINNED, PUBLIC)
 

@@ -16,9 +16,9 @@ from privhelper.netlink import Netlink
 from privhelper.policy import Pinned
 from tests.contract.conftest import Machine
 from tests.contract.device_contract import PORT
-from wesher.launcher.wireguard import wireguard_link as links
+from wesher.launcher.wireguard import link as links
+from wesher.launcher.wireguard.link import WIREGUARD, is_unconfigured
 from wesher.launcher.wireguard.link_setup import create_kernel_link
-from wesher.launcher.wireguard.wireguard_link import WIREGUARD, is_unconfigured
 
 pytestmark = pytest.mark.vm
 

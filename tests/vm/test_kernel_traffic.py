@@ -13,7 +13,7 @@ from tests.contract.conftest import Machine
 from tests.contract.device_contract import PINNED, Device
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
-from wesher.launcher.wireguard import wireguard_link
+from wesher.launcher.wireguard import link
 
 pytestmark = pytest.mark.vm
 
@@ -33,8 +33,8 @@ def test_packets_pass_through_the_kernels_wireguard(families: str, machine: Mach
 
         def make(there: Machine, private_key: bytes) -> Device:
             there.ip(f"link add {INTERFACE} type wireguard")
-            generic = opened.enter_context(closing(wireguard_link.open_generic_netlink()))
-            family = wireguard_link.find_wireguard_family()
+            generic = opened.enter_context(closing(link.open_generic_netlink()))
+            family = link.find_wireguard_family()
             assert family is not None
             device = KernelDevice(generic, family, socket.if_nametoindex(INTERFACE), PINNED, public_key_of(private_key))
             device.reset(private_key)

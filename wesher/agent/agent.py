@@ -22,42 +22,43 @@ from typing import Any, Final
 
 from privhelper.protocol import Event
 from privhelper.service_manager import ServiceManager
-from wesher.agent.announced_addr import AddressAnnouncer, AddressGone
+from wesher.agent.address.advertised import AddressAnnouncer, AddressGone
+from wesher.agent.address.members import MemberAddresses
+from wesher.agent.address.outer import OuterAddress
 from wesher.agent.api.routes import ControlApi
 from wesher.agent.api.topology import TopologyQuery
-from wesher.agent.clock import monotonic, seconds_since_2020, wait_for_event
-from wesher.agent.clock_skew import ClockSkewMonitor, describe_lag, find_last_run
+from wesher.agent.config import AgentConfig
 from wesher.agent.discovery import MemberDiscovery
-from wesher.agent.events import EventHistory
-from wesher.agent.interfaces import InterfaceReader, read_index
-from wesher.agent.key_exchange import KeyExchange
-from wesher.agent.key_rotation import KeyRotation
-from wesher.agent.leave import LeaveCommand
+from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
+from wesher.agent.keys.exchange import KeyExchange
+from wesher.agent.keys.rotation import KeyRotation
+from wesher.agent.keys.statements import StatementExchange
+from wesher.agent.leave import LeaveCommand, StopRequest
 from wesher.agent.local_node import LocalNode, encode_own_metadata
-from wesher.agent.log_limit import LogRateLimit
-from wesher.agent.member_addresses import MemberAddresses
-from wesher.agent.member_log import MemberLog
-from wesher.agent.network_probe import NetworkProbe
-from wesher.agent.network_report import NetworkReport
-from wesher.agent.outer_address import OuterAddress
-from wesher.agent.packet_relay import PacketRelay
-from wesher.agent.reachability import ReachabilityMonitor, find_missing_public_peer, find_missing_relay
-from wesher.agent.shutdown import StopRequest
-from wesher.agent.state.file import StateFile
-from wesher.agent.state.relay_indexes import RelayIndexFile
-from wesher.agent.statement_exchange import StatementExchange
+from wesher.agent.problems import (
+    ClockSkewMonitor,
+    ReachabilityMonitor,
+    describe_lag,
+    find_last_run,
+    find_missing_public_peer,
+    find_missing_relay,
+)
+from wesher.agent.relay import PacketRelay
+from wesher.agent.relay_indexes import RelayIndexFile
+from wesher.agent.state import StateFile
+from wesher.agent.subnets import NetworkProbe, NetworkReport
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
+from wesher.agent.tunnels.gateways import NetworkGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal
-from wesher.agent.tunnels.handshakes import OwnHandshakes
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.helper_protocol import GetActivePeers
-from wesher.agent.tunnels.network_gateways import NetworkGateways
 from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.tunnels.reports import OwnHandshakes, TunnelReporter
 from wesher.agent.tunnels.session import HelperSession
-from wesher.agent.tunnels.tunnel_report import TunnelReporter
-from wesher.agent_config import AgentConfig
 from wesher.faults import Fault, read_fault
+from wesher.host.addresses import InterfaceReader, read_index
+from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden, is_same_node

@@ -16,13 +16,13 @@ from dataclasses import replace
 from typing import Final
 
 from privhelper.addressing import Address
-from wesher.agent.bind_addr import encode_address
-from wesher.agent.clock import monotonic, seconds_since_2020, wait_for_event
-from wesher.agent.state.file import StateFile
+from wesher.agent.state import StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.faults import Fault, list_names
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.host.bind_address import encode_address
+from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import (
@@ -114,8 +114,8 @@ class LocalNode:
         self._changed = asyncio.Event()
         self._format_timer: asyncio.TimerHandle | None = None
         self.fetch_key: Callable[[Endpoint], Awaitable[bool]] | None = None
-        """Asks a node that understands no key of this node for the newest one (key_exchange.py). Returns whether this
-        node has a new key then. None in a mesh without an owner."""
+        """Asks a node that understands no key of this node for the newest one (agent/keys/exchange.py). Returns whether
+        this node has a new key then. None in a mesh without an owner."""
         self._set_keys(keys, keys.open_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
 

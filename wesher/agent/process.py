@@ -1,4 +1,6 @@
-"""The agent's process, `python -I -m wesher.agent`. The launcher starts it without privileges.
+"""The agent's entry into its sandbox, with two threads: the main one, and a worker for the resolver and the disk.
+
+The agent's process, `python -I -m wesher.agent`. The launcher starts it without privileges.
 
 descriptors   0 /dev/null; 1 and 2 the log; 3 the connection to the helper; 4 the configuration, which is read and
               closed; 5 and 6 the bound UDP and TCP sockets of gossip; then perhaps the socket of `--metrics`; then the
@@ -12,29 +14,59 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import resource
 import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from typing import NoReturn
 
 from privhelper import log as logs
-from privhelper.sandbox import NoSandbox
+from privhelper.sandbox import NoSandbox, Sandbox, give_up
 from privhelper.service_manager import ServiceManager
-from wesher import user_messages
+from wesher import messages
+from wesher.agent.address.advertised import AddressGone, replace_announced_address
 from wesher.agent.agent import Agent
-from wesher.agent.announced_addr import AddressGone, replace_announced_address
 from wesher.agent.api.server import ControlServer
-from wesher.agent.interfaces import InterfaceReader
-from wesher.agent.sandbox import enter_sandbox
-from wesher.agent.shutdown import StopRequest
-from wesher.agent.state.file import StateFile
-from wesher.agent.state.load import StartError, prepare_state, read_state
+from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
+from wesher.agent.leave import StopRequest
+from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
-from wesher.agent_config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
 from wesher.faults import use_interface
+from wesher.host.addresses import InterfaceReader
 from wesher.mesh.saved_state import SavedState
+from wesher.wire.keyring import Keyring
+
+
+def enter_sandbox(config: AgentConfig) -> list[str]:
+    """Enter the sandbox, and return what to log about it. Raise NoSandbox or OSError if that fails. The running loop
+    gets one worker thread for all its blocking calls, because the sandbox forbids new threads."""
+    sandbox = Sandbox(**config.prepared_sandbox)
+    _warm_up()
+    if config.has_owner:
+        import_module("privhelper.signatures")
+    give_up()
+    remarks = [config.sandbox_remark, sandbox.restrict_files()]
+    worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")
+    # Start the thread now: after landlock, which it inherits, and before new threads are forbidden.
+    worker.submit(int).result()
+    asyncio.get_running_loop().set_default_executor(worker)
+    if sandbox.program is not None:
+        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+    remarks.append(sandbox.restrict_calls())
+    return [remark for remark in remarks if remark is not None]
+
+
+def _warm_up() -> None:
+    """Call the functions that load code or files at their first use, because the sandbox forbids that later."""
+    with suppress(OSError):  # without a hosts file, the name may be unknown
+        socket.getaddrinfo("localhost", None)  # loads NSS and Python's codec for names
+    "é".encode("idna")
+    Keyring([bytes(16)]).encrypt(b"", b"", bytes(12))  # loads OpenSSL
+
 
 log = logging.getLogger("agent")
 
@@ -60,7 +92,7 @@ async def _run_and_exit(config: AgentConfig) -> NoReturn:
     try:
         status = await _run(config)
     except (StartError, NoSandbox, SessionError) as error:
-        user_messages.error(str(error))
+        messages.error(str(error))
         status = 2 if isinstance(error, SessionError) and error.is_usage_error else 1
     except (HelperGone, AddressGone) as error:
         log.error("stopping: %s", error)

@@ -17,9 +17,9 @@ from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
-from wesher.agent.clock import monotonic, seconds_since_2020
-from wesher.agent.packet_relay import PacketRelay
-from wesher.agent.source_addr import IP_PKTINFO
+from wesher.agent.relay import PacketRelay
+from wesher.host.addresses import IP_PKTINFO
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.swim.event import Event, MemberJoined, PushPullFinished, ViewQueryFinished
 from wesher.swim.io import (
     ALL_ON_LINK,
@@ -51,7 +51,7 @@ _LINGER_TIMEOUT_S: Final = 10.0  # seconds in which a closed stream can send its
 _MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 """If all closed streams together have more unsent bytes, the oldest one is aborted. An attacker may never read them."""
 
-_PKTINFO_SIZE: Final = socket.CMSG_SPACE(20)  # for the address at which a datagram arrived (gossip_sockets.py)
+_PKTINFO_SIZE: Final = socket.CMSG_SPACE(20)  # for the address at which a datagram arrived (launcher/sockets.py)
 
 _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
 

@@ -1,4 +1,6 @@
-"""The command line. Each command is in a module of its own, which is imported only if the command is used.
+"""Move a cluster key from the arguments or the environment to a file in memory, so that other users cannot read it.
+
+The command line. Each command is in a module of its own, which is imported only if the command is used.
 
 `wesher` alone, or `wesher agent`, starts the daemon. Every option is also an environment variable. A wrong option is
 reported in one line, before any other process starts. Exit status: 0 success, 1 error, 2 wrong usage, 3 no daemon is
@@ -16,35 +18,84 @@ from typing import Final, NoReturn
 import click
 from click.shell_completion import CompletionItem
 
-from wesher import user_messages
-from wesher.options import unquote_variables
-from wesher.standard_fds import fill_standard_descriptors
-from wesher.user_messages import UserError
+from wesher import messages
+from wesher.messages import UserError, fill_standard_descriptors
+from wesher.options import parse_cluster_key, unquote_variables
 from wesher.version import VERSION
+
+
+def extract_cluster_key(
+    argv: Sequence[str], environment: Mapping[str, str]
+) -> tuple[str | None, list[str], dict[str, str]] | None:
+    """Return the cluster key from `argv` or `environment`, and both without it. Return None if there is nothing to
+    remove.
+
+    The command line has priority over the environment, as for all options. If it names a key file, a key in the
+    environment is removed and ignored. A key and a key file on one command line are left as they are, because the
+    parser refuses them. An empty variable counts as not set. An empty option is an error that the parser reports.
+    """
+    rest, key = [], None
+    remaining = iter(argv)
+    for argument in remaining:
+        if argument == "--cluster-key":
+            key = next(remaining, None)
+        elif argument.startswith("--cluster-key="):
+            key = argument.partition("=")[2]
+        else:
+            rest.append(argument)
+    clean = {name: value for name, value in environment.items() if name != "WESHER_CLUSTER_KEY"}
+    has_key_file = any(argument.partition("=")[0] == "--cluster-key-file" for argument in rest)
+    from_environment = None if has_key_file else environment.get("WESHER_CLUSTER_KEY") or None
+    if (key is None and len(clean) == len(environment)) or (key is not None and has_key_file):
+        return None
+    return from_environment if key is None else key, rest, clean
+
+
+def restart_without_key() -> None:
+    """If the arguments or the environment contain a cluster key, replace this process by a new start of the program.
+    The new start reads the key from a file in memory. Raises UsageError if the key is invalid.
+
+    Every user can read the arguments of a process, and root can read its environment.
+    """
+    hidden = extract_cluster_key(sys.argv[1:], os.environ)
+    if hidden is None:
+        return
+    key, argv, environment = hidden
+    if key is not None:
+        try:
+            parse_cluster_key(key)
+        except ValueError as error:
+            raise click.UsageError(f"--cluster-key: {error}") from None
+        fd = os.memfd_create("cluster-key", 0)
+        os.fchmod(fd, 0o600)
+        os.write(fd, key.encode("utf-8", "surrogateescape"))
+        argv = [*argv, f"--cluster-key-file=/proc/self/fd/{fd}"]
+    os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
+
 
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 
 _MODULES: Final = {
-    "agent": "daemon_command",
-    "approve": "owner_commands",
-    "check": "check_command",
-    "events": "events_command",
-    "forget": "commands",
-    "gateway": "gateway_command",
-    "graph": "graph_command",
-    "guest": "guest_command",
-    "invite": "invite_command",
-    "join": "join_command",
-    "key": "key_commands",
-    "leave": "commands",
-    "members": "commands",
-    "ping": "why_command",
-    "revoke": "owner_commands",
-    "service": "service_command",
-    "status": "commands",
-    "why": "why_command",
-    "wireguard-go": "daemon_command",
+    "agent": "run",
+    "approve": "owner",
+    "check": "check",
+    "events": "events",
+    "forget": "status",
+    "gateway": "gateway",
+    "graph": "graph.command",
+    "guest": "guest",
+    "invite": "invite",
+    "join": "join",
+    "key": "key",
+    "leave": "status",
+    "members": "status",
+    "ping": "why",
+    "revoke": "owner",
+    "service": "service",
+    "status": "status",
+    "why": "why",
+    "wireguard-go": "run",
 }
 """The module of wesher.cli that has the command."""
 
@@ -122,7 +173,7 @@ def main() -> NoReturn:
         _fail(str(error), 2)
     try:
         if _get_command_name(sys.argv[1:]) in _COMMANDS_WITH_CLUSTER_KEY:
-            import_module("wesher.cli.hidden_key").restart_without_key()
+            restart_without_key()
         cli.main(prog_name="wesher", standalone_mode=False)
     except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
         click.echo(error.format_message(), err=True)
@@ -174,5 +225,5 @@ def _add_help_hint(error: click.UsageError) -> str:
 
 def _fail(text: str, code: int) -> NoReturn:
     plain = "".join(character if character.isprintable() else " " for character in text)
-    user_messages.error(plain)
+    messages.error(plain)
     sys.exit(code)

@@ -13,7 +13,7 @@ from privhelper.addressing import Network
 from wesher.gateway.rules import TABLE, get_family
 from wesher.gateway.ruleset import Chains, Packet, is_dropped, parse_iptables, parse_nft
 from wesher.gateway.system import VERSIONS, run_nft
-from wesher.launcher.processes.spawn import run_program
+from wesher.host.programs import run_program
 
 _IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
 _IPTABLES_TABLES: Final = {"filter": "", "mangle": " -t mangle", "security": " -t security"}

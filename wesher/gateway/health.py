@@ -9,9 +9,9 @@ from privhelper.addressing import Network
 from wesher.faults import Fault
 from wesher.gateway.blockers import Flow, find_blockers
 from wesher.gateway.exits import Exit, Exits, read_exits
+from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import is_forwarding, is_kubernetes_node
-from wesher.guests import GUESTS_INTERFACE
 
 
 def list_subnets(plan: Forwarding) -> list[tuple[str, Network]]:

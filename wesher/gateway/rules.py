@@ -20,7 +20,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
-from wesher.guests import GUESTS_INTERFACE, Guest
+from wesher.gateway.guests import GUESTS_INTERFACE, Guest
 
 TABLE: Final = "wesher"
 

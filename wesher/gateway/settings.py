@@ -12,15 +12,14 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from wesher.check.stopped_service import has_systemd
-from wesher.check.unit import read_variables
+from wesher.gateway.guests import GUESTS_FILE, read_guests, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
-from wesher.guests import GUESTS_FILE, read_guests, read_port
-from wesher.launcher.processes.running_helper import find_helper
-from wesher.launcher.processes.spawn import run_program
+from wesher.host.programs import run_program
+from wesher.host.running_helper import find_helper
+from wesher.host.systemd import has_systemd, read_variables
+from wesher.messages import UserError
 from wesher.options import OPTIONS_BY_NAME, Route, parse_interface
-from wesher.user_messages import UserError
 
 SETTINGS_FILE: Final = "/etc/default/wesher"
 

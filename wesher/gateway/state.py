@@ -2,7 +2,7 @@
 
 plan.json   what the latest run was asked to forward, which the watcher maintains
 ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
-verdicts    see gateway_verdicts.py
+verdicts    see gateway/verdicts.py
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from contextlib import contextmanager, suppress
 from ipaddress import ip_address, ip_network
 from typing import Final
 
+from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
-from wesher.gateway_verdicts import GATEWAY_DIR
-from wesher.guests import Guest
-from wesher.launcher.processes.spawn import umask
-from wesher.user_messages import UserError
+from wesher.gateway.verdicts import GATEWAY_DIR
+from wesher.host.files import umask
+from wesher.messages import UserError
 
 PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
 

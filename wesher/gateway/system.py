@@ -18,14 +18,14 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Network
-from wesher import user_messages
+from wesher import messages
 from wesher.gateway import state
 from wesher.gateway.exits import Exits, read_uplinks
+from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import TABLE, Forwarding, build_table, get_family, remove_table
-from wesher.gateway_verdicts import GATEWAY_DIR
-from wesher.guests import GUESTS_INTERFACE
-from wesher.launcher.processes.spawn import run_program
-from wesher.user_messages import UserError
+from wesher.gateway.verdicts import GATEWAY_DIR
+from wesher.host.programs import run_program
+from wesher.messages import UserError
 
 VERSIONS: Final = (4, 6)
 
@@ -47,7 +47,7 @@ class Tables:
         if commands == former_commands:
             if listing and listing == _list_table(version):
                 return
-            user_messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
+            messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
         run_nft("-f", "-", commands=commands)
         self._loaded[version] = commands, _list_table(version)
 

@@ -13,14 +13,14 @@ from typing import Final, NamedTuple
 
 from privhelper.host_networks import GROUPS
 from privhelper.netlink import connect
-from wesher import user_messages
+from wesher import messages
 from wesher.faults import Fault
 from wesher.gateway import state
 from wesher.gateway.health import judge, list_subnets, read_plan_exits
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import Tables, forward, has_tables
-from wesher.gateway_verdicts import VERDICTS_FILE, format_verdicts
-from wesher.user_messages import UserError
+from wesher.gateway.verdicts import VERDICTS_FILE, format_verdicts
+from wesher.messages import UserError
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
 _MAX_PAUSE_S: Final = 5.0  # iptables-legacy announces no changes
@@ -60,7 +60,7 @@ def watch() -> None:
             warnings = [str(error)]
         for warning in warnings:
             if warning not in shown:
-                user_messages.warn(warning)
+                messages.warn(warning)
         shown = set(warnings)
 
 

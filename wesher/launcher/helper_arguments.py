@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from privhelper.log import printable
 from privhelper.policy import Pinned
-from wesher import user_messages
+from wesher import messages
 from wesher.options import (
     HELPER_OPTIONS,
     LOG_OPTIONS,
@@ -82,7 +82,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
     unknown = find_unknown_variables(environment)
     if unknown:
         names = printable(", ".join(unknown))
-        user_messages.warn(f"unknown environment variables are ignored: {names}")
+        messages.warn(f"unknown environment variables are ignored: {names}")
     return HelperArguments(
         pinned=pinned,
         wireguard_mode=given["wireguard"],
@@ -100,7 +100,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> Any:
         """Print only one line, unlike argparse, and exit with status 2."""
-        user_messages.error(printable(message))
+        messages.error(printable(message))
         sys.exit(2)
 
 

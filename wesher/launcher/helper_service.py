@@ -16,20 +16,20 @@ from typing import NoReturn
 
 from privhelper import log as logs
 from privhelper.sandbox import NET_ADMIN, NoSandbox, take_no_descriptors
-from wesher import user_messages
+from wesher import messages
 from wesher.faults import Fault, use_interface
-from wesher.launcher.files.hosts_file import open_hosts_file_or_warn
-from wesher.launcher.files.node_key import NodeKeys, open_node_keys
+from wesher.host.files import umask
+from wesher.host.users import CHOWN, SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
+from wesher.launcher import helper_process, sockets, spawn
+from wesher.launcher.directories import open_hosts_file_or_warn
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
+from wesher.launcher.keys import NodeKeys, open_node_keys
 from wesher.launcher.preflight import Preflight, make_no_wireguard_error, make_start_error
-from wesher.launcher.privileges import sandbox
-from wesher.launcher.privileges.credentials import CHOWN, SETUID, Credentials, has_capability
-from wesher.launcher.privileges.users import BadUsers, resolve_helper_service_users
-from wesher.launcher.processes import helper_process, inherited_fds, signals
-from wesher.launcher.processes.spawn import LaunchError, umask
-from wesher.launcher.wireguard import wireguard_link as links
+from wesher.launcher.sandbox import prepare
+from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard import link as links
+from wesher.messages import fill_standard_descriptors
 from wesher.options import unquote_variables
-from wesher.standard_fds import fill_standard_descriptors
 
 log = logging.getLogger("helper")
 
@@ -40,22 +40,22 @@ def main() -> NoReturn:
     try:
         launch_helper(arguments)
     except LaunchError as error:
-        user_messages.error(str(error))
+        messages.error(str(error))
     except (OSError, NoSandbox) as error:
-        user_messages.error(str(make_start_error(error, arguments.pinned.wireguard_port)))
+        messages.error(str(make_start_error(error, arguments.pinned.wireguard_port)))
     sys.exit(1)
 
 
 def launch_helper(arguments: HelperArguments) -> NoReturn:
     """Check this host, open the socket for agents, and make the link. On success, this process becomes the helper.
     Raises LaunchError, NoSandbox, OSError."""
-    signals.restore_default_sigint()
+    spawn.restore_default_sigint()
     fill_standard_descriptors()
     logs.configure(arguments.log_level, arguments.log_format)
     use_interface(arguments.pinned.interface)
     if not has_capability(NET_ADMIN):
         raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
-    sandbox.check_kernel_support(arguments.sandbox)
+    prepare.check_kernel_support(arguments.sandbox)
     agent, user = _resolve_users(arguments)
     listener, hosts = _take_inherited_fds()
     if listener is None:
@@ -74,8 +74,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
         if hosts is None and pinned.etc_hosts:
-            hosts = inherited_fds.take_hosts_file_from_stdin(pinned.hosts_file) or open_hosts_file_or_warn(pinned)
-        signals.block_signals()  # from here on, a signal must not end the process and leave the link behind
+            hosts = sockets.take_hosts_file_from_stdin(pinned.hosts_file) or open_hosts_file_or_warn(pinned)
+        spawn.block_signals()  # from here on, a signal must not end the process and leave the link behind
     if wireguard is None:
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - this import takes longest, and not all starts need it
 
@@ -155,7 +155,7 @@ def _resolve_users(arguments: HelperArguments) -> tuple[Credentials, Credentials
 def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
     """Return the listening socket and the hosts file if the service manager has opened them. Raises LaunchError."""
     listener, hosts = None, None
-    for name, fd in inherited_fds.take_listen_fds(os.environ, os.getpid()):
+    for name, fd in sockets.take_listen_fds(os.environ, os.getpid()):
         if name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
             hosts = fd
             continue

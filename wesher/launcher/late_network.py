@@ -11,10 +11,10 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from wesher import user_messages
-from wesher.agent.bind_addr import BindAddress
-from wesher.agent.source_addr import is_of_this_host
-from wesher.launcher.processes.spawn import LaunchError
+from wesher import messages
+from wesher.host.addresses import is_of_this_host
+from wesher.host.bind_address import BindAddress
+from wesher.launcher.spawn import LaunchError
 
 ADDRESS_TIMEOUT_S: Final = 30.0
 """Long enough for DHCP and Wi-Fi. An offline host's boot takes this much longer to finish."""
@@ -32,7 +32,7 @@ def wait_for_address(choose: Callable[[], BindAddress]) -> BindAddress:
             if time.monotonic() >= deadline:
                 raise
             if not is_reported:
-                user_messages.warn(f"waiting up to {ADDRESS_TIMEOUT_S:.0f} s for the network: {error}")
+                messages.warn(f"waiting up to {ADDRESS_TIMEOUT_S:.0f} s for the network: {error}")
                 is_reported = True
         time.sleep(_POLL_INTERVAL_S)
 

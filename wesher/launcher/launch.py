@@ -1,7 +1,7 @@
 """The launcher: it runs as root, prepares everything, starts the other processes, and becomes the helper.
 
     process         user          descriptors from 3 on
-    log process     helper's      a pipe that it only holds open (parent_death.py)
+    log process     helper's      a pipe that it only holds open (launcher/spawn.py)
     wireguard-go    helper's      the TUN link, the UAPI listener; not started if the kernel's WireGuard is used
     agent           agent's       the connection to the helper, its configuration, its sockets, its sandbox
     helper          helper's      its configuration, which lists the others
@@ -29,30 +29,31 @@ from typing import Final, NoReturn
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, take_no_descriptors
 from privhelper.service_manager import ServiceManager
-from wesher import user_messages
-from wesher.agent_config import HELPER_FD, AgentConfig
-from wesher.launcher.files.directories import act_as, check_reachable, hand_over_runtime, hand_over_state
-from wesher.launcher.files.hosts_file import open_hosts_file_or_warn
-from wesher.launcher.files.node_key import open_node_keys
+from wesher import messages
+from wesher.agent.config import HELPER_FD, AgentConfig
+from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.users import SETUID, BadUsers, Credentials, act_as, has_capability, resolve_users, set_resource_limits
+from wesher.launcher import helper_process
+from wesher.launcher.directories import check_reachable, hand_over_runtime, hand_over_state, open_hosts_file_or_warn
+from wesher.launcher.helper_process import build_main_environment, exec_python_module
+from wesher.launcher.keys import open_node_keys
+from wesher.launcher.log_process import start_log_process
 from wesher.launcher.preflight import ENDING_TIMEOUT_S, Preflight, make_start_error, try_kernel_wireguard
-from wesher.launcher.privileges import agent_sandbox, parent_death, sandbox
-from wesher.launcher.privileges.credentials import SETUID, Credentials, has_capability, set_resource_limits
-from wesher.launcher.privileges.users import BadUsers, resolve_users
-from wesher.launcher.processes import helper_process, signals
-from wesher.launcher.processes.helper_process import build_main_environment, exec_python_module
-from wesher.launcher.processes.log_process import start_log_process
-from wesher.launcher.processes.spawn import (
-    BASE_ENVIRONMENT,
+from wesher.launcher.sandbox import agent, prepare
+from wesher.launcher.sockets import restore_sockets, store_sockets
+from wesher.launcher.spawn import (
     LaunchError,
+    block_signals,
     install_fds,
+    kill_when_pipe_closes,
     open_dev_null,
     reopen_for_append,
+    restore_default_sigint,
     spawn,
 )
-from wesher.launcher.sockets import fd_store
 from wesher.launcher.wireguard import wireguard_go
+from wesher.messages import fill_standard_descriptors
 from wesher.options import SANDBOX_OFF
-from wesher.standard_fds import fill_standard_descriptors
 
 AGENT_MODULE: Final = "wesher.agent"
 
@@ -86,13 +87,13 @@ def launch(plan: LaunchPlan) -> NoReturn:
     node_keys = open_node_keys(plan.pinned, plan.key_dir, plan.helper_user)
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     output = start_log_process(plan.helper_user, config.sandbox, kill_pipe_reader)
-    signals.block_signals()  # from here on, a signal must not end the process and leave the link behind
+    block_signals()  # from here on, a signal must not end the process and leave the link behind
     try:
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         take_no_descriptors(helpers_end)
         # The agent starts first, because its imports take longest. It waits for the helper, and ends with this process.
         children = [_start_agent(plan, agents_end.fileno(), output, sockets)]
-        parent_death.kill_when_pipe_closes(kill_pipe_reader, children[0])
+        kill_when_pipe_closes(kill_pipe_reader, children[0])
         agents_end.close()
         uapi = None
         if not in_kernel:
@@ -147,7 +148,7 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     except OSError as error:
         raise _make_no_helper_error(helper_socket, error) from None
     connection.detach()
-    signals.block_signals()
+    block_signals()
     exec_python_module(AGENT_MODULE, environment)
 
 
@@ -157,7 +158,7 @@ def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoRetu
     if not has_capability(NET_ADMIN):
         raise LaunchError("wireguard-go needs CAP_NET_ADMIN to make its interface; start it as root")
     try:
-        sandbox.check_kernel_support(sandbox_mode)
+        prepare.check_kernel_support(sandbox_mode)
         user = resolve_users(users)[1] if has_capability(SETUID) else Credentials(os.getuid(), os.getgid())
         wireguard_go.exec_wireguard_go(interface, user, sandbox_mode)
     except (BadUsers, NoSandbox) as error:
@@ -181,7 +182,7 @@ def _make_no_helper_error(path: str, error: OSError) -> LaunchError:
 
 
 def _reset_process_state() -> None:
-    signals.restore_default_sigint()
+    restore_default_sigint()
     fill_standard_descriptors()
     os.umask(0o022)
     os.chdir("/")
@@ -191,7 +192,7 @@ def _prepare(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
     _reset_process_state()
     check_reachable(sys.executable, users)
     try:
-        sandbox.check_kernel_support(plan.agent_config.sandbox)
+        prepare.check_kernel_support(plan.agent_config.sandbox)
     except NoSandbox as error:
         raise LaunchError(str(error)) from None
 
@@ -208,7 +209,7 @@ def _run_preflight(plan: LaunchPlan) -> bool:
             wireguard_go.find_program()
         preflight.check_port(ENDING_TIMEOUT_S)
     if warning is not None:
-        user_messages.warn(warning)
+        messages.warn(warning)
     return in_kernel
 
 
@@ -224,21 +225,21 @@ def _open_socket_fds(plan: LaunchPlan) -> list[int]:
     """Return descriptors of the agent's sockets. The service manager also keeps the sockets for the agent's next start.
     Raises LaunchError."""
     manager = ServiceManager(os.environ)
-    restored = fd_store.restore_sockets(os.environ, manager)
+    restored = restore_sockets(os.environ, manager)
     with act_as(plan.agent_user):  # a firewall may filter packets by the owner of their socket
         sockets = plan.open_sockets(restored)
-    fd_store.store_sockets(sockets, manager)
+    store_sockets(sockets, manager)
     return [opened.detach() for opened in sockets]
 
 
 def _prepare_agent_fds(plan: LaunchPlan, sockets: Sequence[int]) -> list[int]:
     """Return the descriptors that the agent gets: its configuration, `sockets`, its sandbox. Raises LaunchError."""
     try:
-        prepared = agent_sandbox.prepare(plan.agent_config)
+        prepared = agent.prepare(plan.agent_config)
     except NoSandbox as error:
         raise LaunchError(str(error)) from None
-    config = agent_sandbox.with_sandbox(plan.agent_config, prepared, len(sockets))
-    return [sandbox.make_memfd("wesher-agent", config.to_json()), *sockets, *prepared.list_fds()]
+    config = agent.with_sandbox(plan.agent_config, prepared, len(sockets))
+    return [prepare.make_memfd("wesher-agent", config.to_json()), *sockets, *prepared.list_fds()]
 
 
 def _limit_agent_resources(plan: LaunchPlan) -> None:
@@ -252,14 +253,14 @@ def _start_agent(plan: LaunchPlan, socket_fd: int, output: int, sockets: Sequenc
 
     def before_exec() -> None:
         os.setsid()
-        signals.block_signals()
+        block_signals()
         plan.agent_user.assume()
         _limit_agent_resources(plan)
 
     # If the operator stops the terminal with Ctrl-S, the agent must lose log lines, but still send acks. So its writes
     # must not block. The pipe is opened again, because O_NONBLOCK must not apply to the other processes.
     out, err = reopen_for_append(output, os.O_NONBLOCK), reopen_for_append(output, os.O_NONBLOCK)
-    environment = BASE_ENVIRONMENT | user_messages.get_journal_environment(err)
+    environment = BASE_ENVIRONMENT | messages.get_journal_environment(err)
     command = [sys.executable, "-I", "-m", AGENT_MODULE]
     pid = spawn(command, environment, [open_dev_null(), out, err, socket_fd, *agent_fds], before_exec)
     for fd in agent_fds:

@@ -16,20 +16,17 @@ from typing import Any, Final
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
 from privhelper.service_manager import ServiceManager
-from wesher import user_messages
-from wesher.agent.bind_addr import BindAddress, NoAddress, select_bind_address
-from wesher.agent.interfaces import InterfaceReader, find_guest_interfaces
-from wesher.agent.source_addr import find_default_route_sources
-from wesher.agent_config import AgentConfig
-from wesher.control_socket import connect_control_socket
-from wesher.launcher.files.key_file import read_key_file
+from wesher import messages
+from wesher.agent.config import AgentConfig
+from wesher.control.socket import connect_control_socket
+from wesher.host.addresses import InterfaceReader, find_default_route_sources, find_guest_interfaces
+from wesher.host.bind_address import BindAddress, NoAddress, select_bind_address
+from wesher.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_agent_user, resolve_users
+from wesher.launcher.keys import read_key_file
 from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
-from wesher.launcher.privileges.credentials import SETUID, Credentials, has_capability
-from wesher.launcher.privileges.users import BadUsers, resolve_agent_user, resolve_users
-from wesher.launcher.processes.spawn import LaunchError
-from wesher.launcher.sockets.gossip_sockets import open_gossip_sockets
-from wesher.launcher.sockets.metrics_socket import is_for_overlay, open_with_metrics
+from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
+from wesher.launcher.spawn import LaunchError
 from wesher.options import (
     KEY_DIR_OPTION,
     NODE_NAME_OPTION,
@@ -59,12 +56,12 @@ def make_plan(
     """Return the plan for a start. `values` are all options, parsed. `explicit_names` are the options that were set at
     all, `command_line_names` those on the command line. Raises OptionConflict, LaunchError, BadKeyFile."""
     for remark in list_environment_warnings(values, command_line_names):
-        user_messages.warn(remark)
+        messages.warn(remark)
     check_option_conflicts(values, command_line_names)
     is_service = is_split_layout(values) and "NOTIFY_SOCKET" in os.environ
     bound, no_address_error = _await_bind_address(values) if is_service else (choose_bind_address(values), "")
     pinned = pin_options(values, bound)
-    key = read_given_key(values, user_messages.warn)
+    key = read_given_key(values, messages.warn)
     agent, helper = choose_users(values, command_line_names)
     path = locate_control_socket(values)
     if is_daemon_running(path):

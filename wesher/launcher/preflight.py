@@ -18,10 +18,10 @@ from privhelper.host_networks import ALIAS, UNICAST, read_networks, surroundings
 from privhelper.policy import Pinned
 from privhelper.sandbox import NoSandbox
 from wesher.faults import Fault
-from wesher.launcher.processes.spawn import LaunchError
+from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import overlay_check, wireguard_go
-from wesher.launcher.wireguard import wireguard_link as links
-from wesher.launcher.wireguard.stale_go_link import is_stale_go_link
+from wesher.launcher.wireguard.link import is_stale_go_link
 
 _MODULES: Final = "/lib/modules"
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from privhelper.policy import AcceptedNetwork, is_named
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 
 SUSPICION_DELAY_S: Final = 1.0
 """Seconds until a suspicion against a gateway counts, and until its end counts. A live member refutes a suspicion in

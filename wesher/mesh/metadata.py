@@ -19,10 +19,10 @@ ignores a peer with the other form. This module reads both forms, and writes the
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it announces another
                         one, because a cloud or a router translates addresses, or because the node is hidden
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
-    kind 5              the networks behind the node (announced_networks.py)
+    kind 5              the networks behind the node (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
-Bit 0 of the flags means that the node relays packets between hidden members (agent/packet_relay.py). Bit 1 means that
+Bit 0 of the flags means that the node relays packets between hidden members (agent/relay.py). Bit 1 means that
 the node makes tunnels only to some members (--peers).
 
 The fingerprints are of the cluster keys on the node's disk, the primary key first. They show an operator who changes
@@ -48,7 +48,7 @@ from ipaddress import IPv4Address, IPv6Address
 
 from privhelper.addressing import MAX_ATTEMPT
 from wesher.mesh import gob
-from wesher.mesh.announced_networks import AnnouncedNetwork, decode_networks, encode_networks
+from wesher.mesh.advertised_subnets import AnnouncedNetwork, decode_networks, encode_networks
 from wesher.mesh.gob import GobError, GobValue
 from wesher.wire.limits import SIGNATURE_SIZE
 

@@ -46,6 +46,9 @@ HANDSHAKE_REQUEST: Final = HandshakeRequest()
 MAX_KEY_REQUEST_BYTES: Final = 1024
 """The longest key request that a closed key decrypts. The longest certificate makes one of 300 bytes."""
 
+CALLBACK_TIMEOUT_S: Final = 2.0
+"""How long to wait for an AddressRequest's answer. A member needs up to 1.2 s to give up on calling back."""
+
 REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, KeyRequest: 1.0, AddressRequest: 1.5}
 """Seconds for which an answer waits for the report. The helper needs some hundredths of a second. For a tunnel report
 and an address report, the agent also opens a connection."""

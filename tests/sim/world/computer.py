@@ -15,9 +15,9 @@ from tests.sim.machine import Machine
 from tests.sim.network import KEY
 from tests.sim.world.host import Host, Sockets
 from tests.sim.world.wireguard import WireGuard
-from wesher.agent.bind_addr import select_bind_address
-from wesher.agent.interfaces import InterfaceAddress
-from wesher.agent_config import AgentConfig
+from wesher.agent.config import AgentConfig
+from wesher.host.addresses import InterfaceAddress
+from wesher.host.bind_address import select_bind_address
 from wesher.mesh.saved_state import SavedNode, SavedState
 from wesher.options import Contact
 

@@ -17,8 +17,7 @@ from tests.sim.loop import VirtualLoop
 from tests.sim.network import PORT
 from tests.sim.sockets import Ports, UdpSocket, address
 from tests.sim.world.internet import Conntrack, Internet, Packet, Site
-from wesher.agent.interfaces import InterfaceAddress
-from wesher.agent.source_addr import IP_PKTINFO
+from wesher.host.addresses import IP_PKTINFO, InterfaceAddress
 from wesher.options import DISCARD_PORT
 from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded, StreamInput
 

@@ -20,7 +20,7 @@ from privhelper.protocol import LEARNED, Peer, PeerStatus
 from tests.contract.fakes import FakeDevice, Kernel
 from tests.sim.world.host import TUNNEL_INDEX, Host
 from tests.sim.world.internet import Packet
-from wesher.agent.clock import EPOCH_2020
+from wesher.host.clock import EPOCH_2020
 from wesher.swim.io import Endpoint
 
 REKEY_AFTER_TIME_S: Final = 120.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from wesher.agent.clock_skew import MAX_NAMES, SKEW_EXPIRY_S, ClockSkewMonitor, describe_lag
+from wesher.agent.problems import MAX_NAMES, SKEW_EXPIRY_S, ClockSkewMonitor, describe_lag
 
 
 def test_without_ignored_members_there_is_no_problem() -> None:

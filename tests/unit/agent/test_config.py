@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wesher.agent_config import AgentConfig
+from wesher.agent.config import AgentConfig
 from wesher.options import (
     DAEMON_OPTIONS,
     Contact,

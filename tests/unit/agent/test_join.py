@@ -13,9 +13,8 @@ import pytest
 
 from tests.lab import bound
 from tests.unit.swim.virtual_network import START, endpoint, make_node
-from wesher.agent.discovery import MemberDiscovery
-from wesher.agent.join import MAX_CONCURRENT_CONTACTS, ClusterJoin, _find_contact_fault
-from wesher.agent.member_addresses import MemberAddresses
+from wesher.agent.address.members import MemberAddresses
+from wesher.agent.discovery import MAX_CONCURRENT_CONTACTS, ClusterJoin, MemberDiscovery, _find_contact_fault
 from wesher.mesh.backoff import Backoff
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
@@ -130,7 +129,7 @@ def test_a_node_that_another_one_has_joined_still_looks_for_its_contacts(caplog)
 
 @pytest.mark.parametrize("is_approved", [True, False])
 def test_a_node_that_waits_for_its_owner_does_not_log_each_attempt(is_approved, caplog):
-    """It has answers, but the members ignore it. statement_exchange.py has logged the reason."""
+    """It has answers, but the members ignore it. agent/keys/statements.py has logged the reason."""
 
     async def run() -> None:
         dialler = Dialler([endpoint(2)], is_approved=is_approved)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wesher.agent.log_limit import MAX_REMEMBERED_WARNINGS, MAX_WARNINGS_PER_MINUTE, LogRateLimit
+from wesher.agent.events import MAX_REMEMBERED_WARNINGS, MAX_WARNINGS_PER_MINUTE, LogRateLimit
 
 
 def test_each_warning_is_logged_once() -> None:

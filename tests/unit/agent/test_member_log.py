@@ -9,9 +9,8 @@ import logging
 import pytest
 
 from tests.unit.mesh.members import member
-from wesher.agent import member_log
-from wesher.agent.events import EventHistory
-from wesher.agent.member_log import MAX_LINES_PER_MINUTE, MAX_REMEMBERED_FAILURES, MemberLog
+from wesher.agent import events as member_log
+from wesher.agent.events import MAX_LINES_PER_MINUTE, MAX_REMEMBERED_FAILURES, EventHistory, MemberLog
 from wesher.swim.event import Event, MemberForgotten, MemberGone, MemberJoined
 from wesher.wire.messages import NodeState
 

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from tests.unit.swim.virtual_network import endpoint
-from wesher.agent.reachability import (
+from wesher.agent.problems import (
     MAX_TUNNEL_SILENCE_S,
     MIN_ABSENCE_S,
     MIN_SUSPICIONS,

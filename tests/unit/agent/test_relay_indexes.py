@@ -9,10 +9,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.agent.test_packet_relay import PORT, Fixture, make_data
-from wesher.agent.packet_relay import INDEX_LIFETIME_S, Index, PacketRelay
-from wesher.agent.state import relay_indexes
-from wesher.agent.state.relay_indexes import RelayIndexFile
+from tests.unit.agent.test_relay import PORT, Fixture, make_data
+from wesher.agent import relay_indexes
+from wesher.agent.relay import INDEX_LIFETIME_S, Index, PacketRelay
+from wesher.agent.relay_indexes import RelayIndexFile
 
 
 @pytest.fixture(autouse=True)

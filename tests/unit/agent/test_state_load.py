@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.agent.test_config import config as agent_config
-from wesher.agent.state.file import StateFile
-from wesher.agent.state.load import EMPTY_STATE, StartError, prepare_state, read_state
+from wesher.agent.state import EMPTY_STATE, StartError, StateFile, prepare_state, read_state
 from wesher.mesh.cluster_keys import ClusterKeys, HeldKey
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState, render_state
 

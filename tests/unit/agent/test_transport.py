@@ -15,10 +15,10 @@ import pytest
 
 from tests.lab import bound
 from tests.lab.ci import needs
-from wesher.agent.clock import monotonic
-from wesher.agent.packet_relay import Index, PacketRelay
+from wesher.agent.relay import Index, PacketRelay
 from wesher.agent.transport import GossipTransport
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.host.clock import monotonic
+from wesher.launcher.sockets import bind
 from wesher.swim.config import SwimConfig
 from wesher.swim.event import Event, LeaveFinished, MemberGone, MemberJoined, PushPullFinished
 from wesher.swim.io import Connect, Endpoint

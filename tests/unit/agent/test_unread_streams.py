@@ -10,7 +10,7 @@ import pytest
 
 from tests.lab import bound
 from wesher.agent import transport as gossip
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.launcher.sockets import bind
 from wesher.swim.io import Action, CloseStream, SendStream, StreamAccepted, StreamInput
 
 SIZE = 16_000_000

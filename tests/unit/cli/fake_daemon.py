@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from wesher.agent.api.server import CommandHandler, CommandRefused, ControlServer, QueryHandler
+from wesher.agent.api.server import CommandHandler, ControlServer, QueryHandler
+from wesher.faults import CommandRefused
 
 
 @contextmanager

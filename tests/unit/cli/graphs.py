@@ -1,4 +1,4 @@
-"""Answers to /graph. tests/unit/agent/test_topology_json.py compares them with the real ones."""
+"""Answers to /graph. tests/unit/agent/api/test_topology_json.py compares them with the real ones."""
 
 from __future__ import annotations
 

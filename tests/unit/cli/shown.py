@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 from wesher.bounded_json import parse_json
-from wesher.cli import answers
-from wesher.cli.output import Line
 from wesher.cli.terminal import style_line
+from wesher.control import answers
+from wesher.text import Line
 
 Formatter = Callable[..., Iterable[Line]]
 T = TypeVar("T")

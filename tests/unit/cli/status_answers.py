@@ -1,5 +1,5 @@
-"""Answers of the daemon to /status and /members. tests/unit/agent/test_status.py compares their fields with the real
-ones."""
+"""Answers of the daemon to /status and /members. tests/unit/agent/api/test_status.py compares their fields with the
+real ones."""
 
 from __future__ import annotations
 

@@ -18,9 +18,9 @@ import pytest
 
 from tests.lab.until import until
 from tests.unit.cli import status_answers
-from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.graphs import EVIL, MIXED
+from tests.unit.command_line import Run
 from wesher.faults import Fault
 
 KEY = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
@@ -252,7 +252,7 @@ def test_another_system_error_is_not_blamed_on_the_output(ask_daemon, monkeypatc
     def fail(*_: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/default/wesher")
 
-    monkeypatch.setattr("wesher.cli.commands.query_status", fail)
+    monkeypatch.setattr("wesher.cli.status.query_status", fail)
     error = "wesher: error: unexpected system error: /etc/default/wesher: Permission denied\n"
     assert ask_daemon("status") == (1, "", error)
 
@@ -449,7 +449,7 @@ def test_an_interrupted_leave_says_that_the_daemon_continues(run, monkeypatch):
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("wesher.cli.commands.send_command", interrupted)
+    monkeypatch.setattr("wesher.cli.status.send_command", interrupted)
     error = "wesher: error: interrupted, but the daemon still leaves the mesh; see its log\n"
     assert run("leave") == (1, "", error)
 

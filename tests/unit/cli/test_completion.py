@@ -13,8 +13,8 @@ import pytest
 
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
-from wesher.cli import completion
-from wesher.cli.completion import complete_guest, complete_member
+from wesher.cli import options
+from wesher.cli.options import complete_guest, complete_member
 
 
 def complete(line: str, runtime_dir: Path = Path("/nonexistent")) -> set[str]:
@@ -109,7 +109,7 @@ def test_the_guests_are_offered_if_this_user_may_read_their_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "guests.conf"
-    monkeypatch.setattr(completion, "GUESTS_FILE", str(file))
+    monkeypatch.setattr(options, "GUESTS_FILE", str(file))
     context, argument = click.Context(click.Command("remove")), click.Argument(["name"])
     assert complete_guest(context, argument, "") == []
     names = ("phone", "tablet", "ph;reboot")

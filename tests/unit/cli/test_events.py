@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_daemon import serving
+from tests.unit.command_line import Run
 from wesher.agent.events import EventHistory
 from wesher.faults import Fault, read_fault
 

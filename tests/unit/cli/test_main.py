@@ -18,15 +18,15 @@ from pathlib import Path
 import pytest
 
 from privhelper.sandbox import NET_ADMIN
-from tests.unit.cli.conftest import set_addresses
-from wesher.agent.interfaces import InterfaceAddress
-from wesher.agent_config import AgentConfig
-from wesher.cli import daemon_command
+from tests.unit.command_line import set_addresses
+from wesher.agent.config import AgentConfig
 from wesher.cli import main as cli
-from wesher.cli.hidden_key import extract_cluster_key, restart_without_key
+from wesher.cli import run as daemon_command
+from wesher.cli.main import extract_cluster_key, restart_without_key
+from wesher.host.addresses import InterfaceAddress
 from wesher.launcher import plan
 from wesher.launcher.launch import LaunchPlan
-from wesher.launcher.processes.spawn import LaunchError
+from wesher.launcher.spawn import LaunchError
 from wesher.options import Contact
 
 KEY = bytes(range(32))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import zxingcpp
 
-from wesher.cli.qr_code import draw_qr_code
+from wesher.cli.guest import draw_qr_code
 
 PIXELS = 4  # width and height of a module in the picture
 LIGHT = {" ": (0, 0), "\u2580": (1, 0), "\u2584": (0, 1), "\u2588": (1, 1)}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 
+from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay, build_table
-from wesher.guests import Guest
 
 OVERLAY = IPv4Network("10.0.0.0/8")
 OFFICE, CLUSTER = IPv4Network("192.168.7.0/24"), IPv4Network("10.42.0.0/16")

@@ -9,10 +9,10 @@ import textwrap
 PRELUDE = """
 import ctypes, errno, os, socket, sys
 from privhelper.sandbox import NoSandbox, Sandbox, give_up
-from wesher.launcher.privileges import landlock, sandbox, seccomp
-from wesher.launcher.privileges import seccomp_profiles as profiles
-from wesher.launcher.privileges.credentials import set_no_new_privs, set_resource_limits
-from wesher.launcher.privileges.landlock import Grants
+from wesher.launcher.sandbox import landlock, prepare as sandbox, seccomp
+from wesher.launcher.sandbox import profiles
+from wesher.host.users import set_no_new_privs, set_resource_limits
+from wesher.launcher.sandbox.landlock import Grants
 libc = ctypes.CDLL(None, use_errno=True)
 def restrict(grants):
     "Allow only the files of `grants` from now on."

@@ -12,10 +12,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from wesher.launcher.files import directories as handover
-from wesher.launcher.files.directories import check_reachable, hand_over_runtime, hand_over_state
-from wesher.launcher.privileges.credentials import Credentials
-from wesher.launcher.processes.spawn import LaunchError
+from wesher.host.users import Credentials
+from wesher.launcher import directories as handover
+from wesher.launcher.directories import check_reachable, hand_over_runtime, hand_over_state
+from wesher.launcher.spawn import LaunchError
 
 AGENT = Credentials(61001, 61001)
 HELPER = Credentials(61002, 61002)
@@ -175,8 +175,8 @@ UNIT_SCRIPT = """
 import os, sys
 sys.path.insert(0, sys.argv[1])
 from privhelper.sandbox import set_capabilities
-from wesher.launcher.files.directories import hand_over_state
-from wesher.launcher.privileges.credentials import CHOWN, SETUID, Credentials
+from wesher.launcher.directories import hand_over_state
+from wesher.host.users import CHOWN, SETUID, Credentials
 set_capabilities((CHOWN, SETUID, 6))
 for _ in range(2):
     hand_over_state(sys.argv[2], f"{sys.argv[2]}/wgoverlay.json", Credentials(61001, 61001))
@@ -234,7 +234,7 @@ def test_the_error_about_a_strict_umask_names_a_command_that_repairs_the_install
     """CIS and others recommend umask 077 for root, and pip uses it. In one case, only the packages have such
     permissions."""
     home.chmod(0o755)
-    venv, package = home / "venv", Path(handover.__file__).parents[2]
+    venv, package = home / "venv", Path(handover.__file__).parents[1]
     site = f"{venv}/lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
     others = [path for path in sys.path if path.endswith("-packages")]
     subprocess.run(
@@ -244,8 +244,8 @@ def test_the_error_about_a_strict_umask_names_a_command_that_repairs_the_install
         shell=True,
         check=True,
     )
-    start = f"""import sys; from wesher.launcher.files.directories import *
-from wesher.launcher.processes.spawn import LaunchError
+    start = f"""import sys; from wesher.launcher.directories import *
+from wesher.launcher.spawn import LaunchError
 try: check_reachable(sys.executable, ({AGENT}, {HELPER}))
 except LaunchError as error: print(error)"""
 
@@ -272,9 +272,9 @@ def test_a_program_that_all_users_may_run_is_reachable() -> None:
 USER_SCRIPT = """
 import os, sys
 sys.path.insert(0, sys.argv[1])
-from wesher.launcher.files.directories import hand_over_runtime, hand_over_state
-from wesher.launcher.privileges.credentials import Credentials
-from wesher.launcher.processes.spawn import LaunchError
+from wesher.launcher.directories import hand_over_runtime, hand_over_state
+from wesher.host.users import Credentials
+from wesher.launcher.spawn import LaunchError
 me = Credentials(os.getuid(), os.getgid())
 try:
     hand_over_state(sys.argv[2], sys.argv[2] + "/wgoverlay.json", me)

@@ -16,14 +16,14 @@ from pathlib import Path
 import pytest
 
 from privhelper.service_manager import ServiceManager
-from wesher.launcher.sockets import fd_store
+from wesher.launcher import sockets
 
 START = """
 import os, sys
 from ipaddress import ip_address
-from wesher.launcher.sockets import fd_store
+from wesher.launcher import sockets as fd_store
 from privhelper.service_manager import ServiceManager
-from wesher.launcher.sockets.gossip_sockets import bind
+from wesher.launcher.sockets import bind
 os.environ["LISTEN_PID"] = str(os.getpid())
 notify = ServiceManager(os.environ)
 left = fd_store.restore_sockets(os.environ, notify)
@@ -145,5 +145,5 @@ def test_stored_sockets_with_another_address_or_port_are_closed(
 
 def test_descriptors_for_another_process_are_not_taken() -> None:
     """Without a service manager, there are no descriptors."""
-    assert fd_store.restore_sockets({}, ServiceManager({})) == []
-    assert fd_store.restore_sockets({"LISTEN_PID": "1", "LISTEN_FDS": "2"}, ServiceManager({})) == []
+    assert sockets.restore_sockets({}, ServiceManager({})) == []
+    assert sockets.restore_sockets({"LISTEN_PID": "1", "LISTEN_FDS": "2"}, ServiceManager({})) == []

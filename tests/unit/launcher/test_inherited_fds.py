@@ -13,7 +13,7 @@ import pytest
 
 LISTEN = """
 import json, os, sys
-from wesher.launcher.processes.inherited_fds import take_listen_fds
+from wesher.launcher.sockets import take_listen_fds
 if sys.argv[1] != "-":
     os.environ["LISTEN_PID"] = {"own": str(os.getpid()), "other": "1"}[sys.argv[1]]
 found = take_listen_fds(os.environ, os.getpid())
@@ -23,7 +23,7 @@ print(json.dumps([[name, fd, os.get_inheritable(fd), file(fd)] for name, fd in f
 
 HOSTS = """
 import json, os, sys
-from wesher.launcher.processes.inherited_fds import take_hosts_file_from_stdin
+from wesher.launcher.sockets import take_hosts_file_from_stdin
 fd = take_hosts_file_from_stdin(sys.argv[1])
 places = [os.readlink(f"/proc/self/fd/{n}") for n in (0, 1, 2)]
 answer = {"fd": fd, "places": places}

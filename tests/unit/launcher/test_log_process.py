@@ -14,7 +14,7 @@ import pytest
 
 from tests.lab.namespaces import Namespaces
 from tests.lab.until import until
-from wesher.launcher.processes.log_process import COMMAND
+from wesher.launcher.log_process import COMMAND
 
 
 def test_control_characters_are_written_as_visible_text() -> None:

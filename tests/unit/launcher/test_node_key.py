@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.lab.owner import Owner
-from wesher.launcher.files.node_key import NodeKeys, open_node_keys
+from wesher.host.users import Credentials
 from wesher.launcher.helper_arguments import parse_arguments
-from wesher.launcher.privileges.credentials import Credentials
+from wesher.launcher.keys import NodeKeys, open_node_keys
 
 ME = Credentials(os.geteuid(), os.getegid())
 WITHOUT_OWNER = parse_arguments(["--node-name=node-a", "--interface=wg0"], {}).pinned

@@ -5,14 +5,14 @@ import signal
 import subprocess
 
 from tests.lab.until import until
-from wesher.launcher.privileges import parent_death
+from wesher.launcher import spawn
 
 
 def test_a_process_is_killed_when_the_last_writing_end_closes() -> None:
     """It is not killed earlier, and does not survive by ignoring signals."""
     reader, writer = os.pipe()
     with subprocess.Popen(["sh", "-c", "trap '' TERM INT HUP IO; while :; do sleep 1000; done"]) as process:
-        parent_death.kill_when_pipe_closes(reader, process.pid)
+        spawn.kill_when_pipe_closes(reader, process.pid)
         second_writer = os.dup(writer)
         os.close(writer)
         assert process.poll() is None

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.launcher.test_options import DEFAULTS
+from tests.unit.test_options import DEFAULTS
 from wesher.launcher import preflight
 from wesher.launcher.preflight import Preflight, make_no_wireguard_error
-from wesher.launcher.processes.spawn import LaunchError
+from wesher.launcher.spawn import LaunchError
 
 USE_PORT = "import socket, sys; s = socket.socket(2, 2); s.bind(('', 0)); print(s.getsockname()[1]); sys.stdin.read()"
 

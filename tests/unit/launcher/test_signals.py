@@ -9,11 +9,11 @@ import sys
 import pytest
 
 from privhelper.server import SIGNALS
-from wesher.launcher.processes.signals import HANDLED_SIGNALS
+from wesher.launcher.spawn import HANDLED_SIGNALS
 
 AFTER_EXEC = """
 import signal
-from wesher.launcher.processes.signals import HANDLED_SIGNALS
+from wesher.launcher.spawn import HANDLED_SIGNALS
 came = []
 for number in HANDLED_SIGNALS:
     signal.signal(number, lambda number, frame: came.append(number))
@@ -24,7 +24,7 @@ print(sorted(came))
 
 BEFORE_EXEC = """
 import os, sys
-from wesher.launcher.processes.signals import block_signals
+from wesher.launcher.spawn import block_signals
 block_signals()
 for number in map(int, sys.argv[2].split(",")):
     os.kill(os.getpid(), number)
@@ -50,7 +50,7 @@ def test_ctrl_c_ends_a_process_without_cleanup_at_once() -> None:
     """There is no traceback, and no `finally` block runs."""
     script = """
 import os, signal
-from wesher.launcher.processes.signals import restore_default_sigint
+from wesher.launcher.spawn import restore_default_sigint
 restore_default_sigint()
 try:
     os.kill(os.getpid(), signal.SIGINT)

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from privhelper.policy import AcceptedNetwork
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 from wesher.mesh.gateways import Gateway, GatewayLiveness, NetworkHealth, get_network_bits, rank_gateways
 
 OFFICE, CLUSTER = ip_network("192.168.7.0/24"), ip_network("10.42.0.0/16")

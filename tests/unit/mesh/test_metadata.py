@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from privhelper.addressing import Address
 from wesher.mesh import metadata as node_meta
-from wesher.mesh.announced_networks import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
 from wesher.mesh.metadata import (
     MAX_ANNOUNCED_KEYS,
     MAX_VERSION_CHARS,

@@ -29,7 +29,7 @@ from privhelper.hosts import MAX_FILE, HostsFile, names_in
 from privhelper.policy import Pinned
 from privhelper.protocol import HostsResult
 from tests.unit.privhelper.helper_with_fakes import PINNED
-from wesher.launcher.files.hosts_file import HostsFileUnavailable, open_hosts_file
+from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file
 
 Line = tuple[Address, str]
 

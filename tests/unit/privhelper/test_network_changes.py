@@ -18,7 +18,7 @@ from tests.contract.conftest import inside
 from tests.lab.namespaces import Namespaces
 from tests.lab.until import until
 from tests.unit.privhelper.helper_with_fakes import PINNED
-from wesher.launcher.wireguard import wireguard_link as links
+from wesher.launcher.wireguard import link as links
 
 pytestmark = pytest.mark.root
 

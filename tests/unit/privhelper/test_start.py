@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from privhelper.configuration import Configuration
 from privhelper.sandbox import Sandbox
 from tests.unit.privhelper.strategies import addresses, keys, pinned, printable
-from wesher.launcher.processes.helper_process import as_json
+from wesher.launcher.helper_process import as_json
 
 numbers = st.integers(0, 2**31 - 1)
 descriptors = st.none() | numbers

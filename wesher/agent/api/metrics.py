@@ -18,8 +18,8 @@ from math import inf
 from typing import Any, Final
 
 from wesher.agent.api.status import STATE_NAMES
-from wesher.agent.clock import monotonic
 from wesher.faults import Fault, read_fault
+from wesher.host.clock import monotonic
 from wesher.mesh.peer_selection import is_valid_peer_name
 
 MIN_UPDATE_INTERVAL_S: Final = 1.0

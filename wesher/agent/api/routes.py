@@ -20,22 +20,22 @@ from typing import Any, Final
 from privhelper.addressing import Address
 from wesher.agent.api import status as report
 from wesher.agent.api.metrics import MetricsPage, format_metrics
-from wesher.agent.api.server import CommandHandler, CommandRefused, QueryHandler
+from wesher.agent.api.server import CommandHandler, QueryHandler
 from wesher.agent.api.topology import TopologyQuery, build_graph
-from wesher.agent.bind_addr import is_private
-from wesher.agent.clock import monotonic, seconds_since_2020
+from wesher.agent.discovery import list_endpoints
 from wesher.agent.events import EventHistory
-from wesher.agent.join import list_endpoints
-from wesher.agent.key_rotation import KeyRotation
+from wesher.agent.keys.rotation import KeyRotation
+from wesher.agent.keys.statements import StatementExchange
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.local_node import LocalNode
-from wesher.agent.network_report import NetworkReport
-from wesher.agent.statement_exchange import StatementExchange
+from wesher.agent.subnets import NetworkReport
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.handshakes import OwnHandshakes
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.faults import Fault
+from wesher.agent.tunnels.reports import OwnHandshakes
+from wesher.faults import CommandRefused, Fault
+from wesher.host.bind_address import is_private
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden
 from wesher.options import Contact, describe_value, is_dns_name

@@ -20,8 +20,8 @@ from typing import Any, Final
 import h11
 
 from privhelper.addressing import Network
-from wesher.agent.source_addr import find_source_address
-from wesher.faults import Fault
+from wesher.faults import CommandRefused, Fault
+from wesher.host.addresses import find_source_address
 
 _REQUEST_TIMEOUT_S: Final = 5.0  # seconds, so that no client can keep a connection open
 
@@ -49,10 +49,6 @@ _LISTEN_BACKLOG: Final = 100
 
 QueryHandler = Callable[[], Awaitable[object]]
 CommandHandler = Callable[[Mapping[str, Any]], Awaitable[object]]
-
-
-class CommandRefused(Exception):
-    """A command was not carried out. The text is one of wesher/faults.py, because the commands show no other."""
 
 
 class ControlServer:

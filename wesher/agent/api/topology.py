@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from wesher.agent.api.status import STATE_NAMES
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.tunnel_report import TunnelReporter
+from wesher.agent.tunnels.reports import TunnelReporter
 from wesher.faults import Fault
 from wesher.mesh.metadata import decode_or_none
 from wesher.swim.event import ViewQueryFinished

@@ -15,16 +15,16 @@ from typing import Final
 
 from privhelper.policy import HostsVerdict, PeerVerdict, covers
 from privhelper.protocol import HostsResult, Op, Peer
-from wesher.agent.clock import EPOCH_2020, monotonic, seconds_since_2020, wait_for_event
+from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
-from wesher.agent.log_limit import LogRateLimit
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_first_packets
+from wesher.agent.tunnels.gateways import NetworkGateways
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import HostsWritten, OperationFailure, Reply, Verdicts, build_set_requests
-from wesher.agent.tunnels.network_gateways import NetworkGateways
-from wesher.agent.tunnels.tunnel_paths import TunnelPaths
+from wesher.agent.tunnels.paths import TunnelPaths
 from wesher.faults import Fault, read_fault
+from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020, wait_for_event
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers

@@ -17,7 +17,7 @@ from typing import Final
 from privhelper.addressing import Address
 from privhelper.policy import Policy
 from privhelper.protocol import Peer
-from wesher.agent.clock import seconds_since_2020
+from wesher.agent.config import AgentConfig
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.helper_protocol import (
     ActivePeers,
@@ -29,7 +29,7 @@ from wesher.agent.tunnels.helper_protocol import (
     Reply,
     SetAddr,
 )
-from wesher.agent_config import AgentConfig
+from wesher.host.clock import seconds_since_2020
 from wesher.mesh.metadata import AddressClaim
 from wesher.mesh.own_address import order_first_attempts, restore_address_claim
 from wesher.mesh.saved_state import SavedState

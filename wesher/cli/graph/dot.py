@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from wesher.cli.answers import GraphReport
 from wesher.cli.graph.model import Graph, Pair
-from wesher.cli.output import format_duration, shorten
+from wesher.control.answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
+from wesher.text import format_duration, shorten
 
 _MAX_LABEL_CHARS: Final = 64
 

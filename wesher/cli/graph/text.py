@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from wesher.cli.answers import GraphReport
 from wesher.cli.graph.model import ALIVE, SUSPECT, Graph, Pair
-from wesher.cli.output import Colour, Line, Span, colour_lines, fold, format_duration, shorten
+from wesher.control.answers import GraphReport
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
-from wesher.text import Name, abbreviate_list
+from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten
 
 MAX_MATRIX_MEMBERS: Final = 30
 """The most members for which the matrix is shown: so many columns fit next to their names."""

@@ -18,11 +18,11 @@ from privhelper.host_networks import Changes
 from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
 from privhelper.policy import Pinned
-from wesher import user_messages
-from wesher.launcher.files.directories import act_as, hand_over_keys
-from wesher.launcher.privileges.credentials import Credentials
-from wesher.launcher.processes.spawn import LaunchError
-from wesher.launcher.wireguard.wireguard_link import open_rtnetlink
+from wesher import messages
+from wesher.host.users import Credentials, act_as
+from wesher.launcher.directories import hand_over_keys
+from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard.link import open_rtnetlink
 
 _SUFFIX: Final = ".blocked"
 _OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -40,7 +40,7 @@ def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: C
         addresses = [address for address in BlockedRecord(fd).addresses if address in pinned.overlay_net]
     except (LaunchError, OSError) as error:
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
-        user_messages.warn(f"blocked addresses will be forgotten at the next reboot: {reason}")
+        messages.warn(f"blocked addresses will be forgotten at the next reboot: {reason}")
         return None
     with closing(connect(socket.NETLINK_ROUTE)) as unused:
         _make_absent_link(routing, unused, pinned).block(addresses)

@@ -34,12 +34,12 @@ from privhelper.link import CLOSING_NETWORK, DELETE_RULE, GET_RULE, SUPPRESS_IFG
 from privhelper.netlink import Netlink, attribute, attributes, complain, number_in, u32
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
-from wesher.launcher.files.hosts_file import remove_names
+from wesher.host.running_helper import find_helper, list_hosts_files
+from wesher.host.users import has_capability
+from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import parse_arguments
-from wesher.launcher.privileges.credentials import has_capability
-from wesher.launcher.processes.running_helper import find_helper, list_hosts_files
-from wesher.launcher.wireguard.wireguard_link import find_link, open_rtnetlink
-from wesher.user_messages import UserError
+from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.messages import UserError
 
 _STOP_TIMEOUT_S: Final = 60.0
 """The agent has ten seconds to leave the mesh. Then the helper may have to remove thousands of peers."""

@@ -25,7 +25,7 @@ from privhelper.policy import Pinned
 from privhelper.protocol import Backend
 from privhelper.wireguard_userspace import UserspaceDevice
 from wesher.faults import Fault
-from wesher.launcher.wireguard.wireguard_link import WIREGUARD, WireGuardLink, read_userspace_device
+from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
 
 if (_package := PathFinder.find_spec("pyroute2")) is not None:
     # pyroute2/__init__.py imports the whole package, with a database. Without this file, the import takes half as long.

@@ -24,17 +24,14 @@ from typing import Final, NoReturn
 from privhelper.sandbox import NET_ADMIN, give_up
 from privhelper.service_manager import ServiceManager
 from wesher.faults import Fault
-from wesher.launcher.privileges import sandbox, seccomp
-from wesher.launcher.privileges.credentials import (
-    Credentials,
-    set_no_new_privs,
-    set_parent_death_signal,
-    set_resource_limits,
-)
-from wesher.launcher.privileges.landlock import Grants
-from wesher.launcher.privileges.seccomp_profiles import WIREGUARD_GO_PROFILE
-from wesher.launcher.processes.spawn import BASE_ENVIRONMENT, LaunchError, install_fds, open_dev_null, spawn, umask
-from wesher.launcher.wireguard.wireguard_link import UAPI_DIRECTORY, locate_uapi_socket
+from wesher.host.files import umask
+from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.users import Credentials, set_no_new_privs, set_parent_death_signal, set_resource_limits
+from wesher.launcher.sandbox import prepare, seccomp
+from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.profiles import WIREGUARD_GO_PROFILE
+from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, spawn
+from wesher.launcher.wireguard.link import UAPI_DIRECTORY, locate_uapi_socket
 from wesher.options import SANDBOX_OFF
 
 _TUN: Final = "/dev/net/tun"
@@ -114,10 +111,10 @@ def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | N
     if not is_filtered:
         set_no_new_privs()
         return
-    prepared = sandbox.prepare(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *_LIBRARIES)))
+    prepared = prepare.prepare(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *_LIBRARIES)))
     give_up()
     set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
-    sandbox.enter(prepared)
+    prepare.enter(prepared)
 
 
 def _environment(*, logs: bool) -> dict[str, str]:

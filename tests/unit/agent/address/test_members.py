@@ -1,0 +1,61 @@
+"""The addresses at which a member may be reached."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_address, ip_network
+
+import pytest
+
+from tests.unit.mesh import members
+from wesher.agent.address import members as member_addresses
+from wesher.agent.address.members import MemberAddresses
+from wesher.mesh.metadata import AddressClaim, decode, encode
+from wesher.swim.member import Identity
+
+META = decode(members.metadata("b", claim=AddressClaim(0, 1)))
+PUBLIC, FORMER, IPV6 = map(ip_address, ("44.0.0.2", "44.0.0.3", "2a01:4f8::2"))
+
+
+def is_tried(local: str, own: str, *accepted: str) -> bool:
+    """Return whether a hidden node with the address `own` looks for a hidden member at its `local` address."""
+    identity = Identity("me", bytes(4), 7946, local_ip=ip_address(own), is_hidden=True)
+    metadata = encode(replace(META, local_addr=ip_address(local)))
+    return bool(MemberAddresses(identity, map(ip_network, accepted)).list(META.overlay_addr, metadata, None))
+
+
+@pytest.mark.parametrize(
+    ("own", "local", "expected"),
+    [
+        ("192.168.1.10", "192.168.1.11", True),
+        ("192.168.1.10", "10.0.0.5", True),
+        ("192.168.1.10", "192.168.1.10", False),  # another network with the same numbers
+        ("84.57.3.10", "84.57.3.11", True),
+        ("84.57.3.10", "84.57.4.10", False),  # both have firewalls, which pings open, but tunnels do not
+        ("192.168.1.10", "fd00::1", False),
+    ],
+)
+def test_a_neighbour_has_a_private_address_or_is_on_this_link(own: str, local: str, expected: bool) -> None:
+    assert is_tried(local, own) is expected
+
+
+@pytest.mark.parametrize(("own", "expected"), [("192.168.1.10", False), ("192.168.7.10", True)])
+def test_a_member_in_an_accepted_network_is_a_neighbour_only_of_hosts_there(own: str, expected: bool) -> None:
+    """From elsewhere, it answers through a gateway. Its tunnel cannot go through another tunnel."""
+    assert is_tried("192.168.7.11", own, "192.168.7.0/24") is expected
+
+
+@pytest.mark.parametrize(
+    ("own", "routed", "expected"),
+    [
+        ("192.168.1.10", {4, 6}, [ip_address("192.168.1.11"), PUBLIC, IPV6, FORMER]),
+        ("84.57.3.10", {4}, [PUBLIC, FORMER]),
+        ("2a01:4f8:9::1", {6}, [IPV6]),
+    ],
+)
+def test_only_addresses_with_a_route_are_listed_and_the_nearest_comes_first(
+    own: str, routed: set[int], expected: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(member_addresses, "find_source_address", lambda ip: ip if ip.version in routed else None)
+    metadata = encode(replace(META, local_addr=ip_address("192.168.1.11"), alternate_addr=IPV6))
+    assert MemberAddresses(Identity("me", ip_address(own).packed, 7946)).list(PUBLIC, metadata, FORMER) == expected

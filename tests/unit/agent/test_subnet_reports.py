@@ -1,0 +1,98 @@
+"""The problems of networks behind members: each reason has its fault, and a start has none."""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from privhelper.policy import AcceptedNetwork
+from tests.unit.mesh.members import NET, key, member
+from wesher.agent import subnets
+from wesher.agent.events import EventHistory
+from wesher.agent.subnets import MISSING_AFTER_S, NetworkReport
+from wesher.faults import read_fault
+from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.gateways import Gateway
+from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.options import parse_routes
+from wesher.swim.member import Member
+
+OFFICE = ip_network("172.20.7.0/24")
+
+
+def announcing(name: str, *networks: str) -> Member:
+    """Return a member with these networks behind it."""
+    found = tuple(AnnouncedNetwork(ip_network(network)) for network in networks)
+    meta = NodeMeta(NET[7], key(name), MetaFormat.V03, AddressClaim(0, 0), networks=found)
+    return member(name, meta=encode(meta))
+
+
+class Reporting:
+    """A report about the accepted network OFFICE. `clock` has the time."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *members: Member, trusted: tuple[str, ...] = ()) -> None:
+        self.clock = 1000.0
+        monkeypatch.setattr(subnets, "monotonic", lambda: self.clock)
+        node: Any = SimpleNamespace(get_live_others=lambda: list(members))
+        self.gateways: Any = SimpleNamespace(accepted=[AcceptedNetwork(OFFICE, trusted)], ranked=[[]])
+        self.probe: Any = SimpleNamespace(routes=(), silent_since={}, unforwarded={})
+        self.events = EventHistory(list)
+        self.report = NetworkReport(node, self.gateways, self.probe, self.events)
+
+    def get_problems(self) -> list[str]:
+        """Return the causes of all problems."""
+        return [read_fault(problem).cause for problem in self.report.problems]
+
+
+@pytest.mark.parametrize(
+    ("members", "problem"),
+    [
+        ([member("gw1")], "no member announces this network"),
+        ([announcing("gw1", "172.20.0.0/16")], "gw1 announces 172.20.0.0/16 instead"),
+        ([announcing("gw1", "172.20.7.128/25")], "gw1 announces 172.20.7.128/25 instead"),
+        ([announcing("gw1", str(OFFICE))], "gw1 leads there, but this node has no tunnel to it"),
+        (
+            [announcing("gw2", "10.42.0.0/16", str(OFFICE))],
+            "gw2 may not lead there, because --accept-routes names other gateways",
+        ),
+    ],
+)
+def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch, members, problem):
+    """A start, and a short absence of the only gateway, are none. --accept-routes can name gateways by a pattern."""
+    reporting = Reporting(monkeypatch, *members, trusted=("GW*1",))
+    assert reporting.get_problems() == []
+    reporting.clock += MISSING_AFTER_S
+    assert reporting.get_problems() == [f"{OFFICE}: {problem}"]
+    reporting.gateways.on_switched(OFFICE, "gw1", None)
+    assert reporting.get_problems() == []
+    reporting.clock += MISSING_AFTER_S
+    assert len(reporting.get_problems()) == 1
+    events = [event["detail"] for event in reporting.events.read(new=False) if event is not None]
+    assert [read_fault(str(event)).cause for event in events] == [f"{OFFICE}: gw1 does not lead there any more"]
+
+
+def test_a_node_that_leads_to_a_network_itself_misses_no_gateway(monkeypatch):
+    """All nodes can have the same options."""
+    reporting = Reporting(monkeypatch)
+    reporting.clock += MISSING_AFTER_S
+    reporting.probe.routes = parse_routes("172.20.0.0/16=172.20.7.1")
+    assert reporting.get_problems() == []
+    reporting.probe.silent_since = {ip_network("172.20.0.0/16"): reporting.clock}
+    (problem,) = reporting.get_problems()
+    assert problem.startswith("172.20.0.0/16: no answer from 172.20.7.1")
+
+
+def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatch):
+    """The first one is in use. If it is silent, all are."""
+    silent, good = (Gateway(name, [AnnouncedNetwork(OFFICE, name == "gw1")], is_alive=True) for name in ("gw1", "gw2"))
+    reporting = Reporting(monkeypatch)
+    reporting.gateways.ranked = [[good, silent]]
+    assert reporting.get_problems() == []
+    assert reporting.report.list_networks() == [
+        {"network": str(OFFICE), "gateway": "gw2", "silent": False, "others": [{"name": "gw1", "silent": True}]}
+    ]
+    reporting.gateways.ranked = [[silent]]
+    assert reporting.get_problems() == [f"{OFFICE}: its gateway gw1 reports it as unhealthy"]

@@ -1,0 +1,51 @@
+"""The error of a command that finds no daemon names the service that is stopped. The texts are those of systemd 252."""
+
+from __future__ import annotations
+
+import pytest
+
+from wesher.host.systemd import describe_service
+
+
+def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_state: str = "loaded") -> str:
+    """Return the properties of a service, as `systemctl show` prints them."""
+    return f"Id={name}.service\nLoadState={load_state}\nActiveState={state}\nUnitFileState={file_state}\n"
+
+
+@pytest.mark.parametrize(
+    ("properties", "text"),
+    [
+        (
+            unit("wesher", file_state="enabled"),
+            "the service wesher is inactive; start it with: sudo systemctl start wesher",
+        ),
+        (
+            unit("wesher", "failed", "enabled"),
+            "the service wesher is failed; see sudo journalctl -u wesher, "
+            "and start it with: sudo systemctl start wesher",
+        ),
+        (
+            unit("wesher", "activating", "enabled"),
+            "the service wesher is activating; try again in a few seconds, or see: sudo journalctl -u wesher",
+        ),
+        (
+            unit("wesher"),
+            "the service wesher is inactive; to join a mesh, run: sudo wesher join; "
+            "otherwise: sudo systemctl start wesher",
+        ),
+        (unit("wesher", "active", "enabled"), ""),
+        (unit("wesher", load_state="not-found", file_state=""), ""),
+        (unit("wesher", load_state="masked"), ""),
+        ("", ""),
+    ],
+)
+def test_a_stopped_service_is_named_with_its_state_and_a_remedy(properties: str, text: str) -> None:
+    """If the service runs, its daemon is for another interface."""
+    assert describe_service(properties) == text
+
+
+def test_an_instance_is_named_only_if_somebody_has_set_it_up() -> None:
+    """systemd can load each instance, also `wesher@typo`."""
+    assert describe_service(unit("wesher@lab")) == ""
+    for lab in (unit("wesher@lab", file_state="enabled"), unit("wesher@lab", "failed")):
+        assert describe_service(lab).endswith("start it with: sudo systemctl start wesher@lab")

@@ -1,0 +1,1 @@
+"""Cluster keys and the owner's signed statements, as they travel between members."""

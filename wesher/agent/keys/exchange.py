@@ -1,0 +1,167 @@
+"""The way of a new cluster key to the members of a mesh with an owner: they ask for it, and get it in a sealed box.
+
+    the node knows an order, and lacks its key     it asks a member that announces the key, again and again
+    a node that it joins does not understand it    it asks that node under each of its keys, also the closed ones
+    a member asks this node                        it gets the owners' statements, and the key if it is still a member
+    a member with a newer key asks this node       it asks that member in turn, because it may not know its address
+
+The answer brings the revocations together with the key. So a node that gets the key knows which nodes to refuse. A box
+has no sender, and anyone can make one. So its key counts only if the highest order names it (mesh/ordered_keys.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from ipaddress import IPv4Address, IPv6Address
+from random import Random
+from typing import Final
+
+from wesher.agent.keys.rotation import PENDING_KEY_WARNING_DELAY_S, KeyRotation
+from wesher.agent.local_node import LocalNode
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.helper_protocol import OpenBox, OpenedBox
+from wesher.faults import Fault
+from wesher.host.clock import monotonic, wait_for_event
+from wesher.mesh.key_holders import find_key_holders
+from wesher.mesh.metadata import FINGERPRINT_SIZE
+from wesher.mesh.ordered_keys import find_ordered_key, find_recipient, may_evicted_node_have_key
+from wesher.mesh.statements import KeyOrder
+from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.node import Node
+from wesher.wire.extensions import KeyRequest, SealedKey, SignedStatement
+
+REQUEST_INTERVAL_S: Final = 1.0
+"""Seconds between two requests for a key that has just been ordered."""
+
+FAST_REQUESTS_S: Final = 60.0
+"""Seconds after which the requests become slow, because the members with the key may be gone."""
+
+SLOW_REQUEST_INTERVAL_S: Final = 30.0
+
+
+class KeyExchange:
+    """The task that gets ordered keys, and gives them to members. `add_statements` handles statements that came with a
+    key."""
+
+    def __init__(
+        self,
+        node: Node,
+        gossip: GossipTransport,
+        local_node: LocalNode,
+        helper: HelperClient,
+        key_rotation: KeyRotation,
+        add_statements: Callable[[Sequence[SignedStatement]], None],
+        rng: Random,
+    ) -> None:
+        self._node = node
+        self._gossip = gossip
+        self._local_node = local_node
+        self._ownership = local_node.ownership
+        self._helper = helper
+        self._key_rotation = key_rotation
+        self._add_statements = add_statements
+        self._rng = rng
+        self._order = self._ownership.statements.order
+        self._order_seen_at = monotonic()
+        self._newer_holders = asyncio.Queue[Endpoint](maxsize=1)  # an attacker can pretend to have a newer key
+        self._changed = asyncio.Event()
+        if self._ownership.has_owner:
+            local_node.fetch_key = self.fetch_key
+
+    @property
+    def problem(self) -> str:
+        """The fault if an evicted node may have the key in use, or if this node does not get the ordered one."""
+        order = self._missing_order
+        if order is not None and monotonic() - self._order_seen_at > PENDING_KEY_WARNING_DELAY_S:
+            return Fault.KEY_UNUSED.encode(order.digest[:FINGERPRINT_SIZE].hex())
+        is_unsafe = may_evicted_node_have_key(self._ownership.statements) and not self._ownership.is_evicted
+        return Fault.KEY_BEFORE_EVICTION.encode() if is_unsafe else ""
+
+    @property
+    def _missing_order(self) -> KeyOrder | None:
+        """The highest order if this node does not have its key."""
+        order = self._ownership.statements.order
+        return order if find_ordered_key(self._local_node.keys, order) is None else None
+
+    def on_statements_changed(self) -> None:
+        """Use the ordered key, or ask for it."""
+        if self._order != self._ownership.statements.order:
+            self._order, self._order_seen_at = self._ownership.statements.order, monotonic()
+            self._key_rotation.on_order_changed()
+            self._changed.set()
+
+    def on_key_requested(self, request: KeyRequest, source: IPv4Address | IPv6Address | None = None) -> None:
+        """Answer a member, or a node that was evicted. If the sender has a newer key, ask it in turn."""
+        statements = self._ownership.statements
+        key = find_ordered_key(self._local_node.keys, statements.order)
+        recipient = find_recipient(request, statements, self._ownership.is_signed)
+        self._node.send_report(request, [] if key is None or recipient is None else [_seal(key.key, recipient)])
+        self._gossip.process_output()
+        if source is not None and request.epoch > self._make_request().epoch and self._newer_holders.empty():
+            self._newer_holders.put_nowait(make_endpoint(source.packed, self._node.identity.port))
+
+    async def run(self) -> None:
+        """Ask members for newer keys. Never return. Raise HelperGone."""
+        await asyncio.gather(self._ask_for_ordered_key(), self._ask_in_turn())
+
+    async def _ask_in_turn(self) -> None:
+        """Ask the nodes that have asked this one, and have a newer key. An attacker's silence delays no other task."""
+        while True:
+            await self.fetch_key(await self._newer_holders.get())
+
+    async def _ask_for_ordered_key(self) -> None:
+        """Ask members for the ordered key while this node lacks it."""
+        while True:
+            self._changed.clear()
+            interval = None
+            if (order := self._missing_order) is not None:
+                await self._ask_holder(order)
+                is_fast = monotonic() - self._order_seen_at < FAST_REQUESTS_S
+                interval = REQUEST_INTERVAL_S if is_fast else SLOW_REQUEST_INTERVAL_S
+            await wait_for_event(self._changed, interval)
+
+    async def _ask_holder(self, order: KeyOrder) -> None:
+        """Ask a random one of the members that announce the ordered key."""
+        others = self._node.get_live_others()
+        keys = find_key_holders(others, ()).fingerprints
+        if holders := [one for one in others if order.digest[:FINGERPRINT_SIZE] in keys.get(one.name, ())]:
+            await self._ask(self._rng.choice(holders).endpoint, None)
+
+    async def fetch_key(self, endpoint: Endpoint) -> bool:
+        """Ask the node at `endpoint`, which understands no key of this node. It may have closed them. Return whether
+        this node has a new key now. Raise HelperGone."""
+        for key in self._local_node.keys.raw_keys:
+            if await self._ask(endpoint, key):
+                return True
+        return False
+
+    async def _ask(self, endpoint: Endpoint, key: bytes | None) -> bool:
+        """Send a request that `key` encrypts. Return whether a new key came. If the answer has brought a new order or
+        this node's certificate, ask again."""
+        previous = None
+        while (request := self._make_request()) != previous:
+            answer = await self._gossip.query_view(endpoint, request, key)
+            if answer.failure:
+                return False
+            self._add_statements(answer.statements)
+            if answer.sealed_key is not None:
+                opened = await self._helper.ask(OpenBox(answer.sealed_key))
+                if isinstance(opened, OpenedBox) and await self._key_rotation.add_ordered_key(opened.content):
+                    return True
+            previous = request
+        return False
+
+    def _make_request(self) -> KeyRequest:
+        """Return the request with the epoch of the ordered key. It is 0 if this node lacks this key."""
+        order = self._ownership.statements.order
+        has_key = order is not None and self._missing_order is None
+        return KeyRequest(order.epoch if order is not None and has_key else 0, self._ownership.signed_certificate)
+
+
+def _seal(key: bytes, recipient: bytes) -> SealedKey:
+    """Return the key in a box that only the node with the public WireGuard key `recipient` can open."""
+    from nacl.bindings import crypto_box_seal  # noqa: PLC0415 - a mesh without an owner does not need PyNaCl
+
+    return SealedKey(crypto_box_seal(key, recipient))

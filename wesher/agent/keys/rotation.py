@@ -1,0 +1,428 @@
+"""Changes of the cluster keys while the agent runs. They come from members, from commands, or from the state file.
+
+    1   the rules decide which keys are held (mesh/cluster_keys.py)
+    2   the state file stores these keys
+    3   the node decrypts with them, sends their records, and encrypts with the primary key when all members have it
+    4   the metadata announce the keys: members rely on what is on this node's disk
+
+If the disk is full, the node still understands the others. Only step 4 is left out, and the file is tried again.
+
+`wesher key rotate` calls `rotate_key`, waits until all members have the new key, and then calls `use_key`. Each does
+only what is still missing. So an interrupted change is continued by the same command, on any node. With `--key-file`,
+the command calls `replace_keys` instead.
+
+In a mesh with an owner, no member sends or believes records of keys. There the command calls `order_key`, and the owner
+signs the order for the new key. mesh/ordered_keys.py has the rules, and agent/keys/exchange.py brings the key to the
+members.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import secrets
+from collections.abc import Callable, Mapping
+from math import inf
+from typing import Any, Final
+
+from wesher.agent.events import EventHistory, LogRateLimit
+from wesher.agent.local_node import LocalNode
+from wesher.faults import CommandRefused, Fault, list_names, read_fault
+from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.mesh import cluster_keys as rotation
+from wesher.mesh import ordered_keys
+from wesher.mesh.cluster_keys import (
+    MAX_GRACE_S,
+    MIN_GRACE_S,
+    UNUSED_KEY_LIFETIME_S,
+    ClusterKeys,
+    HeldKey,
+    KeyRole,
+    digest_key,
+)
+from wesher.mesh.key_holders import KeyHolders, find_key_holders
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import decode_or_none
+from wesher.swim.members import MIN_VALID_TIME_S
+from wesher.swim.node import Node
+from wesher.wire.extensions import KeyPhase, KeyRecord
+from wesher.wire.limits import CLUSTER_KEY_SIZE
+
+SAVE_RETRY_INTERVAL_S: Final = 5.0  # seconds until the agent tries again to write the state file
+
+MIN_APPLY_INTERVAL_S: Final = 1.0
+"""Seconds between two applied changes. Each raises the incarnation, which hostile members must not drive up."""
+
+HOLDERS_CHECK_INTERVAL_S: Final = 0.5
+"""Seconds between two checks of which members have a key that is to be used."""
+
+MANUAL_KEY_GRACE_S: Final = 3 * 86_400
+"""Seconds for which the old key still decrypts, if an operator put the new one into the state file."""
+
+PENDING_KEY_WARNING_DELAY_S: Final = 300.0
+"""Seconds after which `wesher status` reports that a new key is not used. `wesher key rotate` waits only 120 s."""
+
+MAX_SWITCH_DELAY_S: Final = 30.0
+"""Seconds for which the node waits until all members have the new primary key. They keep the former one for longer."""
+
+_MAX_LISTED_MEMBERS: Final = 5  # names in one line
+
+log = logging.getLogger("agent")
+
+
+class KeyRotation:
+    """Adds new cluster keys to those of `local_node`. `node` and `known_nodes` show whether all members have a key."""
+
+    def __init__(
+        self,
+        node: Node,
+        local_node: LocalNode,
+        known_nodes: KnownNodes,
+        log_limit: LogRateLimit,
+        events: EventHistory,
+    ) -> None:
+        self._node = node
+        self._local_node = local_node
+        self._ownership = local_node.ownership
+        self._known_nodes = known_nodes
+        self._log_limit = log_limit
+        self._events = events
+        self._logged_keys = local_node.keys
+        self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
+        self._advanced_at = monotonic()
+        self._observed_at = -inf
+        self._needed_keys: list[bytes] = []
+        self._manual_fingerprint: bytes | None = None
+        self._changed = asyncio.Event()
+        self._applying = asyncio.Lock()
+
+    @property
+    def problem(self) -> str:
+        """Text for `wesher status` if a new key is not used after PENDING_KEY_WARNING_DELAY_S; else empty."""
+        self._advance_time()
+        key = self._local_node.keys.pending_key
+        if (
+            key is None
+            or key.seconds_left is None
+            or key.seconds_left > UNUSED_KEY_LIFETIME_S - PENDING_KEY_WARNING_DELAY_S
+        ):
+            return ""
+        return Fault.KEY_UNUSED.encode(key.fingerprint.hex())
+
+    def on_key_record_received(self, record: KeyRecord) -> None:
+        """Add the key in a member's `record` to this node's keys, or update what this node knows about that key."""
+        if self._ownership.has_owner:
+            return
+        self._advance_time()
+        self._set_keys(rotation.merge_record(self._local_node.keys, record, seconds_since_2020()))
+
+    def on_order_changed(self) -> None:
+        """Use the key that the owner has ordered, if this node has it."""
+        self._changed.set()
+
+    async def add_ordered_key(self, key: bytes) -> bool:
+        """Add the key from a sealed box, and use it. Return False if the highest order does not name this key."""
+        order = self._ownership.statements.order
+        if order is None or digest_key(key) != order.digest:
+            return False
+        self._advance_time()
+        if key not in self._local_node.keys.raw_keys:
+            self._set_keys(ordered_keys.add_key(self._local_node.keys, key, order, 0))
+        await self._apply()
+        return True
+
+    def merge_saved_keys(self, saved: ClusterKeys) -> None:
+        """Add the keys of the state file to this node's keys, because an operator may have put a new one there.
+        While a member is or may be a Go node, log a warning instead of adding a new one."""
+        today = seconds_since_2020()
+        self._advance_time()
+        keys = self._local_node.keys
+        for held in saved.held:
+            if held.epoch > 0:
+                keys = rotation.merge_record(keys, KeyRecord(held.key, held.epoch, held.grace, held.phase), today)
+        key = saved.primary.key
+        name = rotation.fingerprint(key)
+        if key not in keys.raw_keys and all(gone.fingerprint != name for gone in keys.dropped):
+            try:
+                self._refuse_with_owner()
+                self._require_no_go_members()
+                keys = rotation.install_key(keys, key, today, MANUAL_KEY_GRACE_S)
+            except CommandRefused as why:
+                log.warning("cluster key %s of the state file is not used: %s", name.hex(), read_fault(str(why)))
+        self._manual_fingerprint = name if any(held.fingerprint == name for held in keys.held) else None
+        self._set_keys(keys)
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Apply new keys, and drop keys when their time is over. Never return."""
+        while True:
+            self._changed.clear()
+            saved = await self._apply()
+            self._use_manual_key()
+            due = self._local_node.keys.seconds_until_next_drop if saved else SAVE_RETRY_INTERVAL_S
+            is_switching = self._node.keyring.keys()[0] != self._local_node.keys.primary.key
+            if is_switching or self._manual_fingerprint is not None:
+                due = HOLDERS_CHECK_INTERVAL_S
+            elif due is not None:
+                due = max(due, MIN_APPLY_INTERVAL_S)
+            # The pause comes after a change, because other members may already encrypt with the new key.
+            await asyncio.sleep(MIN_APPLY_INTERVAL_S)
+            await wait_for_event(self._changed, due)
+
+    # --- commands
+
+    async def list_keys(self) -> dict[str, Any]:
+        """Return this node's cluster keys, and for each key the members that do not have it, for `wesher key list`."""
+        self._advance_time()
+        holders = self._find_holders()
+
+        def undetermined(key: HeldKey) -> list[str]:
+            return (
+                holders.get_undetermined_members(key.fingerprint)
+                if self._local_node.keys.get_role(key) is KeyRole.RETIRING
+                else []
+            )
+
+        return {
+            "size": len(holders.fingerprints) + len(holders.go_nodes),
+            "go": list(holders.go_nodes),
+            "absent": list(holders.failed_nodes),
+            "keys": [
+                {
+                    "fingerprint": key.fingerprint.hex(),
+                    "part": self._local_node.keys.get_role(key).value,
+                    "epoch": key.epoch or None,
+                    "seconds_left": None if self._is_kept(key) else round(key.seconds_left or 0),
+                    "without": sorted({*holders.get_members_without(key.fingerprint)} - {*undetermined(key)}),
+                    "untold": undetermined(key),
+                    "not_sealing": holders.get_members_not_using(key.fingerprint),
+                }
+                for key in sorted(self._local_node.keys.held, key=lambda key: key.rank, reverse=True)
+                if not key.is_closed
+            ],
+        }
+
+    async def rotate_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Send a new key to all members, or continue with one that was sent and is not used yet. Return which key that
+        is. With `dry_run` in `arguments`, nothing changes. Raise CommandRefused if the key cannot be changed now."""
+        self._refuse_with_owner()
+        grace = arguments.get("grace")
+        if type(grace) is not int or not MIN_GRACE_S <= grace <= MAX_GRACE_S:
+            raise CommandRefused(Fault.WRONG_GRACE.encode(MIN_GRACE_S, MAX_GRACE_S // 86_400))
+        if seconds_since_2020() < MIN_VALID_TIME_S:
+            raise CommandRefused(Fault.CLOCK_NOT_SET.encode())
+        self._require_no_go_members()
+        self._advance_time()
+        holders = self._find_holders()
+        key, today = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020()
+
+        def with_pending_key(keys: ClusterKeys) -> ClusterKeys:
+            return keys if keys.pending_key is not None else rotation.install_key(keys, key, today, grace)
+
+        keys = (
+            with_pending_key(self._local_node.keys)
+            if arguments.get("dry_run")
+            else await self._save_and_apply(with_pending_key)
+        )
+        pending = keys.pending_key
+        assert pending is not None  # noqa: S101 - with_pending_key installs one if there is none
+        is_new = pending.key == key
+        name = None if is_new and arguments.get("dry_run") else pending.fingerprint.hex()
+        if is_new and name is not None:
+            log.info("cluster key %s: sent to all members", name)
+        return {"new": is_new, "fingerprint": name, "grace": pending.grace, "absent": list(holders.failed_nodes)}
+
+    async def use_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Let all members encrypt with the installed key that has this fingerprint. Raise CommandRefused if a member
+        does not have the key, unless the list `without` in `arguments` has its name."""
+        self._refuse_with_owner()
+        key = next(
+            (key for key in self._local_node.keys.held if key.fingerprint.hex() == arguments.get("fingerprint")), None
+        )
+        if key is None:
+            raise CommandRefused(Fault.NO_SUCH_KEY.encode())
+        if self._local_node.keys.get_role(key) is KeyRole.RETIRING:
+            raise CommandRefused(Fault.KEY_REPLACED.encode())
+        self._require_no_go_members()
+        excused = arguments.get("without", [])
+        if not isinstance(excused, list):
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
+        lacking = [name for name in self._find_holders().get_members_without(key.fingerprint) if name not in excused]
+        if lacking:
+            raise CommandRefused(Fault.KEY_LACKING.encode(list_names(lacking, _MAX_LISTED_MEMBERS)))
+        await self._save_and_apply(lambda keys: rotation.use_key(keys, key.fingerprint))
+        return {"fingerprint": key.fingerprint.hex()}
+
+    async def order_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Make a new key, and return what its order needs: the epoch, the digest, and the number of revocations. This
+        node uses the key only when an owner has signed the order. Raise CommandRefused if a member would not get it.
+
+        `revoking` lists the public keys that the owner revokes along with this order. Each counts once, because no
+        node hands out the key if the order counts more revocations than there are.
+        """
+        revoking = arguments.get("revoking", [])
+        if not isinstance(revoking, list) or not all(isinstance(text, str) for text in revoking):
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
+        if not self._ownership.has_owner:
+            raise CommandRefused(Fault.NO_OWNER_HERE.encode())
+        if unsigned := self._list_unsigned_members():
+            raise CommandRefused(Fault.UNSIGNED_MEMBERS.encode(list_names(unsigned, _MAX_LISTED_MEMBERS)))
+        key, today, statements = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020(), self._ownership.statements
+        keys = await self._save_and_apply(lambda keys: ordered_keys.add_key(keys, key, statements.order, today))
+        epoch = next(held.epoch for held in keys.held if held.key == key)
+        revoked = {*revoking, *(base64.b64encode(known).decode("ascii") for known in statements.revocations)}
+        return {"epoch": epoch, "digest": digest_key(key).hex(), "revocations": len(revoked)}
+
+    async def replace_keys(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Replace all keys by `cluster_key` from `arguments`, at once and only on this node. Raise CommandRefused if it
+        is no key, or if the state file cannot be written."""
+        try:
+            key = base64.b64decode(str(arguments.get("cluster_key", "")), validate=True)
+        except ValueError:  # also raised for text that is not ASCII
+            key = b""
+        if len(key) != CLUSTER_KEY_SIZE:
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
+        today = seconds_since_2020()
+        await self._save_and_apply(lambda keys: rotation.replace_all_keys(keys, key, today))
+        return {"fingerprint": rotation.fingerprint(key).hex()}
+
+    def _refuse_with_owner(self) -> None:
+        if self._ownership.has_owner:
+            raise CommandRefused(Fault.OWNER_ORDERS_KEYS.encode())
+
+    def _list_unsigned_members(self) -> list[str]:
+        """Return the members, live or remembered, that need no certificate and have none. They get no sealed key."""
+        found = []
+        live = (member for member in self._node.members() if member.is_live)
+        for name, meta in self._known_nodes.get_metadata(live).items():
+            decoded = decode_or_none(meta)
+            is_certified = decoded is not None and self._ownership.is_certified(name, decoded)
+            if self._ownership.is_admitted(name, meta) and not is_certified:
+                found.append(name)
+        return sorted(found)
+
+    def _require_no_go_members(self) -> None:
+        if go := self._find_holders().go_nodes:
+            raise CommandRefused(Fault.GO_MEMBERS.encode(list_names(go, _MAX_LISTED_MEMBERS)))
+
+    # --- parts
+
+    def _use_manual_key(self) -> None:
+        """Use the key that an operator has put into the state file, if all members have it now."""
+        key = next((key for key in self._local_node.keys.held if key.fingerprint == self._manual_fingerprint), None)
+        if key is None or self._local_node.keys.get_role(key) is not KeyRole.PENDING:
+            self._manual_fingerprint = None
+            return
+        holders = self._find_holders()
+        if not holders.go_nodes and not holders.get_members_without(key.fingerprint):
+            self._set_keys(rotation.use_key(self._local_node.keys, key.fingerprint))
+
+    def _set_keys(self, keys: ClusterKeys) -> None:
+        """Replace the keys, and wake up `run`. Call `_advance_time` before you make `keys`. Otherwise new keys are
+        dropped too early."""
+        if keys is not self._local_node.keys:
+            self._local_node.keys = keys
+            self._changed.set()
+
+    async def _save_and_apply(self, change: Callable[[ClusterKeys], ClusterKeys]) -> ClusterKeys:
+        """Make the `change` of a command. Return the new keys, or raise CommandRefused if the disk does not store them.
+        After the write, the change is made again, because members may have sent other keys in the meantime."""
+        async with self._applying:
+            self._advance_time()
+            keys = change(self._local_node.keys)
+            if keys is not self._local_node.keys and not await self._local_node.save(keys):
+                raise CommandRefused(Fault.KEY_NOT_SAVED.encode())
+        self._advance_time()
+        self._set_keys(change(self._local_node.keys))
+        keys = self._local_node.keys
+        await self._apply()
+        return keys
+
+    async def _apply(self) -> bool:
+        """Apply the present keys to the state file, the node and the metadata. Return False if the write fails."""
+        async with self._applying:
+            self._advance_time()
+            keys = self._local_node.keys
+            if keys.primary.key != self._logged_keys.primary.key:
+                self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
+            saved = await self._local_node.change(keys=keys, encryption_key=self._choose_encryption_key(keys))
+            self._report_changes(keys)
+            return saved
+
+    def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
+        """Return the primary key, or the key that a live member needs which does not have the primary one.
+
+        A member can send a new key to this node alone. The others must get it first, or they do not understand this
+        node. Go nodes never get it. Other nodes are not waited for any longer than MAX_SWITCH_DELAY_S, because a member
+        can invent them."""
+        is_new = monotonic() < self._switch_until
+        if self._ownership.has_owner:
+            holders = find_key_holders(self._node.get_live_others(), ())
+            return ordered_keys.choose_encryption_key(keys, holders, is_new=is_new)
+        holders = self._find_holders()
+        lagging = {member.name for member in self._node.members() if member.is_live} & {*holders.go_nodes}
+        if is_new:
+            lagging.update(holders.get_members_without(keys.primary.fingerprint))
+        needed = {node.working_key for node in self._known_nodes.nodes if node.name in lagging}
+        return next((key.key for key in keys.held if key.fingerprint in needed), keys.primary.key)
+
+    def _find_holders(self) -> KeyHolders:
+        is_admitted = self._ownership.is_admitted  # an evicted node gets no key
+        known = [node for node in self._known_nodes.nodes if is_admitted(node.name, node.meta or b"")]
+        return find_key_holders(self._node.members(), known)
+
+    def _allow_log(self, what: object) -> bool:
+        return self._log_limit.allow(what, monotonic())
+
+    def _is_kept(self, key: HeldKey) -> bool:
+        """Return whether a key has no time limit now: the primary key, and a key that a missing member needs."""
+        left = key.seconds_left
+        return left is None or (left <= MIN_GRACE_S and key.fingerprint in self._needed_keys)
+
+    def _advance_time(self) -> None:
+        now = monotonic()
+        before = self._local_node.keys
+        if self._ownership.has_owner:
+            order = self._ownership.statements.order
+            self._local_node.keys = ordered_keys.advance_time(before, now - self._advanced_at, order)
+            self._advanced_at = now
+            if self._local_node.keys.open_keys != before.open_keys:
+                self._changed.set()
+            return
+        if before.seconds_until_next_drop is not None and now >= self._observed_at + MIN_APPLY_INTERVAL_S:
+            self._observed_at = now
+            self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
+            self._needed_keys = self._known_nodes.get_needed_keys()
+        self._local_node.keys = rotation.advance_time(before, now - self._advanced_at, self._needed_keys)
+        self._advanced_at = now
+        if len(self._local_node.keys.held) != len(before.held):
+            self._changed.set()
+
+    def _report_changes(self, keys: ClusterKeys) -> None:
+        """Report how `keys` differ from those of the last call. `on_key_record_received` logs nothing, because only the
+        last record of a push/pull shows which key is used."""
+        before, self._logged_keys = self._logged_keys, keys
+        new = keys.primary
+        if new.key != before.primary.key:
+            self._events.add(
+                "key", detail=Fault.KEY_CHANGED.encode(new.fingerprint.hex(), before.primary.fingerprint.hex())
+            )
+            if self._allow_log(("sealing", new.fingerprint)):
+                log.warning(
+                    "cluster key %s replaces %s; if a node has a key in its options, give the new one there, see "
+                    "wesher key show",
+                    new.fingerprint.hex(),
+                    before.primary.fingerprint.hex(),
+                )
+        known = {key.key for key in before.held}
+        for key in keys.held:
+            is_pending = key.key not in known and key.phase is KeyPhase.INSTALLED
+            if is_pending and self._allow_log(("coming", key.fingerprint)):
+                state = "waits for the owner's order" if self._ownership.has_owner else "received, and not used yet"
+                log.info("cluster key %s: %s", key.fingerprint.hex(), state)
+        for name in {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}:
+            if self._allow_log(("dropped", name)):
+                log.warning(
+                    "cluster key %s is dropped; this node no longer understands members without a newer key", name.hex()
+                )

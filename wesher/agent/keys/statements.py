@@ -1,0 +1,210 @@
+"""The statements of the mesh's owners: they come from members and from commands, and this node passes them on.
+
+Gossip gets a new statement at once, and the helper gets each revocation. So an evicted member loses its tunnels even if
+the disk is full. The state file and the helper's own file keep the statements for the next run.
+
+Members ignore a node without a certificate. So it asks a random member every REQUEST_INTERVAL_S by a push/pull, and
+gets its certificate soon after an owner has signed it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+import os
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+from typing import Any, Final
+
+from wesher.agent.events import MemberLog
+from wesher.agent.local_node import LocalNode
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.helper_protocol import OperationFailure, Revoke
+from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.faults import CommandRefused, Fault, list_names, read_fault
+from wesher.host.clock import monotonic, wait_for_event
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
+from wesher.mesh.statements import Statements
+from wesher.swim.node import Node
+from wesher.wire.extensions import SignedStatement
+
+REQUEST_INTERVAL_S: Final = 5.0
+
+IGNORED_EXPIRY_S: Final = 60.0
+"""Seconds for which an ignored node is named after its last announcement. Push/pulls are usually more frequent."""
+
+MAX_IGNORED_NAMES: Final = 3  # an attacker with the cluster key can invent names for ever
+
+log = logging.getLogger("agent")
+
+
+class StatementExchange:
+    """The task that applies new statements to the state file, gossip and the helper."""
+
+    def __init__(
+        self,
+        node: Node,
+        gossip: GossipTransport,
+        local_node: LocalNode,
+        known_nodes: KnownNodes,
+        helper: HelperClient,
+        peer_sync: PeerSync,
+        member_log: MemberLog,
+        rng: Random,
+    ) -> None:
+        self._node = node
+        self._gossip = gossip
+        self._local_node = local_node
+        self._ownership = local_node.ownership
+        self._known_nodes = known_nodes
+        self._helper = helper
+        self._peer_sync = peer_sync
+        self._member_log = member_log
+        self._rng = rng
+        self._revoked_in_helper: set[bytes] = set()
+        self.on_changed: Callable[[], None] = lambda: None  # called for each new statement
+        self._helper_error = 0  # the errno of the last revocation that the helper could not store
+        self._logged_problem = ""
+        self._ignored: dict[str, tuple[float, bytes | None]] = {}  # the time and the public key, by name
+        self._revoking = asyncio.Lock()  # a command and the task may have the same revocations
+        self._changed = asyncio.Event()
+        self._changed.set()
+
+    @property
+    def problems(self) -> list[str]:
+        """The faults that have to do with owners."""
+        if not self._ownership.has_owner:
+            metas = [decode_or_none(member.meta) for member in self._node.members() if member.is_live]
+            return [Fault.OWNER_MISSING.encode()] * any(meta and meta.certificate for meta in metas)
+        own, ignored = self._own_problem, self.ignored_names
+        found = [own] if own else []
+        return [*found, Fault.UNSIGNED_IGNORED.encode(list_names(ignored))] if ignored else found
+
+    @property
+    def _own_problem(self) -> str:
+        """The reason why the members ignore this node, as a fault. The text is empty if they do not."""
+        if self._ownership.is_evicted:
+            return Fault.EVICTED_HERE.encode()
+        return Fault.NOT_SIGNED_HERE.encode() if self._ownership.needs_approval else ""
+
+    @property
+    def ignored_names(self) -> list[str]:
+        """The names of nodes that no owner has signed, and that announce themselves; at most MAX_IGNORED_NAMES. An
+        evicted node ignores everyone, which needs no further reason."""
+        if self._ownership.is_evicted:
+            return []
+        others = {member.name for member in self._node.members()}
+        others |= {certificate.name for certificate in self._ownership.statements.waiting}
+        now, revoked = monotonic(), self._ownership.revoked
+        recent = [(name, key) for name, (at, key) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]
+        return [name for name, key in recent if name not in others and key not in revoked]
+
+    def explain_absence(self, name: str) -> str:
+        """Return the fault that keeps the node `name` out of the mesh. It is empty if no owner is the reason."""
+        if name in self.ignored_names:
+            return Fault.PEER_NOT_SIGNED.encode()
+        key = read_public_key(self._known_nodes.get_metadata(self._node.members()).get(name))
+        return Fault.PEER_REVOKED.encode() if key in self._ownership.revoked else ""
+
+    def on_node_ignored(self, name: str, meta: bytes) -> None:
+        """Note that a node that is not admitted announces itself. An evicted node may do that for ever."""
+        key = read_public_key(meta)
+        if key in self._ownership.revoked:
+            return
+        now = monotonic()
+        self._ignored = {known: seen for known, seen in self._ignored.items() if now - seen[0] < IGNORED_EXPIRY_S}
+        if name in self._ignored or len(self._ignored) < MAX_IGNORED_NAMES:
+            self._ignored[name] = now, key
+
+    def on_statements_received(self, statements: Sequence[SignedStatement]) -> None:
+        """Add the statements that a member has passed on. `Ownership` ignores the rest after many wrong signatures. So
+        the order is random, and each valid statement is found sooner or later."""
+        before, in_any_order = self._ownership.statements, self._rng.sample(statements, len(statements))
+        if self._ownership.merge(in_any_order, self._node.members()):
+            self._changed.set()
+            self.on_changed()
+            self._report_changes(before, self._ownership.statements)
+
+    def _report_changes(self, before: Statements, now: Statements) -> None:
+        """Report the nodes that an owner has signed or evicted."""
+        for certificate in now.waiting:
+            if certificate not in before.waiting:
+                self._member_log.report("signed", certificate.name)
+        revoked = now.revocations.keys() - before.revocations.keys()
+        for name, meta in self._known_nodes.get_metadata(self._node.members()).items() if revoked else ():
+            if read_public_key(meta) in revoked:
+                self._member_log.report("evicted", name)
+
+    async def add_statements(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Add the statements that a command has signed. Return when this node has applied them. Raise CommandRefused if
+        one of them is not signed by an owner of this node."""
+        try:
+            found = [base64.b64decode(text, validate=True) for text in arguments["statements"]]
+            statements = [*map(SignedStatement.from_bytes, found)]
+        except (KeyError, TypeError, ValueError):
+            raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
+        if not all(map(self._ownership.is_signed, statements)):
+            raise CommandRefused(Fault.WRONG_SIGNATURE.encode())
+        self.on_statements_received(statements)
+        await self._apply()
+        return {}
+
+    async def run(self) -> None:
+        """Apply new statements until cancelled. Raise HelperGone."""
+        if not self._ownership.has_owner:
+            return
+        while True:
+            self._changed.clear()
+            await self._apply()
+            while not self._changed.is_set():
+                is_unfinished = self._ownership.needs_approval or self._helper_error
+                await wait_for_event(self._changed, REQUEST_INTERVAL_S if is_unfinished else None)
+                if not self._changed.is_set():
+                    await self._revoke_in_helper()
+                    await self._ask_member()
+
+    async def _apply(self) -> None:
+        """Give the statements to gossip and to the helper, and save them. Then announce this node's certificate."""
+        self._log_own_problem()
+        self._node.set_statements(self._ownership.statements.signed, monotonic())
+        self._gossip.process_output()
+        await self._revoke_in_helper()
+        self._peer_sync.request_sync()  # a peer without a member can be revoked too
+        await self._local_node.save()
+        self._local_node.announce()
+
+    async def _revoke_in_helper(self) -> None:
+        """Give the helper the revocations that it does not have. If it cannot store one, it gets that again later."""
+        async with self._revoking:
+            former_error, self._helper_error = self._helper_error, 0
+            for key, signed in self._ownership.statements.revocations.items():
+                if key not in self._revoked_in_helper:
+                    reply = await self._helper.ask(Revoke(key, signed.signature))
+                    if isinstance(reply, OperationFailure):
+                        self._helper_error = reply.errno
+                    else:
+                        self._revoked_in_helper.add(key)
+            if self._helper_error not in (0, former_error):
+                reason = os.strerror(self._helper_error)
+                log.error("the helper cannot store a revocation: %s; wesher will try again", reason)
+
+    def _log_own_problem(self) -> None:
+        """Log once that the members ignore this node, and once that they do not any more."""
+        former, self._logged_problem = self._logged_problem, self._own_problem
+        if self._logged_problem and self._logged_problem != former:
+            log.warning("%s", read_fault(self._logged_problem))
+        elif former and not self._logged_problem:
+            log.info("an owner has signed this node")
+
+    async def _ask_member(self) -> None:
+        """If this node waits for its certificate, ask a random member, preferably a public one that it reaches:
+        without a certificate, it has no tunnels."""
+        members = self._node.get_live_others()
+        members = [member for member in members if not is_hidden(member.endpoint.ip, member.meta)] or members
+        members = [member for member in members if member.name in self._node.working_addresses] or members
+        if members and self._ownership.needs_approval:
+            await self._local_node.join(self._rng.choice(members).endpoint)
+        self._log_own_problem()  # LocalNode may have found the certificate

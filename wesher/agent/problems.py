@@ -1,0 +1,158 @@
+"""Whether this node and the other members reach each other.
+
+A node that others do not reach can reach them, and everything looks well to it. But they suspect it. It refutes that,
+and then they suspect it again. If the node chooses its address itself, it finds out that it is hidden, and the problem
+is solved.
+
+Hidden members reach each other only through public ones.
+
+Problems with clocks: a clock that is behind the last run, and members whose clocks are ahead.
+
+WireGuard refuses a handshake that is older than the last one with the same key. So if a node keeps its key, and its
+clock was set back, members may refuse its tunnels until the clock has caught up.
+
+This node ignores members whose incarnations are more than a day ahead of its clock. A node takes its first incarnation
+from its clock. So one of the two clocks is wrong, and only an operator can find out which. A machine without a battery
+for its clock may ignore all members at first. Only a few are named, because an attacker can invent names for ever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from math import inf
+from typing import Final
+
+from wesher.faults import Fault, list_names
+from wesher.mesh.metadata import decode_or_none, is_hidden
+from wesher.mesh.saved_state import SavedState
+from wesher.swim.io import Endpoint
+from wesher.swim.member import Identity, Member
+from wesher.text import escape_name
+from wesher.wire.messages import NodeState
+
+SUSPICION_EXPIRY_S: Final = 120.0  # seconds for which a suspicion counts
+
+MAX_TUNNEL_SILENCE_S: Final = 20.0
+"""Seconds after the last suspicion for which the tunnels of a hidden node count as broken. Those of a laptop come back
+in another network."""
+
+MIN_SUSPICIONS: Final = 3
+"""The number of suspicions that show a problem. A node is suspected once or twice after a crash or a short stop."""
+
+MIN_SUSPICION_SPAN_S: Final = 10.0  # seconds between the first and the last of these suspicions
+
+MIN_ABSENCE_S: Final = 10.0
+"""Seconds after which a missing public member or relay is a problem. A restart takes less."""
+
+
+class ReachabilityMonitor:
+    """The recent suspicions against this node. `now` is in seconds of a monotonic clock."""
+
+    def __init__(self) -> None:
+        self._suspected_at: list[float] = []
+        self._namesakes_at: list[float] = []
+        self._endpoint: Endpoint | None = None  # the address at which members did not reach this node
+
+    def on_local_node_suspected(self, endpoint: Endpoint, now: float) -> None:
+        """Note that members suspected this node, which announces `endpoint`, and that it has refuted that."""
+        if endpoint != self._endpoint:
+            self._endpoint, self._suspected_at = endpoint, []
+        self._suspected_at = _add_time(self._suspected_at, now)
+
+    def on_namesake_refuted(self, now: float) -> None:
+        self._namesakes_at = _add_time(self._namesakes_at, now)
+
+    def describe_problem(self, identity: Identity, now: float) -> str:
+        """Return the code of the fault, or an empty string if the members reach this node."""
+        if _is_recurring(self._namesakes_at, now):
+            return Fault.NAME_SHARED.encode(escape_name(identity.name))
+        if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
+            return ""
+        if identity.is_hidden:
+            return Fault.TUNNELS_SILENT.encode() if now - self._suspected_at[-1] < MAX_TUNNEL_SILENCE_S else ""
+        return Fault.NOT_REACHED.encode(identity.endpoint)
+
+
+def _add_time(times: list[float], now: float) -> list[float]:
+    """Return the recent `times` and `now`. Events within a second count once."""
+    if times and now - times[-1] < 1.0:
+        return times
+    return [at for at in times if now - at < SUSPICION_EXPIRY_S] + [now]
+
+
+def _is_recurring(times: list[float], now: float) -> bool:
+    recent = [at for at in times if now - at < SUSPICION_EXPIRY_S]
+    return len(recent) >= MIN_SUSPICIONS and recent[-1] - recent[0] >= MIN_SUSPICION_SPAN_S
+
+
+def find_missing_public_peer(identity: Identity, members: Iterable[Member], active_names: Collection[str]) -> str:
+    """Return the code of the fault if this node is hidden, and --peers leaves out all public members; else an empty
+    string. Gossip reaches a hidden node only through its tunnels. `active_names` are the peers with a tunnel."""
+    others = [member for member in members if member.is_live and member.name != identity.name]
+    public = {member.name for member in others if not is_hidden(member.endpoint.ip, member.meta)}
+    is_cut_off = identity.is_hidden and bool(public) and public.isdisjoint(active_names)
+    return Fault.NO_PUBLIC_PEER.encode() if is_cut_off else ""
+
+
+def find_missing_relay(identity: Identity, members: Iterable[Member], neighbours: Collection[str], now: float) -> str:
+    """Return the code of the fault because of which hidden members do not reach this hidden node; else an empty
+    string. They reach it if they are `neighbours`."""
+    if not identity.is_hidden:
+        return ""
+    others = [member for member in members if member.name != identity.name]
+    hidden = {member.name: member for member in others if is_hidden(member.endpoint.ip, member.meta)}
+    public = [member for member in others if member.name not in hidden]
+    if now - max((one.state_changed_at for one in public if not one.is_live), default=-inf) < MIN_ABSENCE_S:
+        return ""
+    metas = [decode_or_none(member.meta) for member in public if member.is_live]
+    if not metas:
+        return Fault.NO_PUBLIC_MEMBER.encode()
+    missing = [
+        name
+        for name, member in hidden.items()
+        if member.state is NodeState.ALIVE and name not in neighbours and now - member.state_changed_at >= MIN_ABSENCE_S
+    ]
+    if not missing or any(meta is not None and meta.is_relay for meta in metas):
+        return ""
+    return Fault.NO_RELAY.encode(list_names(missing), escape_name(identity.name))
+
+
+SKEW_EXPIRY_S: Final = 60.0
+"""Seconds for which a member is named after its last ignored message. Push/pulls are usually more frequent."""
+
+MAX_NAMES: Final = 3  # members that are named; the first ones count
+
+MIN_LAG_MINUTES: Final = 2  # a shorter time passes before the user has read about it
+
+
+def find_last_run(saved: SavedState) -> int:
+    """Return when the last run saw a live member, in seconds since 2020, or 0 if it saw none."""
+    return max((node.last_alive_at or 0 for node in saved.nodes), default=0)
+
+
+def describe_lag(last_run: int, now: int) -> str:
+    """Return the problem of a clock that is behind the last run. Both times are in seconds since 2020."""
+    minutes = (last_run - now) // 60
+    return Fault.CLOCK_BEHIND.encode(minutes) if minutes >= MIN_LAG_MINUTES else ""
+
+
+class ClockSkewMonitor:
+    """The members that are ignored because of the clocks. `now` is in seconds of a monotonic clock."""
+
+    def __init__(self) -> None:
+        self._detected_at: dict[str, float] = {}
+
+    def on_clock_skew_detected(self, name: str, now: float) -> None:
+        """Note that a message about the member `name` was ignored."""
+        self._detected_at = {known: at for known, at in self._detected_at.items() if now - at < SKEW_EXPIRY_S}
+        if name in self._detected_at or len(self._detected_at) < MAX_NAMES:
+            self._detected_at[name] = now
+
+    def list_names(self, now: float) -> list[str]:
+        """Return the members that were ignored recently."""
+        return [name for name, at in self._detected_at.items() if now - at < SKEW_EXPIRY_S]
+
+    def describe_problem(self, now: float) -> str:
+        """Return the problem and its remedy, or an empty string if there is none."""
+        names = self.list_names(now)
+        return Fault.CLOCK_AHEAD.encode(list_names(names)) if names else ""

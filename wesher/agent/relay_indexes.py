@@ -1,0 +1,82 @@
+"""The file in which a relay keeps its session indexes, so that relayed tunnels resume as soon as its agent is back.
+
+The file is an array of fixed-size records. A new index overwrites an expired one, or is appended if there is none, so
+the file never needs compacting. It is written at once but not synced: it has to survive a crash of the agent, and the
+sessions rarely survive a power cut anyway. If an index is lost, WireGuard starts a new session after 15 s.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import struct
+from collections import deque
+from collections.abc import Mapping
+from typing import Final
+
+from wesher.agent.relay import INDEX_LIFETIME_S, Index
+from wesher.host.clock import monotonic, seconds_since_2020
+
+_RECORD: Final = struct.Struct("!4s32sQ")  # index, public key, and time of expiry in seconds since 2020
+
+_MAX_RECORDS: Final = 100_000  # more than the relay's rate limit allows
+
+log = logging.getLogger("agent")
+
+
+class RelayIndexFile:
+    """The file at `path`, which is created when the first index is added."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._slots: deque[tuple[float, int]] = deque()  # each record's expiry and position, earliest first
+        self._unwritten: dict[int, bytes] = {}  # by position
+        self._changed = asyncio.Event()
+
+    def load(self) -> list[Index]:
+        """Return the indexes that have not expired, oldest first, or none if the file cannot be read."""
+        try:
+            with open(self._path, "rb", opener=_open) as file:
+                content = file.read(_MAX_RECORDS * _RECORD.size) or b""
+        except OSError:
+            return []
+        now, today = monotonic(), seconds_since_2020()
+        records = _RECORD.iter_unpack(content[: len(content) - len(content) % _RECORD.size])
+        # The wall clock may have been set back, so no index gets more than a full lifetime.
+        indexes = [Index(value, key, now + min(end - today, INDEX_LIFETIME_S)) for value, key, end in records]
+        self._slots = deque(sorted((index.expires_at, position) for position, index in enumerate(indexes)))
+        return [indexes[position] for expires_at, position in self._slots if expires_at > now]
+
+    def add(self, index: Index) -> None:
+        """Have `keep_saving` write the index."""
+        now = monotonic()
+        position = self._slots.popleft()[1] if self._slots and self._slots[0][0] <= now else len(self._slots)
+        self._slots.append((index.expires_at, position))
+        end = seconds_since_2020() + round(index.expires_at - now)
+        self._unwritten[position] = _RECORD.pack(index.value, index.public_key, end)
+        self._changed.set()
+
+    async def keep_saving(self) -> None:
+        """Write new indexes in the worker thread, so that a slow disk delays no packet. Never return."""
+        has_warned = False
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            records, self._unwritten = self._unwritten, {}
+            try:
+                await asyncio.get_running_loop().run_in_executor(None, self._write, records)
+            except OSError as error:
+                if not has_warned:
+                    log.warning("%s: %s; a restart will pause relayed tunnels for longer", self._path, error.strerror)
+                has_warned = True
+
+    def _write(self, records: Mapping[int, bytes]) -> None:
+        with open(self._path, "r+b", opener=lambda path, flags: _open(path, flags | os.O_CREAT)) as file:
+            for position, record in records.items():
+                file.seek(position * _RECORD.size)
+                file.write(record)
+
+
+def _open(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)

@@ -1,0 +1,261 @@
+"""The task that watches the paths of the tunnels (mesh/paths.py), and keeps those of a hidden node open.
+
+NAT and firewalls let a node's packets in only for a while after this one has sent to it. So a hidden node sends an
+empty datagram into each direct tunnel: regularly, after a suspicion, and when its address changes. Relayed tunnels need
+none, because the tunnels to the relays are open already.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from ipaddress import ip_address
+from math import inf
+from typing import Final
+
+from privhelper.addressing import Address
+from privhelper.protocol import LEARNED, Peer, PeerStatus
+from wesher.agent.address.members import MemberAddresses
+from wesher.agent.local_node import LocalNode
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.first_packets import send_into_tunnel
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.host.bind_address import is_private
+from wesher.host.clock import monotonic, wait_for_event
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import decode_or_none, is_hidden, read_overlay_addr
+from wesher.mesh.paths import Path, Paths, Reach, RelayPeer
+from wesher.options import DISCARD_PORT
+from wesher.swim.io import Endpoint
+from wesher.swim.member import Member
+from wesher.swim.node import Node
+from wesher.wire.messages import NodeState
+
+OPEN_INTERVAL_S: Final = 25.0
+"""Seconds between two packets to a public node. Most routers forget a UDP flow after 30 s."""
+
+CHECK_INTERVAL_S: Final = 5.0
+MIN_CHECK_INTERVAL_S: Final = 0.25
+"""The usual and the shortest time between two readings of WireGuard's counters."""
+
+PEERS_PER_INTERVAL: Final = 100
+"""Larger meshes stretch both intervals in proportion, so that watching costs the same share of CPU time."""
+
+SUSPECT_RELAY_S: Final = 3.0
+"""A relay that has been suspect for this long is replaced if there is another one. Waiting until gossip declares it
+dead would take longer the larger the mesh is."""
+
+log = logging.getLogger("agent")
+
+
+class TunnelPaths:
+    """Chooses the endpoints of peers, and tells gossip where else to look for members. `request_sync` makes the caller
+    choose again. It holds `lock` from `choose` to `on_applied`, so that no reading of counters straddles a reset."""
+
+    def __init__(
+        self,
+        node: Node,
+        local_node: LocalNode,
+        helper: HelperClient,
+        gossip: GossipTransport,
+        known_nodes: KnownNodes,
+        request_sync: Callable[[], None],
+    ) -> None:
+        self.lock = asyncio.Lock()
+        self._gossip = gossip
+        self._node = node
+        self._local_node = local_node
+        self._helper = helper
+        self._known_nodes = known_nodes
+        self._request_sync = request_sync
+        self._addresses = MemberAddresses(node.identity, local_node.session.pinned.accepted_networks)
+        self._peers: Mapping[str, Peer] = {}
+        self._paths = Paths(local_node.session.pinned.public_key)
+        self._resets: set[bytes] = set()
+        self._changed = asyncio.Event()
+        self._checked_at = self._opened_at = -inf
+
+    async def choose(self, peers: Sequence[Peer], rejected_names: Collection[str] = ()) -> tuple[Peer, ...]:
+        """Return `peers` with their endpoints. Those in `rejected_names` are no relays, because the helper has refused
+        them, for example by --peers. Raise HelperGone."""
+        if self._checked_at == -inf:
+            statuses = await self._helper.read_status()
+            self._paths.adopt(statuses)
+            self._observe(statuses)
+        members, now = {member.name: member for member in self._node.members()}, monotonic()
+        reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
+        relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
+        while self._resets:
+            self._paths.reset(self._resets.pop())
+        chosen = self._paths.choose(peers, reach, relays, now, is_hidden=self._node.identity.is_hidden)
+        opening = self._paths.get_next_opening(now)
+        if opening < inf:
+            asyncio.get_running_loop().call_later(opening - now, self._request_sync)
+        self._offer_addresses({peer.name for peer in chosen if peer.relay_port})
+        return tuple(chosen)
+
+    def on_applied(self, active_peers: Mapping[str, Peer]) -> None:
+        """Tell gossip and the relay which peers have a tunnel. Without one, packets to an overlay address could reach a
+        machine in this host's network, and a member can choose its address."""
+        _log_paths(self._peers, active_peers)
+        self._peers = active_peers
+        self._paths.on_applied(monotonic())
+        self._gossip.set_tunnels(
+            {peer.overlay_addr for peer in active_peers.values()}, self._local_node.session.address
+        )
+        clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(active_peers.values())
+        self._gossip.set_relay_clients(clients)
+        self._changed.set()
+
+    def doubt(self, name: str) -> None:
+        """Test the tunnel to a member, which may have restarted or moved."""
+        if name in self._peers:
+            self._paths.doubt(self._peers[name].public_key)
+            self._changed.set()
+
+    def reset(self, peers: Iterable[Peer]) -> None:
+        """Start a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
+        for peer in peers:
+            self._resets.add(peer.public_key)
+            self._request_sync()
+
+    def on_member_suspected(self, member: Member) -> None:
+        """Test the member's tunnel. If it relays for this node, choose again once it has had time to refute."""
+        self.doubt(member.name)
+        address = read_overlay_addr(member.meta)
+        if any(peer.relay_port and peer.endpoint == address for peer in self._peers.values()):
+            asyncio.get_running_loop().call_later(SUSPECT_RELAY_S, self._request_sync)
+
+    def reopen(self) -> None:
+        """Send through each direct tunnel soon, because peers may no longer reach this node where they last did."""
+        self._opened_at = -inf
+        for peer in self._peers.values():
+            if not peer.relay_port:
+                self.doubt(peer.name)
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Watch the paths, and keep them open. Never return. Raise HelperGone."""
+        while True:
+            due = min(self._get_next_check(), self._get_next_opening())
+            await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
+            self._changed.clear()
+            if monotonic() >= self._get_next_check():
+                async with self.lock:
+                    self._observe(await self._helper.read_status())
+            if monotonic() >= self._get_next_opening():
+                self._opened_at = monotonic()
+                self._open()
+
+    def _get_next_check(self) -> float:
+        stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
+        due = min(self._checked_at + stretch * CHECK_INTERVAL_S, self._paths.check_at) if self._peers else inf
+        return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
+
+    def _get_next_opening(self) -> float:
+        return self._opened_at + OPEN_INTERVAL_S if self._node.identity.is_hidden else inf
+
+    def _observe(self, statuses: Iterable[PeerStatus]) -> None:
+        self._checked_at = monotonic()
+        is_due, tested = self._paths.observe(statuses, self._checked_at)
+        for peer in self._peers.values():
+            if peer.public_key in tested:
+                send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+        if is_due:
+            self._request_sync()
+
+    def _open(self) -> None:
+        """Send a packet through the tunnel to each public member. It comes from gossip's port. So if a firewall on this
+        host lets in only answers, it also lets in the member's gossip. A Go member would log an error about it."""
+        for member in self._node.get_live_others():
+            meta, peer = decode_or_none(member.meta), self._peers.get(member.name)
+            if meta is not None and peer is not None and Path(peer.endpoint, peer.relay_port).is_direct:
+                port = DISCARD_PORT if meta.claim is None else member.port
+                self._gossip.send(Endpoint(meta.overlay_addr, port), b"")
+
+    def _find_reach(self, peer: Peer, member: Member | None) -> Reach:
+        """Return what gossip knows about a peer, or for a retained one what the state file does."""
+        saved = self._known_nodes.get(peer.name)
+        if member is not None:
+            advertised, metadata = member.endpoint.ip, member.meta
+        elif saved is not None:
+            advertised, metadata = ip_address(saved.gossip_addr), saved.meta or b""
+        else:
+            is_direct = Path(peer.endpoint, peer.relay_port).is_direct
+            return Reach([peer.endpoint], peer.endpoint) if is_direct else Reach()
+        meta, is_peer_hidden = decode_or_none(metadata), is_hidden(advertised, metadata)
+        addresses = self._list_addresses(peer.name, advertised, metadata)
+        working = self._node.working_addresses.get(peer.name)
+        own = (meta.local_addr if is_peer_hidden else advertised, meta.alternate_addr) if meta else ()
+        return Reach(
+            addresses,
+            None if is_peer_hidden else advertised,
+            working if working in addresses else None,
+            {ip.version for ip in own if ip is not None},
+            is_live=member is not None and member.is_live,
+            is_go_node=meta is None or meta.claim is None,
+        )
+
+    def _list_addresses(self, name: str, advertised: Address, metadata: bytes) -> list[Address]:
+        saved = self._known_nodes.get(name)
+        proven = None if saved is None or is_hidden(advertised, metadata) else saved.proven_ip
+        return self._addresses.list(advertised, metadata, proven)
+
+    def _offer_addresses(self, relayed: Collection[str]) -> None:
+        """Give gossip the addresses of the members that have more than the advertised one. Where a tunnel needs a
+        relay, gossip may need the tunnel."""
+        candidates = {}
+        for member in self._node.get_live_others():
+            advertised = member.endpoint.ip
+            addresses = self._list_addresses(member.name, advertised, member.meta)
+            overlay = read_overlay_addr(member.meta)
+            if overlay is not None and (overlay == advertised or member.name in relayed):
+                addresses.append(overlay)
+            if addresses != [advertised]:
+                candidates[member.name] = addresses
+        self._node.set_addresses(candidates)
+        self._gossip.process_output()
+
+    def _list_relays(
+        self, peers: Sequence[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
+    ) -> list[RelayPeer]:
+        """Return the relays among `peers`: first those that answer directly, then by their round trips."""
+        found = [
+            (members[peer.name], peer)
+            for peer in peers
+            if reach[peer.name].is_live and reach[peer.name].advertised and _is_relay(members[peer.name])
+        ]
+        found = [(member, peer) for member, peer in found if not _is_silent(member)] or found
+
+        def rank(member: Member) -> tuple[bool, float, bool, str]:
+            round_trip = self._node.round_trips.get(member.name, inf)
+            return reach[member.name].working is None, round_trip, is_private(member.endpoint.ip), member.name
+
+        found.sort(key=lambda relay: rank(relay[0]))
+        return [
+            RelayPeer(peer.public_key, Path(peer.overlay_addr, member.port), reach[peer.name].ip_versions)
+            for member, peer in found
+        ]
+
+
+def _log_paths(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> None:
+    """Log the tunnels that have moved. First paths and resets are routine, and only interest a developer."""
+    if before is after:
+        return
+    names = {peer.overlay_addr: peer.name for peer in after.values()}
+    for peer in after.values():
+        old = before.get(peer.name)
+        has_moved = old is not None and (old.endpoint, old.relay_port) != (peer.endpoint, peer.relay_port)
+        if peer.endpoint != LEARNED and (has_moved or old is None or peer.is_reset):
+            path = f"relay {names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
+            log.log(logging.INFO if has_moved else logging.DEBUG, "tunnel to %a: trying %s", peer.name, path)
+
+
+def _is_relay(member: Member) -> bool:
+    meta = decode_or_none(member.meta)
+    return meta is not None and meta.is_relay
+
+
+def _is_silent(relay: Member) -> bool:
+    return relay.state is NodeState.SUSPECT and monotonic() >= relay.state_changed_at + SUSPECT_RELAY_S

@@ -1,0 +1,60 @@
+"""All checks, in the order of the output."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, NamedTuple
+
+from wesher.check import machine, network
+from wesher.check.start import CheckOutput, Component, Finding, PlannedStart, plan_start, run_check
+from wesher.faults import qualify_commands
+
+
+class Check(NamedTuple):
+    """The check of one thing that a start depends on. It runs only if one of `components` is started."""
+
+    name: str
+    components: Component
+    run: Callable[[PlannedStart], CheckOutput]
+
+
+CHECKS: Final = (
+    Check("environment", Component.ANY, machine.check_environment),
+    Check("privilege", Component.LAUNCHER | Component.HELPER, machine.check_privileges),
+    Check("daemon", Component.LAUNCHER | Component.AGENT, machine.check_daemon),
+    Check("users", Component.ANY, machine.check_users),
+    Check("program", Component.ANY, machine.check_program),
+    Check("sandbox", Component.ANY, machine.check_sandbox),
+    Check("address", Component.LAUNCHER | Component.AGENT, network.check_bind_address),
+    Check("gossip port", Component.LAUNCHER | Component.AGENT, network.check_gossip_port),
+    Check("metrics", Component.LAUNCHER | Component.AGENT, network.check_metrics),
+    Check("helper socket", Component.AGENT, machine.check_helper_socket),
+    Check("wireguard", Component.LAUNCHER | Component.HELPER, network.check_backend),
+    Check("wireguard port", Component.LAUNCHER | Component.HELPER, network.check_port),
+    Check("interface", Component.LAUNCHER | Component.HELPER, network.check_interface),
+    Check("overlay", Component.LAUNCHER | Component.HELPER, network.check_overlay),
+    Check("networks", Component.LAUNCHER | Component.AGENT, network.check_routes),
+    Check("networks", Component.LAUNCHER | Component.HELPER, network.check_accepted_networks),
+    Check("hosts file", Component.LAUNCHER | Component.HELPER, machine.check_hosts_file),
+    Check("node key", Component.LAUNCHER | Component.HELPER, machine.check_node_key),
+    Check("state directory", Component.LAUNCHER | Component.AGENT, machine.check_state_directory),
+    Check("runtime directory", Component.LAUNCHER | Component.AGENT, machine.check_runtime_directory),
+    Check("state file", Component.LAUNCHER | Component.AGENT, machine.check_state_file),
+    Check("cluster key", Component.LAUNCHER | Component.AGENT, machine.check_cluster_key),
+    Check("ports", Component.ANY, network.check_ports),
+    Check("forwarding", Component.LAUNCHER | Component.AGENT, network.check_forwarding),
+    Check("join", Component.LAUNCHER | Component.AGENT, network.check_join),
+    Check("path mtu", Component.LAUNCHER | Component.AGENT, network.check_path_mtu),
+)
+
+
+def run_checks(
+    values: Mapping[str, Any], explicit_names: Collection[str], command_line_names: Collection[str]
+) -> list[Finding]:
+    """Run the checks that this start needs, and return their findings. The arguments are those of `make_plan` in
+    launcher/plan.py. Raises OptionConflict."""
+    start = plan_start(values, explicit_names, command_line_names)
+    rows = [row for row in CHECKS if row.components & start.components]
+    return [
+        Finding(level, row.name, qualify_commands(text)) for row in rows for level, text in run_check(row.run, start)
+    ]

@@ -1,0 +1,358 @@
+"""The checks of environment, privileges, users, program, sandbox, a running daemon, and the helper's socket.
+If a check raises an error, `run_check` makes it a finding.
+
+The checks of directories, state file, node key and cluster key. If a check raises an error, `run_check`
+makes it a finding.
+
+The checks of the hosts file: whether it can be written, and which names cannot be in it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+import sys
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from privhelper.hosts import MAX_FILE, names_in
+from privhelper.policy import HostsVerdict, Pinned, line_name, name_verdict
+from privhelper.sandbox import NET_ADMIN, NoSandbox
+from wesher.check.start import START_FAILURES, CheckOutput, Component, PlannedStart, error, ok, rate_failure, warning
+from wesher.faults import Fault, get_interface_option
+from wesher.host.systemd import Service
+from wesher.host.users import has_capability
+from wesher.launcher.directories import (
+    HostsFileUnavailable,
+    check_reachable,
+    hand_over_keys,
+    hand_over_runtime,
+    hand_over_state,
+    has_permission,
+    list_path_prefixes,
+    open_hosts_file,
+)
+from wesher.launcher.keys import locate_node_key, read_node_key
+from wesher.launcher.plan import find_key_file, locate_control_socket
+from wesher.launcher.sandbox import prepare as sandboxes
+from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
+from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
+from wesher.options import KEY_DIR_OPTION, SANDBOX_OFF
+from wesher.text import abbreviate_list, escape_name
+
+
+def check_environment(start: PlannedStart) -> CheckOutput:
+    """Warn about environment variables that are unknown, or that have an unexpected effect."""
+    for remark in start.environment_warnings:
+        yield warning(remark)
+
+
+def check_privileges(start: PlannedStart) -> CheckOutput:
+    """Check whether this user may start wesher."""
+    uid = os.geteuid()
+    has_helper = Component.HELPER in start.components
+    if start.is_root_assumed:
+        yield warning(
+            f"uid {uid} cannot start wesher without CAP_NET_ADMIN; this checks a start by root, so use sudo to see "
+            "everything"
+        )
+    elif has_helper and not has_capability(NET_ADMIN):
+        yield error(str(Fault.NEEDS_NET_ADMIN()))
+    elif uid == 0:
+        yield ok("root; wesher gives up this privilege at the start")
+    else:
+        yield ok(f"CAP_NET_ADMIN as uid {uid}{'' if has_helper else '; both processes will have this uid'}")
+
+
+def check_daemon(start: PlannedStart) -> CheckOutput:
+    """Check whether a daemon already runs on this interface."""
+    path, interface = locate_control_socket(start.values), start.config.interface
+    if start.is_running:
+        yield ok(f"wesher runs on interface {interface} ({path} answers); stop it before another start")
+    elif start.is_running is None:
+        yield warning(f"{path} may not be used by uid {os.geteuid()}, so wesher may be running; use sudo to be sure")
+    else:
+        yield ok(f"wesher does not run on interface {interface}")
+
+
+def check_users(start: PlannedStart) -> CheckOutput:
+    """Report the users of agent and helper."""
+    if isinstance(start.users, START_FAILURES):
+        raise start.users
+    agent, helper = start.users
+    if start.components == Component.AGENT:
+        yield ok(f"the agent is uid {agent.uid}")
+    else:
+        yield ok(f"the agent is uid {agent.uid}, the helper {helper.uid}")
+
+
+def check_program(start: PlannedStart) -> CheckOutput:
+    """Check that both users can reach the Python interpreter that runs them."""
+    if isinstance(start.users, START_FAILURES):
+        return
+    agent, helper = start.users
+    check_reachable(sys.executable, (agent, agent if start.config.has_separate_helper else helper))
+    yield ok(f"these users can run {sys.executable}")
+
+
+def check_sandbox(start: PlannedStart) -> CheckOutput:
+    """Check that this kernel has the sandbox that `--sandbox` asks for."""
+    mode = start.config.sandbox
+    if mode == SANDBOX_OFF:
+        yield warning("off: neither seccomp nor landlock will restrict the processes")
+        return
+    try:
+        sandboxes.check_kernel_support(mode)
+    except NoSandbox as refused:
+        yield error(str(refused))
+        return
+    missing = sandboxes.list_missing_features()
+    yield ok(f"{mode}, without {', '.join(missing)}" if missing else f"{mode}, and this kernel has every part of it")
+
+
+def check_helper_socket(start: PlannedStart) -> CheckOutput:
+    """Check the helper's socket without a connection, because a waiting helper would take it for its agent."""
+    if isinstance(start.users, START_FAILURES):
+        return
+    path, agent = start.values["helper-socket"], start.users[0]
+    if path == start.values["listen"] and not os.path.exists(path):
+        yield ok(f"{path} will be made by the helper")
+        return
+    try:
+        info = os.stat(path)
+    except OSError as missing:
+        yield error(f"no helper answers on {path}: {missing.strerror}; start wesher-privhelper, or correct the path")
+        return
+    closed = [part for part in list_path_prefixes(path)[:-1] if not has_permission(os.stat(part), agent, stat.S_IXOTH)]
+    if not stat.S_ISSOCK(info.st_mode):
+        yield error(f"{path} is not a socket; give the path of wesher-privhelper --listen")
+    elif closed:
+        yield error(f"uid {agent.uid} cannot reach {path}: no permission for {closed[0]}; give another --listen")
+    elif not has_permission(info, agent, stat.S_IWOTH):
+        yield error(
+            f"uid {agent.uid} may not connect to {path}, which belongs to uid {info.st_uid} (mode "
+            f"{stat.S_IMODE(info.st_mode):o}); give wesher-privhelper --agent-uid {agent.uid}"
+        )
+    else:
+        yield ok(f"uid {agent.uid} may connect to {path}; whether a helper answers is not tested")
+
+
+def check_state_directory(start: PlannedStart) -> CheckOutput:
+    """Check that the agent can use the state directory, or that it can be made."""
+    if isinstance(start.users, START_FAILURES):
+        return
+    path = start.values["state-dir"]
+    is_there = hand_over_state(path, start.config.state_file, start.users[0], dry_run=True)
+    yield ok(f"{path} can be used" if is_there else f"{path} will be made")
+
+
+def check_runtime_directory(start: PlannedStart) -> CheckOutput:
+    """Check that the agent can use the runtime directory, or that it can be made."""
+    if isinstance(start.users, START_FAILURES):
+        return
+    path = start.values["runtime-dir"]
+    is_there = hand_over_runtime(path, start.users[0], dry_run=True)
+    if _is_directory(locate_control_socket(start.values)):
+        yield error(f"control socket in {path} cannot be made: {os.strerror(errno.EISDIR)}")
+    elif is_there and os.statvfs(path).f_flag & os.ST_RDONLY:
+        yield error(f"control socket in {path} cannot be made: {os.strerror(errno.EROFS)}")
+    else:
+        yield ok(f"{path} can be used" if is_there else f"{path} will be made")
+
+
+def check_node_key(start: PlannedStart) -> CheckOutput:
+    """Check that the helper can use the node key, or that it can be made. Only a mesh with an owner has one."""
+    if isinstance(start.users, START_FAILURES) or not start.pinned.owners:
+        return
+    directory, helper = start.values[KEY_DIR_OPTION.name], start.users[1]
+    path = locate_node_key(directory, start.pinned.interface)
+    if hand_over_keys(directory, helper, dry_run=True) and read_node_key(path, helper) is not None:
+        yield ok(f"{path} can be used")
+    else:
+        yield ok(f"{path} will be made, and an owner must approve it")
+
+
+def check_state_file(start: PlannedStart) -> CheckOutput:
+    """Report whether the state file can be used, and from which node it is."""
+    if isinstance(start.saved_state, START_FAILURES):
+        raise start.saved_state
+    path, saved = start.config.state_file, start.saved_state
+    size = _size(path)
+    if size is not None and size > MAX_STATE_FILE_BYTES:
+        level = error if start.config.init else warning
+        yield level(f"{path} is larger than 16 MiB, so wesher will not write a new one; move it away")
+    elif start.config.init:
+        copy_note = f"; wesher will keep a copy of {path}" if size is not None else ""
+        yield ok(f"a new cluster, because --init is given{copy_note}")
+    elif saved.remark is not None:
+        copy_note = "; wesher will keep a copy of the file" if size is not None else ""
+        yield warning(f"{path}: {saved.remark}{copy_note}")
+    elif size is None:
+        yield ok(f"{path} does not exist yet")
+    if saved.nodes or saved.cluster_key is not None:
+        yield ok(f"{path}: {_contents(saved)}")
+    if (
+        saved.local_node is not None
+        and saved.local_node.node_name != start.pinned.node_name
+        and not start.config.has_separate_helper
+    ):
+        yield warning(
+            f"{path} is from node {escape_name(saved.local_node.node_name)}, but this node is "
+            f"{escape_name(start.pinned.node_name)}; its address will change, and others may see both names for a while"
+        )
+    yield from _check_writable(start)
+
+
+def _size(path: str) -> int | None:
+    """Return the size in bytes of the file at `path`, whatever its type. Return None if there is none."""
+    try:
+        return os.lstat(path).st_size
+    except OSError:
+        return None
+
+
+def _contents(saved: SavedState) -> str:
+    key = "the cluster key" if saved.cluster_key is not None else "no cluster key"
+    owner = "" if saved.local_node is None else f" of {escape_name(saved.local_node.node_name)}"
+    names = f" ({abbreviate_list([escape_name(node.name) for node in saved.nodes])})" if saved.nodes else ""
+    return f"the state{owner}: {key}, {len(saved.nodes)} members{names}"
+
+
+def _check_writable(start: PlannedStart) -> CheckOutput:
+    directory, new_file = start.values["state-dir"], f"{start.config.state_file}.new"
+    if os.path.isdir(directory) and os.statvfs(directory).f_flag & os.ST_RDONLY:
+        reason, remedy = f"{directory} is read-only", "make it writable"
+    elif _is_directory(new_file):
+        reason, remedy = f"{new_file} is a directory", "remove it"
+    else:
+        return
+    if start.given_key is None and start.saved_keys is None:
+        yield error(f"{reason}, so a new cluster key would be lost; {remedy}, or give a key")
+    else:
+        yield warning(f"{reason}, so members will not be saved; {remedy}")
+
+
+def _is_directory(path: str) -> bool:
+    """Return whether a directory is in the way of a new file or socket. A file of any other type would be replaced."""
+    return os.path.isdir(path) and not os.path.islink(path)
+
+
+def check_cluster_key(start: PlannedStart) -> CheckOutput:
+    """Report where the cluster key comes from."""
+    for remark in start.key_warnings:
+        yield warning(remark)
+    if isinstance(start.given_key, START_FAILURES):
+        raise start.given_key
+    ring = start.saved_keys
+    if start.given_key is not None:
+        yield ok(f"given {_describe_key_source(start.values)}")
+        if ring is not None:
+            yield from _compare_with_saved_keys(ring, start.given_key)
+    elif ring is not None:
+        yield ok("from the state file")
+    elif isinstance(start.saved_state, START_FAILURES):
+        return
+    elif start.config.join:
+        yield warning("no key is given or saved, but joining needs the key of the mesh; give --cluster-key-file")
+    else:
+        yield ok("no key is given or saved, so wesher will make a new one")
+
+
+def _compare_with_saved_keys(keys: ClusterKeys, key: bytes) -> CheckOutput:
+    """Report if a start would ignore the given `key`, or would replace the saved `keys` by it."""
+    _, remark = apply_configured_key(keys, key)
+    if remark is not None:
+        yield ok(f"the given key {remark}; give the newer one (wesher key show{get_interface_option()})")
+    elif key not in keys.raw_keys:
+        yield warning(
+            "the state file has another key, and wesher will keep a copy of it; members with that key will not be "
+            "joined"
+        )
+
+
+def _describe_key_source(values: Mapping[str, Any]) -> str:
+    """Return where the key was given. The path of a file in memory means an option or a variable, because
+    cli/main.py moves their keys to such a file."""
+    path = find_key_file(values)
+    if path is None or path.startswith("/proc/self/fd/"):
+        return "as an option or variable"
+    return f"in {path}" if values["cluster-key-file"] is not None else f"as a credential, {path}"
+
+
+def check_hosts_file(start: PlannedStart) -> CheckOutput:
+    """Check the hosts file, this node's name, and the names of saved members."""
+    pinned = start.pinned
+    if not pinned.etc_hosts:
+        yield ok("not managed, because --no-etc-hosts is given")
+        return
+    try:
+        fd = open_hosts_file(pinned.hosts_file)
+    except HostsFileUnavailable as error:
+        yield warning(rate_failure(str(error), error, start)[1])
+        return
+    try:
+        content = os.pread(fd, MAX_FILE + 1, 0)
+    finally:
+        os.close(fd)
+    if len(content) > MAX_FILE:
+        yield warning(f"{pinned.hosts_file} is larger than {MAX_FILE} bytes, so no names of members are written")
+        return
+    yield ok(f"{pinned.hosts_file} can be written")
+    yield from _check_own_name(pinned, ip_as_name=start.values["ip-as-name"])
+    yield from _check_saved_names(pinned, [node.name for node in start.known_state.nodes], names_in(content))
+
+
+def _check_own_name(pinned: Pinned, *, ip_as_name: bool) -> CheckOutput:
+    """Warn if members with the same --hosts-suffix cannot write this node's name to their hosts files. With
+    `ip_as_name`, do not warn, because the user wants an address as the name."""
+    refusal = _find_refusal(pinned.node_name, pinned, "", ())
+    if refusal and not ip_as_name:
+        yield warning(f"other members will not write the name of this node, {refusal}; rename this host")
+
+
+def _check_saved_names(pinned: Pinned, names: Sequence[str], taken: Collection[str]) -> CheckOutput:
+    """Warn about members in the state file whose names cannot be written to the hosts file."""
+    others = (name for name in names if name != pinned.node_name)
+    refused = [text for name in others if (text := _find_refusal(name, pinned, pinned.node_name, taken))]
+    if refused:
+        yield warning(f"names of saved members that will not be written: {abbreviate_list(refused)}")
+
+
+def _find_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[str]) -> str:
+    """Return `name` and the reason why it cannot be in the hosts file. The text is empty if it can."""
+    line = line_name(name, pinned)
+    verdict = HostsVerdict.OTHER_DOMAIN if line is None else name_verdict(line, own_name, taken)
+    accepted = verdict is HostsVerdict.ACCEPTED
+    return "" if accepted else f"{escape_name(name)}: {Fault[f'HOSTS_{verdict.name}'].cause}"
+
+
+def check_service(service: Service, values: Mapping[str, Any]) -> CheckOutput:
+    """Check what systemd does before the program can report errors. `values` are the parsed options by name."""
+    for settings in filter(None, (service.settings, service.helper)):
+        if settings["NeedDaemonReload"]:
+            yield warning(
+                f"{settings['Id']} has changed since systemd loaded it, and this check uses the loaded version; "
+                "to load the new one: systemctl daemon-reload"
+            )
+    # systemd reports that it opens a file as standard input, but not which one. The helper needs its hosts file there.
+    if service.helper and service.helper["StandardInput"] == "file":
+        path = values["hosts-file"]
+        reason = _find_open_error(path)
+        if reason is not None:
+            yield error(
+                f"{path} cannot be opened ({reason}), and systemd hands it to the helper, which would never start; "
+                "make it writable, or take the drop-in no-hosts-file.conf"
+            )
+
+
+def _find_open_error(path: str) -> str | None:
+    """Return why systemd cannot open `path` for reading and writing. Return None if it can, if it would make the
+    missing file, or if perhaps only this user lacks a permission."""
+    try:
+        os.close(os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOCTTY))
+    except OSError as failure:
+        # systemd is root, but the user of this check may not be
+        harmless = failure.errno == errno.ENOENT or (failure.errno == errno.EACCES and os.geteuid() != 0)
+        return None if harmless else failure.strerror
+    return None

@@ -1,0 +1,294 @@
+"""A finding, which is one line in the output of `wesher check`.
+
+The start that is checked. Its values are computed once for all checks, by the same functions as in a real start.
+
+The level of a failed check: an error if a start would fail, too, but a warning if only this user lacks a right.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Flag, StrEnum, auto
+from functools import cached_property
+from ipaddress import IPv4Address
+from typing import Any, Final, NamedTuple, TypeVar
+
+from privhelper.policy import Pinned
+from privhelper.sandbox import NET_ADMIN
+from wesher.agent.address.advertised import choose_announced_address, find_fixed_address
+from wesher.agent.address.outer import AddressAnswer, choose_answer, is_private_way
+from wesher.agent.config import AgentConfig
+from wesher.agent.state import EMPTY_STATE, StartError, StateFile, read_state
+from wesher.diagnosis.contacts import ContactResult, probe_contacts_as_agent
+from wesher.diagnosis.probes import ProbeSettings
+from wesher.host.addresses import InterfaceReader
+from wesher.host.bind_address import BindAddress
+from wesher.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
+from wesher.launcher.keys import BadKeyFile
+from wesher.launcher.plan import (
+    check_option_conflicts,
+    choose_bind_address,
+    choose_users,
+    choose_users_as_root,
+    is_daemon_running,
+    is_split_layout,
+    list_environment_warnings,
+    locate_control_socket,
+    make_agent_config,
+    pin_options,
+    read_given_key,
+)
+from wesher.launcher.spawn import LaunchError
+from wesher.mesh.cluster_keys import ClusterKeys
+from wesher.mesh.saved_state import SavedState
+from wesher.swim.io import Endpoint, make_endpoint
+from wesher.wire.extensions import AddressReport
+
+
+class Level(StrEnum):
+    """How bad a finding is. Only an ERROR would end the start."""
+
+    OK = "ok"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class Finding(NamedTuple):
+    """One line of the output. `what` is the name of the check. `text` has the state, the reason and the remedy."""
+
+    level: Level
+    what: str
+    text: str
+
+
+CheckOutput = Iterator[tuple[Level, str]]
+"""The findings of one check, without its name."""
+
+
+def ok(text: str) -> tuple[Level, str]:
+    """Return a finding about something that is no problem."""
+    return Level.OK, text
+
+
+def warning(text: str) -> tuple[Level, str]:
+    """Return a finding about something that has a disadvantage, or that could not be checked."""
+    return Level.WARNING, text
+
+
+def error(text: str) -> tuple[Level, str]:
+    """Return a finding about something that would end the start."""
+    return Level.ERROR, text
+
+
+def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
+    """Yield a line for each finding."""
+    widths = max(map(len, Level)), max(len(finding.what) for finding in findings)
+    for level, what, text in findings:
+        yield f"{level:<{widths[0]}}  {what:<{widths[1]}}  {text}"
+
+
+StartFailure = LaunchError | BadKeyFile | StartError
+START_FAILURES: Final = (LaunchError, BadKeyFile, StartError)
+T = TypeVar("T")
+
+
+class Component(Flag):
+    """The programs whose start is checked. LAUNCHER is a start of agent and helper together. AGENT and HELPER are
+    separate services."""
+
+    LAUNCHER = auto()
+    AGENT = auto()
+    HELPER = auto()
+    ANY = LAUNCHER | AGENT | HELPER
+
+
+@dataclass(frozen=True)
+class PlannedStart:
+    """The start that is checked. If a value cannot be found, the field has the error instead. One check reports this
+    error, and the others skip it.
+
+    `is_root_assumed`: this user may not start wesher, so a start by root is checked. `is_running`: whether a daemon
+    serves the interface; None if this user may not know.
+    """
+
+    components: Component
+    values: Mapping[str, Any]
+    environment_warnings: Sequence[str]
+    is_root_assumed: bool
+    is_running: bool | None
+    bind_address: BindAddress | StartFailure
+    pinned: Pinned
+    users: tuple[Credentials, Credentials] | StartFailure
+    given_key: bytes | StartFailure | None
+    key_warnings: Sequence[str]
+    config: AgentConfig
+    saved_state: SavedState | StartFailure
+
+    @property
+    def known_state(self) -> SavedState:
+        """The saved state, which is empty if it cannot be read."""
+        return EMPTY_STATE if isinstance(self.saved_state, START_FAILURES) else self.saved_state
+
+    @property
+    def saved_keys(self) -> ClusterKeys | None:
+        """The saved cluster keys, or None."""
+        saved = self.known_state
+        return None if saved.cluster_key is None else saved.keys or ClusterKeys.from_key(saved.cluster_key)
+
+    @cached_property
+    def contact_results(self) -> Sequence[ContactResult]:
+        """The results for the members to join. The first access sends probes to them, and waits for the answers."""
+        agent_user = None if isinstance(self.users, START_FAILURES) else self.users[0]
+        return probe_contacts_as_agent(agent_user, self.config.join, self.probe_settings)
+
+    @cached_property
+    def announced_addr(self) -> tuple[Endpoint | None, str]:
+        """The endpoint that this node announces, and why. The endpoint is None if no address can be bound.
+        The first access may wait for `contact_results`."""
+        if isinstance(self.bind_address, START_FAILURES):
+            return None, ""
+        contacts = [endpoint for result in self.contact_results for endpoint in result.endpoints]
+        interfaces = InterfaceReader(self.config.guest_interfaces, self.config.interface)
+        announced, why = find_fixed_address(self.config, interfaces, self.known_state) or choose_announced_address(
+            self.config, interfaces, self.known_state, contacts
+        )
+        return make_endpoint(announced, self.config.cluster_port), why or self.bind_address.why
+
+    @cached_property
+    def address_report(self) -> AddressReport | None:
+        """The report that decides which address the node announces after its start (wesher/agent/address/outer.py).
+        None if no member has sent one, or if the address is fixed."""
+        own, _ = self.announced_addr
+        results = [best for result in self.contact_results if (best := result.best_result) is not None]
+        reports = [
+            AddressAnswer(found.endpoint.ip, AddressReport(found.own_ip, is_reached=found.is_own_ip_reached is True))
+            for found in results
+            if found.own_ip is not None
+        ]
+        valid = [one for one in reports if not is_private_way(*one)]
+        return choose_answer(valid, own.ip).report if own is not None and valid else None
+
+    def is_ipv6_announced(self) -> bool:
+        """Return whether this node announces an IPv6 address. This may wait for `contact_results`."""
+        announced, _ = self.announced_addr
+        return announced is not None and announced.ip.version == 6
+
+    @property
+    def is_address_fixed(self) -> bool:
+        """Whether the options decide which address this node announces."""
+        config = self.config
+        return bool(config.announced_addr and (config.bind_iface or not config.is_announced_addr_automatic))
+
+    @property
+    def probe_settings(self) -> ProbeSettings:
+        """The settings for probes of members, with the keys that a start would have."""
+        config, is_fixed = self.config, self.is_address_fixed
+        return ProbeSettings(
+            keys=self._keys(),
+            bind_addr=IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind,
+            announced_addr=make_endpoint(config.announced_addr, 0).ip if is_fixed else None,
+            gossip_port=config.cluster_port,
+            wireguard_port=self.pinned.wireguard_port,
+            overlay_mtu=self.pinned.mtu,
+            node_name="" if is_fixed else self.pinned.node_name,
+        )
+
+    def _keys(self) -> tuple[bytes, ...]:
+        given = None if isinstance(self.given_key, START_FAILURES) else self.given_key
+        saved_keys = () if self.saved_keys is None else self.saved_keys.raw_keys
+        return saved_keys if given is None else (given, *(key for key in saved_keys if key != given))
+
+
+def plan_start(
+    values: Mapping[str, Any], explicit_names: Collection[str], command_line_names: Collection[str]
+) -> PlannedStart:
+    """Return the start that `make_plan` would plan with the same arguments. Raises OptionConflict."""
+    components = _find_components(values)
+    check_option_conflicts(values, () if Component.HELPER in components else command_line_names)
+    is_root_assumed = components != Component.AGENT and os.geteuid() != 0 and not has_capability(NET_ADMIN)
+    bound = _catch_failure(lambda: choose_bind_address(values))
+    address = BindAddress(IPv4Address(0), b"") if isinstance(bound, START_FAILURES) else bound
+    key_warnings: list[str] = []
+    key = _catch_failure(lambda: read_given_key(values, key_warnings.append))
+    config = make_agent_config(values, explicit_names, address, None if isinstance(key, START_FAILURES) else key)
+    return PlannedStart(
+        components=components,
+        values=values,
+        environment_warnings=list_environment_warnings(values, command_line_names),
+        is_root_assumed=is_root_assumed,
+        is_running=is_daemon_running(locate_control_socket(values)),
+        bind_address=bound,
+        pinned=_pinned(values, address, components),
+        users=_catch_failure(lambda: _users(values, command_line_names, components, is_root_assumed=is_root_assumed)),
+        given_key=key,
+        key_warnings=key_warnings,
+        config=config,
+        saved_state=_catch_failure(lambda: read_state(config, StateFile(config.state_file))),
+    )
+
+
+def _find_components(values: Mapping[str, Any]) -> Component:
+    agent = Component.AGENT if is_split_layout(values) else Component(0)
+    helper = Component.HELPER if values["listen"] is not None else Component(0)
+    return agent | helper or Component.LAUNCHER
+
+
+def _pinned(values: Mapping[str, Any], bound: BindAddress, components: Component) -> Pinned:
+    pinned = pin_options(values, bound)
+    name = values["node-name"]
+    return pinned if name is None or Component.HELPER not in components else replace(pinned, node_name=name)
+
+
+def _catch_failure(make: Callable[[], T]) -> T | StartFailure:
+    try:
+        return make()
+    except START_FAILURES as error:
+        return error
+
+
+def _users(
+    values: Mapping[str, Any], command_line_names: Collection[str], components: Component, *, is_root_assumed: bool
+) -> tuple[Credentials, Credentials]:
+    """Return the identities of agent and helper, as the checked process would find them. Raises LaunchError."""
+    if Component.HELPER not in components:
+        return choose_users_as_root(values) if is_root_assumed else choose_users(values, command_line_names)
+    can_change_user = is_root_assumed or has_capability(SETUID)
+    try:
+        return resolve_helper_service_users(values["user"], values["agent-uid"], can_change_user=can_change_user)
+    except BadUsers as error:
+        raise LaunchError(str(error)) from None
+
+
+def run_check(check: Callable[[PlannedStart], CheckOutput], start: PlannedStart) -> CheckOutput:
+    """Yield the findings of one check. If the check raises an error, it becomes the last finding."""
+    try:
+        yield from check(start)
+    except (*START_FAILURES, OSError) as failure:
+        text = f"{failure.filename}: {failure.strerror}" if isinstance(failure, OSError) else str(failure)
+        yield rate_failure(text, failure, start)
+
+
+def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tuple[Level, str]:
+    """Return the finding about a failed check. Its level is not always ERROR. Root may have a permission that
+    this user lacks, and a running wesher may use the port or name."""
+    numbers = _collect_error_numbers(failure)
+    if start.is_root_assumed and not {errno.EACCES, errno.EPERM}.isdisjoint(numbers):
+        return warning(f"{text} (checked as uid {os.geteuid()}; use sudo to be sure)")
+    if start.is_running is False or {errno.EADDRINUSE, errno.EEXIST}.isdisjoint(numbers):
+        return error(text)
+    if start.is_running:
+        return ok("in use, probably by the running wesher")
+    return warning(f"{text} (perhaps a running wesher uses it; use sudo to be sure)")
+
+
+def _collect_error_numbers(failure: BaseException | None) -> set[int | None]:
+    """Return the kernel's error numbers behind `failure`. `__context__` leads from our own exceptions to OSError."""
+    found = set()
+    while failure is not None:
+        if isinstance(failure, OSError):
+            found.add(failure.errno)
+        failure = failure.__context__
+    return found

@@ -1,0 +1,85 @@
+"""`wesher check`: would the daemon start here with these options?"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from typing import Any
+
+import click
+
+from wesher.check.checks import run_checks
+from wesher.check.machine import check_service
+from wesher.check.start import Finding, Level, format_findings
+from wesher.cli.options import HELP_SETTINGS, GroupedCommand, collect_options, complete_service, make_click_option
+from wesher.faults import use_service
+from wesher.host.systemd import NoUnit, extract_option, read_service
+from wesher.launcher.plan import OptionConflict
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
+from wesher.text import replace_unprintable
+
+
+class CheckCommand(GroupedCommand):
+    """The command `check`. With --unit, it uses the options of an installed service, then those on the command line."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """If --unit is given, replace it by the unit's options, and this shell's WESHER_ variables by the unit's. A
+        service does not see the variables of a shell."""
+        name, rest = extract_option("--unit", args)
+        if name is None or ctx.resilient_parsing:  # shell completion needs no options of a service
+            return super().parse_args(ctx, args)
+        try:
+            service = read_service(name)
+        except NoUnit as error:
+            raise click.UsageError(str(error), ctx) from None
+        for variable in [variable for variable in os.environ if variable.startswith("WESHER_")]:
+            del os.environ[variable]
+        os.environ.update(service.variables)
+        ctx.obj = service
+        use_service((service.helper or service.settings)["Id"].removesuffix(".service"))
+        return super().parse_args(ctx, [*service.words, *rest])
+
+
+def _run_check(as_json: bool, **values: Any) -> None:
+    """Check whether the daemon can start on this host.
+
+    Give the options of the start, or --unit for an installed service. With --listen, the command checks the start of
+    wesher-privhelper. It changes nothing. Each line of the output is ok, a warning or an error, and says what to do.
+
+    The exit status is 1 if the start would fail.
+    """
+    options = collect_options(values)
+    service = click.get_current_context().obj  # of --unit
+    try:
+        findings = run_checks(*options)
+    except OptionConflict as error:
+        raise click.UsageError(str(error)) from None
+    if service is not None:
+        findings += [Finding(level, "unit", text) for level, text in check_service(service, options.values)]
+    if as_json:
+        click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
+    else:
+        click.echo("\n".join(map(replace_unprintable, format_findings(findings))))
+    if any(finding.level is Level.ERROR for finding in findings):
+        sys.exit(1)
+
+
+check = CheckCommand(
+    "check",
+    callback=_run_check,
+    params=[
+        click.Option(["--json", "as_json"], is_flag=True, help="Print the result as JSON."),
+        click.Option(
+            ["--unit"],
+            metavar="NAME",
+            expose_value=False,
+            help="Check an installed systemd service such as wesher, and its helper.",
+            shell_complete=complete_service,
+        ),
+        # With --listen, the command checks the start of a helper with its own service.
+        *map(make_click_option, dict.fromkeys((*DAEMON_OPTIONS, *HELPER_OPTIONS))),
+    ],
+    help=_run_check.__doc__,
+    context_settings=HELP_SETTINGS,
+)

@@ -1,0 +1,43 @@
+"""`wesher graph`: ask the daemon which members see each other, and print this as text, DOT or JSON."""
+
+from __future__ import annotations
+
+import json
+
+import click
+
+from wesher.bounded_json import to_json
+from wesher.cli.graph.dot import format_graph_as_dot
+from wesher.cli.graph.text import format_graph_as_text
+from wesher.cli.options import socket_options
+from wesher.cli.terminal import make_text, show_text
+from wesher.control.answers import GraphReport
+from wesher.control.client import send_query
+
+
+@click.command()
+@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["text", "dot"]),
+    default="text",
+    show_default=True,
+    help="Show the result as text, or as a file for Graphviz: wesher graph --format dot | dot -Tsvg.",
+)
+@socket_options
+def graph(as_json: bool, form: str, runtime_dir: str, interface: str) -> None:
+    """Show which members see each other.
+
+    This node asks the members which others they see by gossip, and when their tunnels had the last handshake. This
+    takes a few seconds. The command needs root or the agent's group.
+    """
+    if as_json and form != "text":
+        raise click.UsageError("--json and --format exclude each other; give one of them")
+    answer = send_query(GraphReport, runtime_dir, interface)
+    if as_json:
+        click.echo(json.dumps(to_json(answer), indent=2))
+    elif form == "dot":
+        click.echo("\n".join(format_graph_as_dot(answer)))
+    else:
+        show_text(make_text(answer, format_graph_as_text))

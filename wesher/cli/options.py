@@ -1,0 +1,178 @@
+"""The members, guests, interfaces and services that a shell offers at <Tab>. Commands pass these functions as
+`shell_complete`.
+
+A completion is quick, and silent if something fails. The shell puts the words into the command line as they are, and
+members choose their names. So a name is left out if it has a character that a shell could interpret.
+
+The daemon's options as click needs them, for `agent` and `check`. CONTRIBUTING.md explains how to add an option.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from glob import glob
+from typing import Any, Final, NamedTuple
+
+import click
+from click.core import ParameterSource
+from click.shell_completion import CompletionItem
+
+from wesher.control.answers import NodeStatus
+from wesher.control.client import get, locate_control_socket
+from wesher.faults import use_interface
+from wesher.gateway.guests import GUESTS_FILE, read_guests
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
+
+_TIMEOUT_S: Final = 1.0
+
+_HARMLESS_WORD: Final = re.compile(r"[0-9A-Za-z_][0-9A-Za-z._@-]*")
+
+_SERVICE_FILES: Final = (
+    "/usr/lib/systemd/system/wesher*.service",
+    "/etc/systemd/system/wesher*.service",
+    "/etc/systemd/system/*.wants/wesher*.service",  # instances such as wesher@lab
+)
+_AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:@.+)?)\.service")
+
+
+def complete_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Return the names of the other members."""
+    return _select(_read_names(ctx, ("alive", "suspect", "failed", "left", "evicted")), incomplete)
+
+
+def complete_missing_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Return the names of the members that have failed or left, or were evicted."""
+    return _select(_read_names(ctx, ("failed", "left", "evicted")), incomplete)
+
+
+def complete_interface(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Return the interfaces of the daemons on this host."""
+    return _select((path.rpartition("/")[2].removesuffix(".sock") for path in glob("/run/wesher*/*.sock")), incomplete)
+
+
+def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Return the installed services that start an agent."""
+    paths = (path for pattern in _SERVICE_FILES for path in glob(pattern))
+    return _select((match[1] for path in paths if (match := _AGENT_SERVICE.fullmatch(path))), incomplete)
+
+
+def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Return the names of this node's guests, if this user may read the file."""
+    with suppress(OSError, ValueError), open(GUESTS_FILE, encoding="utf-8") as file:
+        return _select((guest.name for guest in read_guests(file.read())), incomplete)
+    return []
+
+
+def _read_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
+    """Return the names of the members in these states. Return none if the daemon does not answer."""
+    with suppress(Exception):  # a message would appear in the middle of the command line
+        socket_path = locate_control_socket(ctx.params["runtime_dir"], ctx.params["interface"])
+        peers = get(socket_path, NodeStatus, _TIMEOUT_S).peers
+        return [peer.name.raw for peer in peers if peer.state in states]
+    return []
+
+
+def _select(words: Iterable[str], incomplete: str) -> list[str]:
+    return sorted({word for word in words if word.startswith(incomplete) and _HARMLESS_WORD.fullmatch(word)})
+
+
+HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
+
+
+class OptionType(click.ParamType):  # type: ignore[type-arg, unused-ignore]  # generic since click 8.3
+    """A click type that parses values with the option's own parser."""
+
+    def __init__(self, option: Option) -> None:
+        self.name = option.metavar or option.name
+        self._option = option
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the parsed `value`. If it is not text, it is parsed already."""
+        if not isinstance(value, str):
+            return value
+        try:
+            return self._option.parse(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+    def shell_complete(
+        self,
+        ctx: click.Context,  # noqa: ARG002 - click passes it
+        param: click.Parameter,  # noqa: ARG002
+        incomplete: str,
+    ) -> list[CompletionItem]:
+        """Return the option's choices that begin with `incomplete`."""
+        return [CompletionItem(choice) for choice in self._option.choices if choice.startswith(incomplete)]
+
+
+def make_click_option(option: Option) -> click.Option:
+    if option.metavar is None:
+        return click.Option(
+            [f"--{option.name}"], is_flag=True, envvar=option.env_var, help=option.help_text, hidden=option.hidden
+        )
+    return click.Option([f"--{option.name}"], **get_click_settings(option))
+
+
+def get_click_settings(option: Option) -> dict[str, Any]:
+    """Return the arguments of click.Option for an option with a value."""
+    return {
+        "metavar": option.metavar,
+        "type": OptionType(option),
+        "default": option.default or None,
+        "show_default": bool(option.default),
+        "envvar": option.env_var,
+        "help": option.help_text,
+        "callback": _select_mesh if option.name == "interface" else None,
+    }
+
+
+def _select_mesh(_context: click.Context, _parameter: click.Parameter, interface: str) -> str:
+    use_interface(interface)
+    return interface
+
+
+_GROUPS: Final = {f"--{option.name}": option.group for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
+
+
+class GroupedCommand(click.Command):
+    """A command with many options. Its help lists them by group, after the command's own options."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the options into the help text, as one list below each heading."""
+        lists: dict[str, list[tuple[str, str]]] = {heading: [] for heading in ("Options", *OptionGroup)}
+        for parameter in self.get_params(ctx):
+            if (row := parameter.get_help_record(ctx)) is not None:
+                lists[_GROUPS.get(parameter.opts[0], "Options")].append(row)
+        for heading, rows in lists.items():
+            if rows:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
+
+
+class ParsedOptions(NamedTuple):
+    """The parsed options of a command by name, such as `log-level`. `explicit_names` were set on the command line or by
+    a variable, and `command_line_names` on the command line."""
+
+    values: dict[str, Any]
+    explicit_names: set[str]
+    command_line_names: set[str]
+
+
+def collect_options(values: Mapping[str, Any]) -> ParsedOptions:
+    """Return the options of the running command. `values` are the keyword arguments that it gets from click."""
+    sources = {name.replace("_", "-"): click.get_current_context().get_parameter_source(name) for name in values}
+    return ParsedOptions(
+        values={name.replace("_", "-"): value for name, value in values.items()},
+        explicit_names={name for name, source in sources.items() if source is not ParameterSource.DEFAULT},
+        command_line_names={name for name, source in sources.items() if source is ParameterSource.COMMANDLINE},
+    )
+
+
+def socket_options(command: Any) -> Any:
+    """Add --runtime-dir and --interface to `command`. They decide which daemon gets the request."""
+    for name, complete in (("runtime-dir", None), ("interface", complete_interface)):
+        settings = get_click_settings(OPTIONS_BY_NAME[name])
+        command = click.option(f"--{name}", **settings, shell_complete=complete)(command)
+    return command

@@ -1,0 +1,64 @@
+"""The commands `agent`, which starts the daemon, and `wireguard-go`, which starts WireGuard for a separate helper."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import click
+
+from wesher.cli.options import HELP_SETTINGS, GroupedCommand, collect_options, make_click_option
+from wesher.launcher.launch import launch, launch_agent, launch_wireguard_go
+from wesher.launcher.plan import OptionConflict, make_plan
+from wesher.options import DAEMON_OPTIONS
+from wesher.version import VERSION
+
+_WIREGUARD_GO_OPTIONS: Final = ("interface", "user", "sandbox")
+
+
+def _run_agent(**values: Any) -> None:
+    """Start the daemon. This is the default command.
+
+    The daemon joins the mesh, makes a tunnel to each member, and writes the members' names to the hosts file. Ctrl-C
+    or SIGTERM ends it. The daemon needs root, or a running helper (--helper-socket).
+
+    Each option is also an environment variable. For example, --log-level is WESHER_LOG_LEVEL.
+    """
+    options = collect_options(values)
+    try:
+        plan = make_plan(*options)
+    except OptionConflict as error:
+        raise click.UsageError(str(error)) from None
+    helper_socket = options.values["helper-socket"]
+    if helper_socket is not None:
+        launch_agent(plan, helper_socket)
+    launch(plan)
+
+
+def _run_wireguard_go(interface: str, user: str, sandbox: str) -> None:
+    """Run the userspace WireGuard for a separate helper.
+
+    If the kernel has no WireGuard, start this command before wesher-privhelper. It needs root and the program
+    wireguard-go. It makes the interface, and then runs as the user HELPER of --user.
+
+    Without --helper-socket, the daemon starts wireguard-go itself.
+    """
+    launch_wireguard_go(interface, user, sandbox)
+
+
+agent = click.version_option(VERSION, message="v%(version)s", help="Show the version and exit.")(
+    GroupedCommand(
+        "agent",
+        callback=_run_agent,
+        params=[*map(make_click_option, DAEMON_OPTIONS)],
+        help=_run_agent.__doc__,
+        context_settings=HELP_SETTINGS,
+    )
+)
+
+wireguard_go = click.Command(
+    "wireguard-go",
+    callback=_run_wireguard_go,
+    params=[make_click_option(option) for option in DAEMON_OPTIONS if option.name in _WIREGUARD_GO_OPTIONS],
+    help=_run_wireguard_go.__doc__,
+    context_settings=HELP_SETTINGS,
+)

@@ -1,0 +1,1 @@
+"""The engine behind `wesher why`, `wesher ping` and `wesher status --check`."""

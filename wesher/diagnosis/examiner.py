@@ -1,0 +1,420 @@
+"""Examine tunnels, for `wesher why` and `wesher status --check`: collect the facts for the steps in diagnosis/steps.py.
+
+The steps of `wesher why ADDRESS`, if the address lies in a network behind a member. A member's own port gets only
+the last one.
+
+    network       this node accepts the network, or leads there itself
+    gateway       a member leads there
+    tunnel        the tunnel to this member works
+    behind it     the gateway gets an answer from its network
+    route         the kernel sends packets for the address into the tunnels. A local network comes first
+    connection    the address answers
+
+The agent reports the first, the second and the fourth. The command tests the others.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from itertools import compress
+from typing import Final
+
+from wesher.control.answers import (
+    End,
+    Key,
+    ListedMember,
+    ListedNetwork,
+    ListedPeer,
+    ListedRoute,
+    NodeStatus,
+    TunnelEnds,
+)
+from wesher.control.client import locate_control_socket, send_command, send_query
+from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_contacts_as_agent
+from wesher.diagnosis.firewall import suggest_commands
+from wesher.diagnosis.health import (
+    StatusFault,
+    find_broken_tunnels,
+    find_faults,
+    find_own_owner_fault,
+    is_choice,
+    list_tunnels,
+)
+from wesher.diagnosis.probes import ProbeSettings
+from wesher.diagnosis.proof import Proof, measure_round_trip, prove_tunnels
+from wesher.diagnosis.remedies import complete_remedies
+from wesher.diagnosis.steps import (
+    LocalTests,
+    Step,
+    StepState,
+    TunnelFacts,
+    broken,
+    examine,
+    find_cause,
+    good,
+    is_ignoring,
+    unknown,
+)
+from wesher.faults import Diagnosis, Fault
+from wesher.host.addresses import find_source_address
+from wesher.host.running_helper import ConfiguredSettings
+from wesher.host.users import Credentials
+from wesher.launcher.wireguard.link import find_rules_in_front
+from wesher.messages import CommandError, UserError
+from wesher.options import DISCARD_PORT, Contact, parse_join
+from wesher.swim.io import Endpoint
+from wesher.text import Name, abbreviate_list
+
+MAX_EXAMINED_PEERS: Final = 4
+"""Members that `wesher status --check` examines, at the same time. More would take too long for monitoring."""
+
+HEALING_S: Final = 2.0
+"""Seconds after which `wesher status --check` looks at a fault again. A start or a restart causes some for a moment."""
+
+_MAX_WITNESSES: Final = 3  # hidden members about which a public one is asked
+
+_DEFAULT_MTU: Final = 1420
+
+
+class TunnelExaminer:
+    """Examines tunnels for the daemon whose control socket belongs to `runtime_dir` and `interface`.
+
+    `status` is its answer to GET /status."""
+
+    def __init__(self, runtime_dir: str, interface: str, status: NodeStatus | None = None) -> None:
+        self._place = runtime_dir, interface
+        self._status = complete_remedies(status or send_query(NodeStatus, *self._place), interface)
+        self._proofs: Mapping[Name, Proof] = {}  # of `explain_status`, so that no tunnel is waited for twice
+        self.own_name = self._status.node.name
+
+    def explain_status(self) -> list[str]:
+        """Return a line for each fault in the status, and for each tunnel that does not work. If a member does not
+        answer, the line has the cause that `wesher why` finds. This takes a few seconds if there is a fault."""
+        if find_own_owner_fault(self._status):  # without tunnels, there is nothing to examine
+            return [str(problem) for problem in self._status.problems]
+        if any(find_faults(self._status)):
+            time.sleep(HEALING_S)
+            self._query_status()
+        errors, found = [], [*self._find_rules_in_front()]
+        try:
+            self._proofs = proofs = prove_tunnels(list_tunnels(self._status).values(), *self._place)
+            if not all(proof.works for proof in proofs.values()):
+                self._query_status()  # a member may have failed meanwhile
+                found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._get_open_command())
+        except CommandError as error:
+            errors = [str(error)]
+        faults = [*find_faults(self._status), *found]
+        names = [*dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)][:MAX_EXAMINED_PEERS]
+        with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
+            steps: dict[Name | None, Mapping[str, Step]] = dict(zip(names, pool.map(self._examine, names), strict=True))
+        explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
+        return errors + [
+            fault.explain(find_cause(chain))
+            for fault, chain in explained
+            if not _is_obsolete(fault.fault.fault, chain, has_broken_tunnels=bool(found))
+            if not is_choice(self._status, fault.examined, find_cause(chain))
+        ]
+
+    def _query_status(self) -> None:
+        self._status = complete_remedies(send_query(NodeStatus, *self._place), self._place[1])
+
+    def _examine(self, name: Name) -> Mapping[str, Step]:
+        try:
+            return self.examine_tunnel(self.own_name, name)
+        except UserError:  # for example because the program ping is missing
+            return {}
+
+    def find_peer(self, name: Name) -> ListedPeer | None:
+        """Return the peer `name` in the status, or None."""
+        return next((peer for peer in self._status.peers if peer.name == name), None)
+
+    def examine_tunnel(self, near: Name, far: Name, *, follows_relay: bool = True) -> dict[str, Step]:
+        """Return the steps of the tunnel from the member `near` to `far`."""
+        if fault := find_own_owner_fault(self._status):
+            return {"member": broken(fault)}
+        is_own, peer, tests = near == self.own_name, self.find_peer(far), None
+        if is_own and peer is not None and peer.gossip_addr is not None:
+            tests = self._test_tunnel(peer)
+        # Only now, because the far end knows whether the packets of the tests have arrived.
+        ends = send_command(TunnelEnds, {"name": far.raw, "other": near.raw}, *self._place).ends
+        ends = replace(ends[0], name=near), replace(ends[1], name=far)
+        if not is_own and ends[0].addr is None and not is_ignoring(ends[1]):
+            raise CommandError(f"this node does not know {near}; see: sudo wesher members")
+        if is_own and peer is None and not is_ignoring(ends[0]):
+            fault = self._look_for_stranger(far.raw)
+            return {"member": broken(fault)}
+        facts = self._build_facts(ends, tests)
+        if tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
+            facts = replace(facts, local=self._test_path(tests, facts.far.addr))
+        local = facts.local
+        if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
+            facts = replace(facts, witness=self._find_witness(far))
+        relay = facts.relay or self._guess_relay(facts)
+        if tests is not None and not tests.proof.works and follows_relay and relay and relay != far:
+            facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
+        return examine(facts)
+
+    def _guess_relay(self, facts: TunnelFacts) -> Name | None:
+        """Return a public member that two hidden ones could use. A relay whose own tunnel is broken isn't chosen."""
+        is_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
+        if is_missing or not (facts.is_hidden(facts.near) and facts.is_hidden(facts.far)):
+            return None
+        return next((peer.name for peer in self._status.peers if peer.state == "alive" and not peer.is_hidden), None)
+
+    def _find_witness(self, public: Name) -> Name | None:
+        """Return a hidden member that the `public` one reaches right now, which it does through their tunnel."""
+
+        def is_reached(hidden: Name) -> bool:
+            report = send_command(TunnelEnds, {"name": public.raw, "other": hidden.raw}, *self._place).ends[1].tunnel
+            return report is not None and report.is_tcp_open is True
+
+        hidden = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
+        names = [peer.name for peer in sorted(hidden, key=lambda peer: peer.state == "failed")[:_MAX_WITNESSES]]
+        with ThreadPoolExecutor(_MAX_WITNESSES) as pool:
+            return next(compress(names, pool.map(is_reached, names)), None)
+
+    def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
+        """Return the first fault on the way to `far` through a relay, or None. The two legs are examined without their
+        own relays, because endpoints can form a cycle."""
+        for ends in ((self.own_name, relay), (relay, far)):
+            if (fault := find_cause(self.examine_tunnel(*ends, follows_relay=False))) is not None:
+                return fault
+        found = self.find_peer(relay)
+        if found is None or found.overlay_addr is None:
+            return None
+        tunnelled = self._probe_contact(Contact(str(found.overlay_addr), self._read_ports()[0])).best_result
+        is_dropped = tunnelled is not None and tunnelled.is_udp_answered is False
+        return Fault.TUNNELLED_DROPPED(name=relay, interface=self._place[1]) if is_dropped else None
+
+    def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
+        """Test the tunnel to a peer. This takes some seconds if the peer does not answer."""
+        overlay, mtu = peer.overlay_addr, self._read_mtu()
+        with ThreadPoolExecutor(2) as pool:
+            through = [pool.submit(measure_round_trip, overlay, size) for size in (None, mtu)] if overlay else []
+            proofs = self._proofs if peer.name in self._proofs else prove_tunnels([peer], *self._place)
+            tunnel_ms, full_size_ms = [answer.result() for answer in through] or (None, None)
+            return LocalTests(
+                route_source=find_source_address(overlay) if overlay else None,
+                proof=proofs[peer.name],
+                tunnel_ms=tunnel_ms,
+                full_size_ms=full_size_ms,
+                named_addr=resolve(peer.name.raw),
+            )
+
+    def _test_path(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
+        """Return `tests` with those of the path outside the tunnel, to the gossip port of the peer."""
+        outer = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
+        is_silent = outer is not None and outer.tcp_errno != 0
+        return replace(tests, outer=outer, answers_echo=is_silent and measure_round_trip(gossip.ip) is not None)
+
+    def _probe_contact(self, contact: Contact) -> ContactResult:
+        """Return how far `contact` can be reached outside the tunnel. The daemon's user parses the answers. It owns the
+        control socket."""
+        own = self._status.node.gossip_addr
+        settings = ProbeSettings(
+            keys=(send_query(Key, *self._place).cluster_key,),
+            bind_addr=own.ip,
+            announced_addr=own.ip,
+            gossip_port=own.port,
+            wireguard_port=self._status.node.wireguard_port,
+            overlay_mtu=self._read_mtu(),
+        )
+        try:
+            owner = os.lstat(locate_control_socket(*self._place))
+            agent = Credentials(owner.st_uid, owner.st_gid)
+        except OSError:  # the daemon has ended since
+            agent = None
+        return probe_contacts_as_agent(agent, [contact], settings)[0]
+
+    def _read_mtu(self) -> int:
+        """Return the MTU of the overlay interface, or the default one if it is unknown."""
+        try:
+            with open(f"/sys/class/net/{self._place[1]}/mtu", encoding="ascii") as file:
+                return int(file.read())
+        except (OSError, ValueError):
+            return _DEFAULT_MTU
+
+    def _build_facts(self, ends: tuple[End, End], tests: LocalTests | None) -> TunnelFacts:
+        near, far = ends
+        overlay = {peer.name: peer.overlay_addr for peer in self._status.peers}
+        overlay[self.own_name] = self._status.node.overlay_addr
+        peer = self.find_peer(far.name)
+        refused = self._status.refused if near.name == self.own_name else ()  # the hosts file is that of this host
+        hosts_refusals = (one.hosts_reason for one in refused if one.name == far.name)
+        gossip_port, wireguard_port = self._read_ports()
+        return TunnelFacts(
+            near=near if near.state or peer is None else replace(near, state=peer.state),
+            far=far if far.addr or peer is None else replace(far, addr=peer.gossip_addr),
+            local=tests,
+            near_addr=overlay.get(near.name),
+            far_addr=overlay.get(far.name),
+            far_since_s=None if peer is None else peer.since_s,
+            relay=None if peer is None else peer.relay,
+            has_public_member=any(one.state == "alive" and not one.is_hidden for one in self._status.peers),
+            hosts_refusal=next(hosts_refusals, None),
+            rule_in_front=next((finding.fault for finding in self._find_rules_in_front()), None),
+            interface=self._place[1],
+            gossip_port=gossip_port,
+            wireguard_port=wireguard_port,
+            open_ports_command=self._get_open_command(),
+        )
+
+    def _look_for_stranger(self, host: str) -> Diagnosis:
+        """Return the fault of a name that is no member here. It may be the address of a machine."""
+        name = Name(host)
+        try:
+            (contact,) = parse_join(host)
+        except ValueError:
+            return Fault.NO_SUCH_MACHINE(name=name)
+        found = self._probe_contact(contact).best_result
+        if found is None:
+            return Fault.NO_SUCH_MACHINE(name=name)
+        gossip_port, wireguard_port = self._read_ports()
+        name, is_node = Name(contact.host), found.has_cluster_key is not None or found.is_udp_answered
+        if contact.port not in (0, gossip_port) and not is_node:  # probably the port of some other service
+            return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
+        ports = contact.port or gossip_port, wireguard_port
+        fault = find_contact_fault(name, found, ports, self._get_open_command)
+        return fault or Fault.NO_MEMBER_HERE(name=name)
+
+    def _find_rules_in_front(self) -> Iterator[StatusFault]:
+        """Yield a finding for each routing rule that takes packets for members away from the tunnels."""
+        version = self._status.node.overlay_addr.version
+        members = [peer.overlay_addr for peer in self._status.peers if peer.overlay_addr and peer.state == "alive"]
+        for number in find_rules_in_front(self._place[1], [ip for ip in members if ip.version == version]):
+            yield StatusFault(Fault.RULE_IN_FRONT(interface=self._place[1], version=version, number=number))
+
+    def _read_ports(self) -> tuple[int, int]:
+        """Return the ports of gossip and of WireGuard. The user opens them, so they do not come from the agent."""
+        node, configured = self._status.node, ConfiguredSettings(self._place[1])
+        return (
+            configured.get("cluster-port", node.gossip_addr.port),
+            configured.get("wireguard-port", node.wireguard_port),
+        )
+
+    def _get_open_command(self) -> str:
+        is_ipv6 = self._status.node.gossip_addr.ip.version == 6
+        return suggest_commands(*self._read_ports(), lambda: is_ipv6)
+
+
+def _is_obsolete(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
+    """Return whether the tests supersede a fault. The agent infers these from past suspicions and missed pings, so
+    they say little about their cause, and outlast it."""
+    if fault is Fault.FEW_ANSWERS:
+        return has_broken_tunnels
+    if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
+        return has_broken_tunnels or find_cause(steps) is None
+    return fault is Fault.NOT_REACHED and "way back" in steps and steps["way back"].state is StepState.GOOD
+
+
+def resolve(name: str) -> str | None:
+    """Return the first address of `name` on this host, or None."""
+    try:
+        return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]).partition("%")[0]
+    except (OSError, UnicodeError):
+        return None
+
+
+_ANSWER_TIMEOUT_S = 3.0
+
+
+def examine_target(
+    daemon: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], target: Endpoint
+) -> dict[str, Step]:
+    """Return the steps to `target`, whose port is 0 if the user has named none. They are empty if no member leads to a
+    network with this address."""
+    for route in status.routes:
+        if target.ip in route.network:
+            return _examine_own_network(status, route, target)
+    for network in status.networks:
+        if target.ip in network.network:
+            return _examine_accepted_network(daemon, status, network, target)
+    for member in members:
+        for found in member.networks:
+            if target.ip in found:
+                return {"network": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
+    return {}
+
+
+def examine_service(member: Name, service: Endpoint) -> Step:
+    """Return the step for a TCP port at a member's overlay address."""
+    values = {"name": member, "address": service.ip, "port": service.port}
+    try:
+        socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return broken(Fault.SERVICE_REFUSES(**values))
+    except OSError as error:
+        return broken(Fault.SERVICE_SILENT(**values, error=os.strerror(error.errno or errno.ETIMEDOUT)))
+    return good(f"{service} accepts connections")
+
+
+def _examine_own_network(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
+    steps = {"network": good(f"{route.network} is behind this node")}
+    for problem in status.problems:
+        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.network):
+            steps["gateway"] = broken(problem)
+    if route.silent_since_s is not None:
+        steps["behind it"] = broken(Fault.NETWORK_SILENT(address=route.network, asked_address=route.asked))
+    elif route.asked is not None:
+        steps["behind it"] = good(f"{route.asked} answers there")
+    silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
+    answer = _describe_answer(target)
+    return steps | {"connection": broken(silence) if answer is None else good(answer)}
+
+
+def _examine_accepted_network(
+    daemon: TunnelExaminer, status: NodeStatus, network: ListedNetwork, target: Endpoint
+) -> dict[str, Step]:
+    steps, gateway = {"network": good(f"this node accepts {network.network}")}, network.gateway
+    if gateway is None:
+        problems = (one for one in status.problems if one.values.get("address") == str(network.network))
+        problem = next(problems, None)
+        return steps | {"gateway": unknown("no member leads there yet") if problem is None else broken(problem)}
+    failed = {peer.name for peer in status.peers if peer.state == "failed"}
+    others = abbreviate_list([other.name for other in network.others if not other.silent and other.name not in failed])
+    steps["gateway"] = good(f"{gateway} leads there" + (f", and {others} could" if others else ""))
+    steps["tunnel"] = _summarize_tunnel(daemon.examine_tunnel(daemon.own_name, gateway))
+    steps["behind it"] = good(f"{gateway} reports no fault there")
+    if gateway in failed:
+        steps["behind it"] = unknown(f"{gateway} has failed, so it reports nothing")
+    elif network.silent:
+        steps["behind it"] = broken(Fault.NETWORK_SILENT_THERE(address=network.network, name=gateway))
+    answer, source = _describe_answer(target), find_source_address(target.ip)
+    if source == status.node.overlay_addr:
+        steps["route"] = good(f"{target.ip} leads to {status.node.interface}")
+    elif answer is not None:
+        steps["route"] = good(f"this host reaches {target.ip} from {source}, without a tunnel")
+    else:
+        way = f"leaves from {source}" if source else "nowhere"
+        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, way=way))
+    silence = Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway)
+    return steps | {"connection": broken(silence) if answer is None else good(answer)}
+
+
+def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
+    """Return the step that decides whether packets of all sizes reach the gateway."""
+    tunnel, size = steps.get("tunnel"), steps.get("packet size")
+    if tunnel is None or size is None or tunnel.state is not StepState.GOOD:
+        cause = find_cause(steps)
+        return tunnel or unknown("not tested") if cause is None else broken(cause)
+    return size if size.state is StepState.BROKEN else tunnel
+
+
+def _describe_answer(target: Endpoint) -> str | None:
+    """Return how the target answers, or None if it does not. A machine that refuses a connection answers, too."""
+    if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
+        return f"{target.ip} answers after {round_trip:.1f} ms"
+    begin = time.monotonic()
+    try:
+        socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return f"{target.ip} answers, but refuses port {target.port}" if target.port else f"{target.ip} answers"
+    except OSError:
+        return None
+    return f"{target.ip} answers at port {target.port} after {(time.monotonic() - begin) * 1000:.1f} ms"

@@ -1,0 +1,67 @@
+"""The ports that members use, and the commands that open them on this host.
+
+This module opens no port. It looks for the chains of nftables, but not for their rules. A probe of a member shows
+whether packets arrive (`endpoint_probe`).
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+from collections.abc import Callable
+from typing import Final
+
+from wesher.host.programs import run_program
+
+_FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
+_UFW: Final = "/etc/ufw/ufw.conf"
+_ENABLED_NFTABLES: Final = "/etc/systemd/system/*.wants/nftables.service"
+_IPTABLES: Final = "/usr/sbin/iptables"
+_NFT: Final = "/usr/sbin/nft"
+
+
+def suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
+    """Return the commands that open these two ports on this host, for the tool that manages its firewall. `is_ipv6`
+    returns whether the members use IPv6. It is called only if there are separate rules for IPv4 and IPv6."""
+    if os.path.exists(_FIREWALLD):
+        ports = f"--add-port={gossip}/tcp --add-port={gossip}/udp --add-port={tunnels}/udp"
+        return f"sudo firewall-cmd --permanent {ports} && sudo firewall-cmd --reload"
+    if _is_ufw_enabled():
+        return f"sudo ufw allow {gossip} && sudo ufw allow {tunnels}/udp"
+    chains = _find_input_chains()
+    if not chains and os.path.exists(_IPTABLES) and not glob.glob(_ENABLED_NFTABLES):
+        program = "sudo ip6tables" if is_ipv6() else "sudo iptables"
+        tcp, udp = f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{tunnels}"
+        return f"{program} -I INPUT -p {tcp} -j ACCEPT && {program} -I INPUT -p {udp} -j ACCEPT"
+    if any(family != "inet" for family, _ in chains):
+        chains = [(family, chain) for family, chain in chains if family in ("inet", "ip6" if is_ipv6() else "ip")]
+    commands = " && ".join(
+        f"sudo nft insert rule {family} {chain} {ports} accept"
+        for family, chain in chains or [("inet", "filter input")]  # Debian's /etc/nftables.conf has this chain
+        for ports in (f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}")
+    )
+    return f"{commands}  # until the next boot, unless you add them to /etc/nftables.conf"
+
+
+def _find_input_chains() -> list[tuple[str, str]]:
+    """Return the chains of nftables that filter packets for this host, such as ("inet", "filter input"). Those of
+    iptables are left out. The list is empty if this user may not ask."""
+    try:
+        answer = json.loads(run_program(_NFT, "--json", "list", "chains").stdout)
+        chains = [found["chain"] for found in answer["nftables"] if "chain" in found]
+    except (OSError, ValueError):
+        return []
+    return [
+        (chain["family"], f"{chain['table']} {chain['name']}")
+        for chain in chains
+        if chain.get("hook") == "input" and chain["family"] in ("inet", "ip", "ip6") and chain["name"] != "INPUT"
+    ]
+
+
+def _is_ufw_enabled() -> bool:
+    try:
+        with open(_UFW, encoding="utf-8", errors="replace") as file:
+            return any(line.replace(" ", "").strip().lower() == "enabled=yes" for line in file)
+    except OSError:
+        return False

@@ -1,0 +1,423 @@
+"""The gossip port of this host, which `wesher check` uses while no daemon does.
+
+A member that is asked for this host's address opens a connection to it, and pings this node by name
+(wesher/agent/address/outer.py). So the check answers such a ping as the daemon would.
+
+How far a member can be reached: by TCP, by UDP in both directions, and with packets as large as a tunnel's.
+
+The probe is a memberlist ping without a node name. Every node with the cluster key answers it, also Go nodes, and it
+reveals nothing about this node. So a host can send it before it is a member (docs/internals/memberlist-protocol.md,
+1.10). There are four kinds:
+
+    over TCP                      The TCP port is open there, and the cluster key is right.
+    from any UDP port             The UDP port is open there. A firewall here lets the answer in as a reply.
+    with our gossip port as       The UDP port is open here, too: a stateful firewall does not see this answer as a
+    the address for the answer    reply. The probe must listen on the port, so the port must be free.
+    padded, never fragmented      The path takes packets of this size. Members skip the unknown field.
+
+The third kind has no result if the member answers to the sender's port. A member does so if it has memberlist before
+0.2, or if it sees this host at another address. An answer can also contain broadcasts. The probe drops them, because
+members send each one several times.
+
+If this node asks members for its address (wesher/agent/address/outer.py), the probe asks, too. The member then tries to
+open a connection to this host. Go nodes and older versions do not answer this question.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+import select
+import socket
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from types import TracebackType
+from typing import Final, Self
+
+from wesher.control.answers import Address, ErrorNumber, GossipAddress
+from wesher.launcher.sockets import bind
+from wesher.swim.io import Endpoint
+from wesher.swim.streams import RATE_LIMIT_ERROR_TEXT
+from wesher.swim.view_query import CALLBACK_TIMEOUT_S, make_view_query, read_address_report
+from wesher.wire.codec import encode
+from wesher.wire.errors import Reason, WireError
+from wesher.wire.extensions import AddressRequest
+from wesher.wire.keyring import Keyring
+from wesher.wire.limits import MAX_DATAGRAM_BYTES, NONCE_SIZE
+from wesher.wire.messages import Ack, ErrorReply, MessageType, Ping, PushPull, StreamMessage
+from wesher.wire.packet import decrypt_packet, encrypt_packet
+from wesher.wire.stream import StreamReader, encrypt_stream
+from wesher.wire.structs import write_struct
+
+_REQUEST_TIMEOUT_S: Final = 1.0  # seconds for a whole ping
+
+
+class OwnPort:
+    """The port while the block runs. `udp` is its UDP socket, or None if the port cannot be used. `is_answering`:
+    whether pings for the node `name` are answered there, by this object or by the running daemon. Without `keys`, no
+    ping can be read."""
+
+    def __init__(self, address: IPv4Address | IPv6Address, port: int, name: str, keys: Sequence[bytes]) -> None:
+        self.udp: socket.socket | None = None
+        self._tcp: socket.socket | None = None
+        self._name = name
+        self._keys = keys
+        self._thread = threading.Thread(target=self._answer_pings, daemon=True)
+        self.is_answering = bool(keys)
+        try:
+            if keys:
+                self.udp, self._tcp = bind(address, port)
+        except OSError as error:
+            self.is_answering = error.errno == errno.EADDRINUSE
+
+    def __enter__(self) -> Self:
+        if self._tcp is not None:
+            self._tcp.setblocking(True)
+            self._thread.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._tcp is not None and self.udp is not None:
+            self._tcp.shutdown(socket.SHUT_RDWR)  # ends accept(2)
+            self._thread.join(_REQUEST_TIMEOUT_S)
+            self._tcp.close()
+            self.udp.close()
+
+    def _answer_pings(self) -> None:
+        with suppress(OSError):
+            while self._tcp is not None:
+                stream, _ = self._tcp.accept()
+                with stream, suppress(OSError, WireError):
+                    self._answer_ping(stream, time.monotonic() + _REQUEST_TIMEOUT_S)
+
+    def _answer_ping(self, stream: socket.socket, deadline: float) -> None:
+        keyring = Keyring(self._keys)
+        reader, request = StreamReader(keyring), None
+        while request is None and (left := deadline - time.monotonic()) > 0:
+            stream.settimeout(left)
+            request = reader.feed(stream.recv(MAX_DATAGRAM_BYTES))
+        if isinstance(request, Ping) and request.node == self._name:
+            answer = encode(Ack(request.seq_no))
+            stream.sendall(encrypt_stream(answer, keyring, secrets.token_bytes(NONCE_SIZE), key=reader.key))
+
+
+TCP_TIMEOUT_S: Final = 2.0  # seconds for the connections and answers of all addresses of one name together
+
+MAX_UDP_ATTEMPTS: Final = 3  # datagrams of one kind that are sent while none is answered
+
+UDP_RETRY_INTERVAL_S: Final = 0.4  # seconds to wait for an answer before the next datagram
+
+PORT_UNREACHABLE_TIMEOUT_S: Final = 0.2  # seconds to wait for the ICMP message of a closed port
+
+_COMMON_PACKET_SIZES: Final = (
+    *(1500, 1492, 1480, 1460, 1440, 1420, 1400, 1380, 1360, 1320, 1280, 1200, 1100, 1000, 800, 656),
+)
+"""The packet sizes in bytes that are tried if a path takes less than needed and no router reports its limit. They are
+those of Ethernet, PPPoE and several kinds of tunnels, the minimum of IPv6 (1280), and smaller ones."""
+
+# The bytes that WireGuard adds to a packet (header, counter, tag), and those of the UDP and IP headers.
+_WIREGUARD_OVERHEAD_BYTES: Final = 32
+_IP_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}
+
+# From ip(7) and ipv6(7). The first refuses datagrams larger than the known path MTU. The second reads that MTU.
+_DO_NOT_FRAGMENT: Final = {4: (socket.IPPROTO_IP, 10, 2), 6: (socket.IPPROTO_IPV6, 23, 2)}
+_PATH_MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
+
+
+class OtherClusterKey(Exception):
+    """The answer is a well-formed encrypted message that none of our keys decrypts. A node sends one when it can't read
+    a request, and nothing else counts as evidence that the keys differ."""
+
+
+def compute_packet_size(overlay_mtu: int, version: int) -> int:
+    """Return the size of the largest packet, in bytes, that a tunnel with `overlay_mtu` sends over IPv4 or IPv6."""
+    return overlay_mtu + _WIREGUARD_OVERHEAD_BYTES + _IP_UDP_HEADER_BYTES[version]
+
+
+def compute_overlay_mtu(packet: int, version: int) -> int:
+    """Return the MTU of a tunnel whose largest packets have `packet` bytes."""
+    return packet - _WIREGUARD_OVERHEAD_BYTES - _IP_UDP_HEADER_BYTES[version]
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointResult:
+    """How far one endpoint can be reached. A field is None if it was not tried or cannot be known."""
+
+    endpoint: GossipAddress
+    tcp_errno: ErrorNumber  # why TCP failed, or 0
+    has_cluster_key: bool | None = None  # a node answers over TCP with this cluster key, or with another one
+    is_udp_answered: bool | None = None
+    is_own_port_reached: bool | None = None  # the member's datagrams reach our gossip port
+    max_packet_bytes: int | None = None  # the largest packet that the path takes, up to the needed size
+    is_wireguard_port_closed: bool = False  # the other host reports this by ICMP
+    own_ip: Address | None = None  # the address from which this host's connections come there
+    is_own_ip_reached: bool | None = None  # the member can open a connection to that address
+    is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeSettings:
+    """The settings that the probes need. A node that starts with the checked options would have the same ones."""
+
+    keys: tuple[bytes, ...]  # the primary key first; without a key no ping is sent
+    bind_addr: IPv4Address | IPv6Address
+    announced_addr: IPv4Address | IPv6Address | None  # None if it depends on the members to join
+    gossip_port: int
+    wireguard_port: int
+    overlay_mtu: int
+    node_name: str = ""  # empty if this node does not ask members for its address
+
+
+class EndpointProbe:
+    """A sender of probes with fixed settings. Several threads can share it."""
+
+    def __init__(self, settings: ProbeSettings, own_port: OwnPort) -> None:
+        self._settings = settings
+        self._own_port = own_port
+        self._keyring = Keyring(settings.keys) if settings.keys else None
+        self._own_port_lock = threading.Lock()
+
+    def probe_endpoints(self, endpoints: Sequence[Endpoint]) -> list[EndpointResult]:
+        """Return the results for the endpoints of one name. They are tried in turn until one answers by TCP. If
+        TCP fails for all of them, the first two are tried by UDP."""
+        deadline = time.monotonic() + TCP_TIMEOUT_S
+        tried: list[EndpointResult] = []
+        for endpoint in endpoints:
+            result = self._probe_tcp(endpoint, deadline)
+            if not result.tcp_errno and not result.is_foreign and result.has_cluster_key is not False:
+                return [*tried, self._probe_udp(self._ask_for_own_address(result))]
+            tried.append(result)
+        if self._keyring is not None and all(result.tcp_errno for result in tried):
+            tried = [self._probe_udp(result) for result in tried[:2]] + tried[2:]
+        return tried
+
+    # --- TCP
+
+    def _probe_tcp(self, endpoint: Endpoint, deadline: float) -> EndpointResult:
+        try:
+            stream = socket.create_connection((str(endpoint.ip), endpoint.port), timeout=_remaining_seconds(deadline))
+        except OSError as error:
+            return EndpointResult(endpoint, error.errno or errno.ETIMEDOUT)
+        with stream:
+            if self._keyring is None:
+                return EndpointResult(endpoint, 0)
+            number, answer = _new_sequence_number(), None
+            try:
+                with suppress(OSError):
+                    answer = exchange(stream, Ping(number, ""), self._keyring, deadline)
+            except OtherClusterKey:
+                return EndpointResult(endpoint, 0, has_cluster_key=False)
+        if isinstance(answer, ErrorReply):  # unless it rate-limits this host, the node has only one of our older keys
+            return EndpointResult(endpoint, 0, has_cluster_key=answer.error == RATE_LIMIT_ERROR_TEXT)
+        if isinstance(answer, Ack) and answer.seq_no == number:
+            return EndpointResult(endpoint, 0, has_cluster_key=True)
+        return EndpointResult(endpoint, 0, is_foreign=True)
+
+    def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
+        """Return the result with the member's answer to the question for this host's address."""
+        name, answer = self._settings.node_name, None
+        if name and self._keyring is not None and self._own_port.is_answering:
+            request = make_view_query(AddressRequest(reached.endpoint.ip, name))
+            deadline = time.monotonic() + CALLBACK_TIMEOUT_S
+            with (
+                suppress(OSError, OtherClusterKey),
+                socket.create_connection((str(reached.endpoint.ip), reached.endpoint.port), TCP_TIMEOUT_S) as stream,
+            ):
+                answer = exchange(stream, request, self._keyring, deadline)
+        report = read_address_report(answer) if isinstance(answer, PushPull) else None
+        return (
+            reached if report is None else replace(reached, own_ip=report.source, is_own_ip_reached=report.is_reached)
+        )
+
+    # --- UDP
+
+    def _probe_udp(self, reached: EndpointResult) -> EndpointResult:
+        endpoint = reached.endpoint
+        wanted = compute_packet_size(self._settings.overlay_mtu, endpoint.ip.version)
+        try:
+            with _open_connected_udp(endpoint) as udp:
+                answered = None if self._keyring is None else self._ping(udp) is not None
+                if not answered:
+                    takes = min(_read_path_mtu(udp, endpoint), wanted)
+                    return replace(reached, is_udp_answered=answered, max_packet_bytes=takes)
+                return replace(
+                    reached,
+                    is_udp_answered=True,
+                    is_own_port_reached=self._is_own_port_reached(udp, reached),
+                    max_packet_bytes=self._measure_max_packet(udp, endpoint, wanted),
+                    is_wireguard_port_closed=_is_port_closed(Endpoint(endpoint.ip, self._settings.wireguard_port)),
+                )
+        except OSError:  # no route for a datagram: TCP has failed for the same reason
+            return reached
+
+    def _ping(
+        self,
+        udp: socket.socket,
+        size: int = 0,
+        source: tuple[bytes, int] = (b"", 0),
+        others: Sequence[socket.socket] = (),
+    ) -> socket.socket | None:
+        """Return the socket that gets the answer to a ping: `udp`, or one of `others` at the address `source`. Return
+        None without an answer. The ping has `size` bytes if given. Raises OSError if it is too large."""
+        numbers: set[int] = set()
+        for _ in range(MAX_UDP_ATTEMPTS):
+            number = _new_sequence_number()
+            numbers.add(number)
+            try:
+                udp.send(self._encode_ping(number, source, size))
+            except OSError as error:  # the error of an earlier datagram; go on with the next
+                if error.errno == errno.EMSGSIZE:
+                    raise
+            for _, receiver in self._receive_acks([*others, udp], numbers, UDP_RETRY_INTERVAL_S):
+                return receiver
+        return None
+
+    def _is_own_port_reached(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
+        """Return whether an answer arrives at the gossip port itself. Return None if this cannot be tried, or if the
+        member answers only to the port that sent the ping."""
+        ours, own = self._own_port.udp, ip_address(udp.getsockname()[0].partition("%")[0])
+        if ours is None or self._settings.announced_addr not in (None, own):
+            return None  # a NAT may be in between, so members send to another address
+        if reached.is_own_ip_reached is False:
+            return None if reached.own_ip != own else False
+        source = (reached.own_ip or own).packed, self._settings.gossip_port
+        with self._own_port_lock:
+            receiver = self._ping(udp, source=source, others=[ours])
+        return None if receiver is udp else receiver is ours
+
+    def _measure_max_packet(self, udp: socket.socket, endpoint: Endpoint, wanted: int) -> int | None:
+        """Return the bytes of the largest packet that arrives whole, up to `wanted`; None if unknown."""
+        headers = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
+        try:
+            if _read_path_mtu(udp, endpoint) >= wanted and self._ping(udp, wanted - headers):
+                return wanted
+        except OSError as error:  # a router has reported its limit, or this host has another one
+            if error.errno != errno.EMSGSIZE:
+                raise
+        known = min(_read_path_mtu(udp, endpoint), wanted - 1)
+        answered = self._find_answered_sizes(
+            udp, [known, *(size for size in _COMMON_PACKET_SIZES if size < known)], headers
+        )
+        return max(answered, default=known if known < wanted - 1 else None)
+
+    def _find_answered_sizes(self, udp: socket.socket, sizes: Collection[int], headers: int) -> set[int]:
+        """Send a ping of each packet size at once, and return the answered sizes. If there are none, try once more."""
+        sent: dict[int, int] = {}
+        for _ in range(2):
+            for size in sizes:
+                number = _new_sequence_number()
+                try:
+                    udp.send(self._encode_ping(number, size=size - headers))
+                except OSError:
+                    continue
+                sent[number] = size
+            answered = {
+                sent[number] for number, _ in self._receive_acks([udp], sent.keys(), UDP_RETRY_INTERVAL_S, every=True)
+            }
+            if answered:
+                return answered
+        return set()
+
+    def _encode_ping(self, number: int, source: tuple[bytes, int] = (b"", 0), size: int = 0) -> bytes:
+        assert self._keyring is not None  # noqa: S101 - the caller checks this
+        if not size:
+            return encrypt_packet([encode(Ping(number, "", *source))], self._keyring, _new_nonce())
+        bare = len(encrypt_packet([_encode_padded_ping(number, 256)], self._keyring, _new_nonce())) - 256
+        return encrypt_packet([_encode_padded_ping(number, size - bare)], self._keyring, _new_nonce())
+
+    def _receive_acks(
+        self, sockets: Sequence[socket.socket], numbers: Collection[int], within: float, *, every: bool = False
+    ) -> Iterator[tuple[int, socket.socket]]:
+        """Yield those of `numbers` that are acknowledged, and the socket of each answer, for `within` seconds. Other
+        traffic does not extend this time, but one packet is read in any case. Stop after the first number, unless
+        `every` is set."""
+        assert self._keyring is not None  # noqa: S101 - the caller checks this
+        deadline = time.monotonic() + within
+        while True:
+            readable = select.select(sockets, [], [], max(0.0, deadline - time.monotonic()))[0]
+            if not readable:
+                return
+            try:
+                packet = decrypt_packet(readable[0].recv(MAX_DATAGRAM_BYTES, socket.MSG_DONTWAIT), self._keyring)
+            except (OSError, WireError):  # the error of an earlier datagram, or a stranger's packet
+                packet = None
+            for message in packet.messages if packet is not None else ():
+                if isinstance(message, Ack) and message.seq_no in numbers:
+                    yield message.seq_no, readable[0]
+                    if not every:
+                        return
+            if time.monotonic() >= deadline:
+                return
+
+
+def exchange(
+    stream: socket.socket, request: Ping | PushPull, keyring: Keyring, deadline: float
+) -> StreamMessage | None:
+    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol.
+    Raises OtherClusterKey, and OSError."""
+    reader = StreamReader(keyring)
+    stream.sendall(encrypt_stream(encode(request), keyring, _new_nonce()))
+    try:
+        while data := stream.recv(MAX_DATAGRAM_BYTES):
+            if (answer := reader.feed(data)) is not None:
+                return answer
+            if time.monotonic() >= deadline:
+                raise TimeoutError
+            stream.settimeout(_remaining_seconds(deadline))
+    except WireError as error:
+        if error.code == Reason.UNDECRYPTABLE:
+            raise OtherClusterKey from None
+    return None
+
+
+def _encode_padded_ping(number: int, ballast: int) -> bytes:
+    fields = {b"SeqNo": number, b"Node": b"", b"Ballast": bytes(ballast)}
+    return bytes([MessageType.PING]) + write_struct(fields)
+
+
+@contextmanager
+def _open_connected_udp(endpoint: Endpoint) -> Iterator[socket.socket]:
+    """Open a UDP socket that receives only from `endpoint`, and never fragments its datagrams."""
+    version = endpoint.ip.version
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
+    with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as udp:
+        udp.setsockopt(*_DO_NOT_FRAGMENT[version])
+        udp.connect((str(endpoint.ip), endpoint.port))
+        yield udp
+
+
+def _read_path_mtu(udp: socket.socket, endpoint: Endpoint) -> int:
+    return udp.getsockopt(*_PATH_MTU_OPTION[endpoint.ip.version])
+
+
+def _is_port_closed(tunnel: Endpoint) -> bool:
+    """Return whether the other host reports by ICMP that its WireGuard port is closed. WireGuard does not answer."""
+    try:
+        with _open_connected_udp(tunnel) as udp:
+            udp.send(b"\0")
+            udp.settimeout(PORT_UNREACHABLE_TIMEOUT_S)
+            udp.recv(1)
+    except ConnectionRefusedError:
+        return True
+    except OSError:
+        pass
+    return False
+
+
+def _remaining_seconds(deadline: float) -> float:
+    return max(0.01, deadline - time.monotonic())
+
+
+def _new_sequence_number() -> int:
+    """Return a random sequence number. Its top bit is set, so that all numbers are encoded in the same length."""
+    return secrets.randbits(31) | 1 << 31
+
+
+def _new_nonce() -> bytes:
+    return secrets.token_bytes(NONCE_SIZE)

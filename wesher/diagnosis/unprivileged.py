@@ -1,0 +1,79 @@
+"""`python -I -m wesher.diagnosis.unprivileged`: call a function in a process without privileges.
+
+Root often runs a command, but answers from the network may come from a stranger or a hostile member. So root starts a
+process of the agent's user, which calls the function. The process trusts root, and gets the function and its arguments
+as a pickle. Root trusts nothing that comes back, and reads only typed values (wesher/bounded_json.py).
+
+The process has its own session. Otherwise it could type commands into root's terminal.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import select
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from privhelper.sandbox import give_up
+from wesher.bounded_json import parse_json, to_json
+from wesher.host.users import Credentials
+
+_TIMEOUT_S: Final = 120.0
+"""Seconds for all members to join. Sixteen are tried at the same time, and each may take ten seconds."""
+
+_MAX_ANSWER_BYTES: Final = 1 << 20  # bytes of the process's output
+
+_T = TypeVar("_T")
+
+
+def call_unprivileged(user: Credentials, kind: type[_T], function: Callable[..., _T], *arguments: object) -> _T:
+    """Return the result of `function`, which is a `kind`, as a process of `user` finds it. Raises OSError, and
+    ValueError if the process returns something else."""
+    with subprocess.Popen(  # noqa: S603 - this module
+        [sys.executable, "-I", "-m", __spec__.name],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        user=user.uid,
+        group=user.gid,
+        extra_groups=[],
+        env={},
+        cwd="/",
+        start_new_session=True,
+    ) as process:
+        try:
+            assert process.stdin is not None  # noqa: S101 - a pipe was requested
+            assert process.stdout is not None  # noqa: S101 - a pipe was requested
+            process.stdin.write(pickle.dumps((function, arguments)))
+            process.stdin.close()
+            return parse_json(_read_answer(process.stdout.fileno(), time.monotonic() + _TIMEOUT_S), kind)
+        finally:
+            process.kill()
+
+
+def _read_answer(fd: int, deadline: float) -> bytes:
+    answer = b""
+    while len(answer) <= _MAX_ANSWER_BYTES:
+        if not select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            raise TimeoutError
+        piece = os.read(fd, 1 << 16)
+        if not piece:
+            return answer
+        answer += piece
+    raise ValueError("too much")
+
+
+def main() -> None:
+    """Read the function and its arguments from standard input, and write the result to standard output."""
+    give_up()
+    function, arguments = pickle.load(sys.stdin.buffer)  # noqa: S301 - from root
+    json.dump(to_json(function(*arguments)), sys.stdout)
+
+
+if __name__ == "__main__":
+    main()

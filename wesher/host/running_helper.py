@@ -1,0 +1,241 @@
+"""The settings file, from which root's commands learn about a helper without asking the agent.
+
+Just before it becomes the helper, the launcher writes its settings to a directory that only root and the helper's user
+can write. The helper then holds a write lock on the file for as long as it lives. Only a process that can write the
+file can take such a lock, and the kernel tells a reader who has it. So a file that outlives its helper is recognised,
+and nobody has to search /proc, where every user chooses what their processes look like.
+
+Network namespaces may share /run and have interfaces of the same name, so the file's name includes the namespace.
+
+The settings that the administrator has given to the running daemon.
+
+An attacker may control the agent. So a command that passes a setting on, or makes a firewall command with it, does not
+take it from the agent's answer. It reads the helper's settings file (running_helper.py).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import re
+import stat
+import struct
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from glob import glob
+from typing import Annotated, Any, Final
+
+from wesher import messages
+from wesher.bounded_json import parse_json
+from wesher.host.files import umask
+from wesher.messages import CommandError
+from wesher.options import OPTIONS_BY_NAME
+
+SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
+
+_MAX_FILE_BYTES: Final = 1 << 20
+_FLOCK: Final = struct.Struct("@hhqqi4x")  # struct flock: type, whence, start, length, pid
+
+_SERVICE: Final = r"wesher[\w@-]*"
+_PASTED: Final = {"service": _SERVICE, "public-key": r"[\w+/=]+", "address": r"[0-9a-f.:]+"}
+"""The form of the settings that end up unquoted in commands for the user to paste."""
+
+
+def _require_printable(text: str) -> str:
+    if not text.isprintable():
+        raise ValueError("unprintable text")
+    return text
+
+
+_Text = Annotated[str, _require_printable]
+
+
+@dataclass(frozen=True, slots=True)
+class _Content:
+    settings: tuple[tuple[_Text, _Text], ...] = ()
+    hosts_files: tuple[_Text, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name, value in self.settings:
+            if name in _PASTED and value and not re.fullmatch(_PASTED[name], value, re.ASCII):
+                raise ValueError(f"invalid {name}")
+
+
+@dataclass(frozen=True, slots=True)
+class RunningHelper:
+    """`settings` are by option name. `pid` is 0 if the helper is in another PID namespace, such as a container's."""
+
+    pid: int
+    settings: Mapping[str, str]
+
+
+def find_helper(interface: str) -> RunningHelper | None:
+    """Return the helper of `interface`, or None if none is running or its settings file can't be trusted."""
+    content, pid = _read(_locate(interface))
+    return None if pid is None else RunningHelper(pid, dict(content.settings))
+
+
+def find_helper_service(interface: str) -> str:
+    """Return the systemd service that runs the helper of `interface`, such as wesher-privhelper@lab, or ""."""
+    helper = find_helper(interface)
+    return "" if helper is None else helper.settings.get("service", "")
+
+
+def find_helper_of_service(service: str) -> RunningHelper | None:
+    """Return the helper that a systemd service such as wesher-privhelper@lab runs, whatever its interface is."""
+    _, at, instance = service.partition("@")
+    for path in glob(f"{SETTINGS_DIRECTORY}{at}{instance}/{_get_namespace_prefix()}*.json"):
+        content, pid = _read(path)
+        if pid is not None and ("service", service) in content.settings:
+            return RunningHelper(pid, dict(content.settings))
+    return None
+
+
+def list_hosts_files(interface: str) -> Sequence[str]:
+    """Return the hosts files that helpers of `interface` have managed since boot, even if none is running now."""
+    content, _ = _read(_locate(interface))
+    return content.hosts_files
+
+
+def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: str | None) -> None:
+    """Announce this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
+
+    This leaves an inheritable descriptor open. The lock survives exec, but not the closing of any descriptor of the
+    file, so call this after `install_fds`.
+    """
+    path = _locate(interface)
+    content = {
+        "settings": [*settings.items(), ("service", parse_service(_read_own_cgroup()))],
+        "hosts_files": sorted({*list_hosts_files(interface), *([hosts_file] if hosts_file else [])}),
+    }
+    try:
+        with umask(0o022):
+            os.makedirs(os.path.dirname(path), exist_ok=True)
+        _remove_files_of_former_namespaces(os.path.dirname(path))
+        _write_locked(path, json.dumps(content).encode("ascii"))
+    except OSError as error:
+        messages.warn(
+            f"cannot write to {os.path.dirname(path)}: {error.strerror}; commands such as `wesher invite` will take "
+            "the helper's settings from their own environment"
+        )
+
+
+def parse_service(cgroup: str) -> str:
+    """Return the wesher service that the text of /proc/self/cgroup names, or ""."""
+    found = re.search(rf"/({_SERVICE})\.service$", cgroup, re.MULTILINE | re.ASCII)
+    return "" if found is None else found[1]
+
+
+def _read_own_cgroup() -> str:
+    with suppress(OSError), open("/proc/self/cgroup", encoding="utf-8", errors="replace") as file:
+        return file.read()
+    return ""
+
+
+def _locate(interface: str) -> str:
+    """The helper of wesher@NAME has its own user, and so its own directory, which no other helper can write."""
+    own = f"{SETTINGS_DIRECTORY}@{interface}"
+    return f"{own if os.path.isdir(own) else SETTINGS_DIRECTORY}/{_get_namespace_prefix()}{interface}.json"
+
+
+def _get_namespace_prefix() -> str:
+    return f"net{os.stat('/proc/self/ns/net').st_ino}-"
+
+
+def _write_locked(path: str, content: bytes) -> None:
+    """Replace `path` by a file that this process has locked. Raises OSError."""
+    temporary = f"{path}.new"
+    with suppress(FileNotFoundError):
+        os.unlink(temporary)  # left by a start that was killed
+    with ExitStack() as on_error:
+        # The file is private until it is locked, because any reader's lock would keep ours out.
+        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        on_error.callback(os.close, fd)
+        on_error.callback(os.unlink, temporary)
+        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with open(fd, "wb", closefd=False) as file:
+            file.write(content)
+        os.fchmod(fd, 0o644)
+        os.set_inheritable(fd, True)
+        os.rename(temporary, path)
+        on_error.pop_all()
+
+
+def _remove_files_of_former_namespaces(directory: str) -> None:
+    """A container may get a new network namespace at each start, but keeps its volume."""
+    for name in os.listdir(directory):
+        path = f"{directory}/{name}"
+        if name.endswith(".json") and not name.startswith(_get_namespace_prefix()) and _read(path)[1] is None:
+            with suppress(FileNotFoundError):
+                os.unlink(path)
+
+
+def _read(path: str) -> tuple[_Content, int | None]:
+    """Return the content and its helper's pid, which is None once the helper has exited. A file that is missing or
+    malformed, or that someone else could have written, counts as empty and stale."""
+    try:
+        with open(_open_trusted(path), "rb") as file:
+            return parse_json(file.read(_MAX_FILE_BYTES), _Content), _find_lock_holder(file.fileno())
+    except (OSError, ValueError):
+        return _Content(), None
+
+
+def _open_trusted(path: str) -> int:
+    """Return a descriptor of the file. Raises OSError, even if its directory isn't reserved for root or a helper.
+
+    Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
+    a container's volume, which everyone can write.
+    """
+    directory, name = os.path.split(path)
+    is_shared = _can_others_write(os.stat(os.path.dirname(directory)))
+    directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        info = os.fstat(directory_fd)
+        if _can_others_write(info) or (is_shared and info.st_uid not in (0, os.geteuid())):
+            raise PermissionError(directory)
+        return os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
+    finally:
+        os.close(directory_fd)
+
+
+def _can_others_write(info: os.stat_result) -> bool:
+    return bool(info.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+
+
+def _find_lock_holder(fd: int) -> int | None:
+    """Return the pid that holds a write lock. Read locks, which every user can take, don't conflict with this query."""
+    answer = fcntl.fcntl(fd, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
+    kind, *_, pid = _FLOCK.unpack(answer)
+    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)
+
+
+class ConfiguredSettings:
+    """The settings of the daemon for `interface`. If its helper is not visible, for example because this container
+    lacks its volume, they are those in the environment."""
+
+    def __init__(self, interface: str) -> None:
+        helper = find_helper(interface)
+        self._settings = {} if helper is None else helper.settings
+
+    def find(self, name: str) -> str | None:
+        """Return the text of a setting with which the helper was started, or None if the helper is not visible."""
+        return self._settings.get(name)
+
+    def get_text(self, name: str) -> str:
+        """Return the text of an option. If the helper was not started with it, this is the one in the environment."""
+        given, option = self.find(name), OPTIONS_BY_NAME[name]
+        return os.environ.get(option.env_var) or option.default if given is None else given
+
+    def get(self, name: str, reported: object) -> Any:
+        """Return the value of an option. `reported` is the value that the agent reports. Raises CommandError if it is
+        another one."""
+        option, text = OPTIONS_BY_NAME[name], self.get_text(name)
+        value = option.parse(text) if text else ""
+        if value != reported:
+            raise CommandError(
+                f"the daemon reports another --{name} than {value or 'none'}, which this command has found; use sudo, "
+                f"or set {option.env_var} for this command as for the daemon"
+            )
+        return value

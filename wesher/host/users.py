@@ -1,0 +1,224 @@
+"""The user that a process runs as, and the privileges that it gives up for good.
+
+A process changes its uid between fork and exec. After the exec, its memory contains nothing of its parent. If a step
+fails, the start fails. So no process runs with more privilege than it should.
+
+The users of agent and helper, by name or number.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import pwd
+import resource
+import signal
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+import prctl
+
+from privhelper.sandbox import LIBC, check, set_capabilities
+from wesher.options import DEFAULT_USERS
+
+MAX_ID: Final = 0xFFFFFFFE  # for setresuid(2), the next number means that nothing changes
+
+CHOWN: Final = 0  # CAP_CHOWN
+
+DAC_OVERRIDE: Final = 1  # CAP_DAC_OVERRIDE: the process may ignore the modes of files
+
+SETUID: Final = 7  # CAP_SETUID
+
+_SETPCAP: Final = 8
+_MAX_FD: Final = 0x7FFFFFFF
+
+# python-prctl has no ambient capabilities, no securebits for them, and no MDWE.
+_PR_SET_SECUREBITS, _PR_CAP_AMBIENT, _PR_GET_MDWE = 28, 47, 66
+_RAISE, _CLEAR_ALL = 2, 4  # PR_CAP_AMBIENT_RAISE, PR_CAP_AMBIENT_CLEAR_ALL
+
+# capabilities(7). uid 0 has no special rights (NOROOT). A change of the uid does not change capabilities
+# (NO_SETUID_FIXUP), and KEEP_CAPS is off. No more capabilities can become ambient (NO_CAP_AMBIENT_RAISE). Each bit is
+# locked. The helper's one capability is ambient before, and so survives the next exec.
+_SECUREBITS: Final = 0b1110_1111
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """The numbers of a user and a group."""
+
+    uid: int
+    gid: int
+
+    def assume(self, capabilities: Collection[int] = ()) -> None:
+        """Become this user for good, while there is only one thread. Keep only `capabilities`, also over the next exec.
+
+        The bounding set is emptied too, so a later program gains nothing from its file's capabilities. Without
+        CAP_SETUID, the process must already have this uid, and only gives up capabilities. Raises OSError.
+        """
+        if not has_capability(SETUID):
+            if self.uid != os.getuid():
+                raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+            set_capabilities(capabilities, capabilities)
+            _set_ambient(capabilities)
+            return
+        if not (0 < self.uid <= MAX_ID and 0 < self.gid <= MAX_ID):
+            raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+        os.setgroups([])
+        os.setresgid(self.gid, self.gid, self.gid)
+        set_capabilities({*capabilities, _SETPCAP, SETUID}, capabilities)
+        _empty_bounding_set()
+        prctl.set_keepcaps(True)
+        os.setresuid(self.uid, self.uid, self.uid)
+        set_capabilities({*capabilities, _SETPCAP}, capabilities)
+        _set_ambient(capabilities)
+        check(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
+        set_capabilities(capabilities, capabilities)
+
+
+def has_capability(capability: int) -> bool:
+    """Return whether this process has `capability` in its effective set."""
+    effective: dict[int, bool] = prctl.get_caps((capability, prctl.CAP_EFFECTIVE))[prctl.CAP_EFFECTIVE]
+    return effective[capability]
+
+
+def is_mdwe_supported() -> bool:
+    """Return whether this kernel has MDWE (no new code in memory), which exists since Linux 6.3."""
+    return bool(LIBC.prctl(_PR_GET_MDWE, 0, 0, 0, 0) >= 0)
+
+
+def set_resource_limits(max_open_fds: int, *, allow_threads: bool = False) -> None:
+    """Limit the number of open descriptors. Forbid core dumps, locked memory and message queues. Without
+    `allow_threads`, forbid new processes and threads as well. All limits also apply after the next exec."""
+    for name in (resource.RLIMIT_CORE, resource.RLIMIT_MEMLOCK, resource.RLIMIT_MSGQUEUE):
+        resource.setrlimit(name, (0, 0))
+    if not allow_threads:
+        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    most = max_open_fds if hard == resource.RLIM_INFINITY else min(max_open_fds, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+
+def set_no_new_privs() -> None:
+    """Set only no_new_privs, for a program that keeps a capability over its exec."""
+    prctl.set_no_new_privs(True)
+
+
+def set_parent_death_signal() -> None:
+    """Let the kernel kill this process when its parent dies. A later change of the uid clears this (prctl(2))."""
+    prctl.set_pdeathsig(signal.SIGKILL)
+
+
+def close_fds_from(first_fd: int) -> None:
+    """Close every descriptor from `first_fd` up, also those above a limit that was lowered since."""
+    os.closerange(first_fd, _MAX_FD)
+
+
+def _set_ambient(capabilities: Collection[int]) -> None:
+    # If Linux gets a capability that python-prctl does not know, this prevents it from surviving the exec.
+    check(LIBC.prctl(_PR_CAP_AMBIENT, _CLEAR_ALL, 0, 0, 0))
+    for capability in capabilities:
+        check(LIBC.prctl(_PR_CAP_AMBIENT, _RAISE, capability, 0, 0))
+
+
+def _empty_bounding_set() -> None:
+    with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
+        last = int(file.read())
+    for capability in range(min(last, prctl.CAP_LAST_CAP) + 1):
+        prctl.capbset_drop(capability)
+
+
+class BadUsers(Exception):
+    """The reason why agent and helper cannot have these users, in one line."""
+
+
+def resolve_users(text: str) -> tuple[Credentials, Credentials]:
+    """Return the users of agent and helper from `AGENT[:HELPER]`, names or numbers. Raises BadUsers."""
+    agent, helper = _resolve(text, _split_names(text))
+    if agent.uid == helper.uid:
+        raise _make_same_user_error(text)
+    return agent, helper
+
+
+def resolve_agent_user(text: str) -> Credentials:
+    """Return only the agent's user, for an agent whose helper runs already. Raises BadUsers."""
+    return _resolve(text, _split_names(text)[:1])[0]
+
+
+def resolve_helper_service_users(
+    text: str, agent_uid: int | None, *, can_change_user: bool
+) -> tuple[Credentials, Credentials]:
+    """Return the users of agent and helper, for a helper that is a separate service. Raises BadUsers. Without
+    CAP_SETUID, the helper cannot become another user. Names that are not needed are not looked up, because their users
+    may exist only on another system, or in another container."""
+    if agent_uid is None and can_change_user:
+        return resolve_users(text)
+    agent = resolve_agent_user(text) if agent_uid is None else _look_up_uid(agent_uid)
+    helper = _resolve(text, _split_names(text)[1:])[0] if can_change_user else Credentials(os.getuid(), os.getgid())
+    return agent, helper
+
+
+def _split_names(text: str) -> tuple[str, str]:
+    agent, _, helper = text.partition(":")
+    return agent, helper or DEFAULT_USERS.partition(":")[2]
+
+
+def _resolve(text: str, names: Sequence[str]) -> list[Credentials]:
+    found = [_look_up_user(name) for name in names]
+    missing = [name for name, identity in zip(names, found, strict=True) if identity is None]
+    if missing:
+        commands = "; ".join(f"useradd --system --no-create-home --shell /usr/sbin/nologin {name}" for name in missing)
+        raise BadUsers(f"no such user: {', '.join(missing)}; create it with: {commands}")
+    users = [identity for identity in found if identity is not None]
+    if any(0 in (user.uid, user.gid) for user in users):
+        raise _make_same_user_error(text)
+    unknown = [str(user.uid) for user in users if not _has_uid(user.uid)]
+    if unknown:
+        raise BadUsers(f"--user {text}: this container has no uid {', '.join(unknown)}; give lower numbers, as 901:902")
+    return users
+
+
+def _has_uid(uid: int) -> bool:
+    """Return whether a process can have this uid. An unprivileged container may have only some thousand."""
+    with open("/proc/self/uid_map", encoding="ascii") as file:
+        return any(int(first) <= uid < int(first) + int(count) for first, _, count in map(str.split, file))
+
+
+def _make_same_user_error(text: str) -> BadUsers:
+    return BadUsers(f"--user {text}: agent and helper need two different users; neither may be root")
+
+
+def _look_up_user(name: str) -> Credentials | None:
+    if name.isascii() and name.isdigit():
+        uid = int(name[:11])
+        if uid > MAX_ID:
+            raise BadUsers(f"--user: {name} is no user id; the highest is {MAX_ID}")
+        return _look_up_uid(uid)
+    try:
+        entry = pwd.getpwnam(name)
+    except KeyError:
+        return None
+    return Credentials(entry.pw_uid, entry.pw_gid)
+
+
+def _look_up_uid(uid: int) -> Credentials:
+    try:
+        return Credentials(uid, pwd.getpwuid(uid).pw_gid)
+    except KeyError:
+        return Credentials(uid, uid)
+
+
+@contextmanager
+def act_as(user: Credentials) -> Iterator[None]:
+    """If root runs this process, act as `user` within this context, so new files and sockets belong to `user`."""
+    if os.geteuid() != 0:
+        yield
+        return
+    os.setegid(user.gid)
+    os.seteuid(user.uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(0)

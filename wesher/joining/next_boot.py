@@ -1,0 +1,84 @@
+"""What `wesher leave` has to undo so that the next boot neither rejoins the mesh nor blocks its addresses."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+
+from wesher.host.running_helper import find_helper
+from wesher.host.systemd import systemctl
+from wesher.joining.service import InstalledService
+from wesher.launcher.wireguard.blocking import erase_record
+from wesher.messages import CommandError
+from wesher.options import KEY_DIR_OPTION
+
+
+@dataclass(frozen=True, slots=True)
+class NextBoot:
+    """`service` is the installed service that runs the daemon of `interface`, if there is one."""
+
+    interface: str
+    key_dir: str
+    service: InstalledService | None
+
+    @classmethod
+    def read(cls, runtime_dir: str, interface: str) -> NextBoot:
+        """Call this before leaving, while the helper can still be asked for its --key-dir."""
+        service, helper = _find_service(runtime_dir, interface), find_helper(interface)
+        if helper is not None and "key-dir" in helper.settings:
+            key_dir = helper.settings["key-dir"]
+        elif service is not None:
+            key_dir = service.get_value(KEY_DIR_OPTION.env_var)
+        else:
+            key_dir = os.environ.get(KEY_DIR_OPTION.env_var) or KEY_DIR_OPTION.default
+        return cls(interface, key_dir, service)
+
+    def disable_service(self) -> bool:
+        """If this is root, disable and stop the service. Return whether that disabled it. Raises UserError."""
+        if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
+            return False
+        systemctl("disable", "--quiet", self.service.name)
+        systemctl("stop", self.service.name, self.service.unit.helper["Id"])
+        return _is_enabled(self.service)
+
+    def describe(self) -> list[str]:
+        """Return lines that tell the user what to expect of the next boot, after `disable_service`."""
+        if self.service is None:
+            return []
+        name, settings, lines = self.service.name, self.service.unit.settings, []
+        if _is_enabled(self.service) and os.geteuid() == 0:
+            lines.append(f"{name}.service is disabled; to rejoin, run: sudo systemctl enable --now {name}")
+        elif _is_enabled(self.service):
+            lines.append(f"{name}.service rejoins at the next boot, unless you run: sudo systemctl disable {name}")
+        others = sorted({*settings["WantedBy"], *settings["RequiredBy"]} - {"multi-user.target"})
+        if others:
+            lines.append(f"these units still start it, until you remove their dependency: {', '.join(others)}")
+        return lines
+
+    def forget_addresses(self) -> None:
+        """Delete the record of blocked addresses, unless a helper still uses it. Raises CommandError."""
+        if find_helper(self.interface) is not None:
+            return
+        try:
+            erase_record(self.key_dir, self.interface)
+        except OSError as error:
+            if os.geteuid() == 0:
+                raise CommandError(
+                    f"cannot delete {error.filename}: {error.strerror}; the next start blocks its addresses again"
+                ) from None
+
+
+def _is_enabled(service: InstalledService) -> bool:
+    return bool(service.unit.settings["UnitFileState"] == "enabled")
+
+
+def _find_service(runtime_dir: str, interface: str) -> InstalledService | None:
+    """Return the service with this control socket. A daemon that was started by hand next to it has another."""
+    directories = (runtime_dir, f"{runtime_dir}-{interface}")
+    for name in ("wesher", f"wesher@{interface}"):
+        with suppress(CommandError):
+            service = InstalledService.read(name)
+            if service.unit.helper and service.interface == interface and service.runtime_dir in directories:
+                return service
+    return None

@@ -1,0 +1,171 @@
+"""The installed service, as `wesher join` sets it up: its settings, its state file, and its start."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import signal
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+import click
+
+from wesher.agent.state import EMPTY_STATE, StateFile
+from wesher.control.answers import NodeStatus
+from wesher.control.client import ControlSocketError, DaemonNotRunning, get, locate_control_socket
+from wesher.host.files import prepare_file
+from wesher.host.programs import run_program
+from wesher.host.systemd import NoUnit, Service, extract_option, has_systemd, read_service, systemctl
+from wesher.host.users import BadUsers, Credentials, act_as, resolve_agent_user
+from wesher.joining.settings import remove_written
+from wesher.mesh.cluster_keys import ClusterKeys
+from wesher.mesh.saved_state import SavedNode, SavedState, StateError
+from wesher.messages import CommandError
+from wesher.options import DAEMON_OPTIONS, DEFAULT_USERS
+from wesher.text import replace_unprintable
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+_DEFAULTS: Final = {option.env_var: option.default for option in DAEMON_OPTIONS}
+
+
+@dataclass(frozen=True, slots=True)
+class InstalledService:
+    """The service `name`. `unit` has only the administrator's settings, without those that an earlier `wesher join`
+    wrote into `settings_file`."""
+
+    name: str
+    unit: Service
+    settings_file: str
+    user: Credentials
+
+    @classmethod
+    def read(cls, name: str) -> InstalledService:
+        """Return the service `name`. Raises CommandError."""
+        if not has_systemd():
+            raise CommandError(
+                "this machine has no systemd, which would start the service; docs/install.md has the commands to start "
+                "wesher by hand, and docs/containers.md those for containers"
+            )
+        try:
+            unit = read_service(name, remove_written)
+            user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
+        except (NoUnit, BadUsers) as error:
+            raise CommandError(str(error)) from None
+        return cls(name, unit, os.path.realpath(unit.settings["EnvironmentFiles"][-1][0]), user)
+
+    def get_option(self, variable: str) -> str:
+        """Return the administrator's value of an option, by its variable. The text is empty if there is none."""
+        return extract_option(_get_option_name(variable), self.unit.words)[0] or self.unit.variables.get(variable, "")
+
+    def get_value(self, variable: str) -> str:
+        """Return the same, or the default of the option."""
+        return self.get_option(variable) or _DEFAULTS[variable]
+
+    @property
+    def runtime_dir(self) -> str:
+        """The directory of the control socket."""
+        return self.get_value("WESHER_RUNTIME_DIR")
+
+    @property
+    def interface(self) -> str:
+        """The name of the overlay interface."""
+        return self.get_value("WESHER_INTERFACE")
+
+    @property
+    def state_file(self) -> StateFile:
+        """The state file of the agent."""
+        return StateFile(f"{self.get_value('WESHER_STATE_DIR')}/{self.interface}.json")
+
+    def read_status(self) -> NodeStatus | None:
+        """Return the answer to `wesher status`, or None if the daemon does not answer."""
+        try:
+            return get(locate_control_socket(self.runtime_dir, self.interface), NodeStatus)
+        except (DaemonNotRunning, ControlSocketError):
+            return None
+
+    def load_state(self) -> SavedState:
+        """Return the saved state, which is empty if there is no file. Raises CommandError."""
+        file = self.state_file
+        try:
+            return file.load() or EMPTY_STATE
+        except StateError as error:
+            raise CommandError(f"state file {file.path}: {error}; move it away") from None
+
+    def check_start(self, variables: Mapping[str, str], key: bytes) -> None:
+        """Run `wesher check` with these settings and this cluster key, and print its warnings. Raises CommandError if
+        the start would fail."""
+        command = [sys.executable, "-I", "-m", "wesher", "check", "--json", "--unit", self.name]
+        command += [f"{_get_option_name(variable)}={value}" for variable, value in variables.items() if value]
+        if not self.get_option("WESHER_CLUSTER_KEY"):
+            command.append("--cluster-key-file=/dev/stdin")
+        done = run_program(*command, given=base64.b64encode(key).decode("ascii"))
+        try:
+            findings = json.loads(done.stdout)["findings"]
+        except (ValueError, KeyError):
+            raise CommandError(
+                f"the check of this machine has failed: {done.stderr.strip()}; nothing was changed"
+            ) from None
+        # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
+        problems = [
+            one
+            for one in findings
+            if one["level"] == "error" or (one["level"] == "warning" and one["what"] != "cluster key")
+        ]
+        for finding in problems:
+            click.echo(replace_unprintable(f"{finding['level']}: {finding['what']}: {finding['text']}"), err=True)
+        if any(finding["level"] == "error" for finding in problems):
+            raise CommandError(
+                "this machine cannot join yet, and nothing was changed; correct the errors, and try again"
+            )
+
+    def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
+        """Start the service with these settings, and let systemd start it at each boot. It begins with these members,
+        and with these cluster keys unless they are None.
+
+        If one of the files cannot be written, both stay as they are. Ctrl-C waits until everything is done. Raises
+        UserError.
+        """
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        try:
+            with prepare_file(self.settings_file, settings) as replace_settings:
+                was_running = self._stop()
+                try:
+                    self._write_state(members, keys)
+                    replace_settings()
+                except (OSError, StateError):
+                    if was_running:
+                        systemctl("start", "--no-block", self.name)
+                    raise
+            systemctl("enable", "--quiet", self.name)
+            systemctl("start", "--no-block", self.name)
+        except OSError as error:
+            raise CommandError(
+                f"the settings or the state file cannot be written: {error.strerror}; correct that, and try again"
+            ) from None
+        finally:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+    def _stop(self) -> bool:
+        """Stop the service, and return whether it was running. The nodes' addresses stay blocked."""
+        now = read_service(self.name).settings
+        systemctl("stop", self.name)
+        return now["ActiveState"] not in ("inactive", "failed")
+
+    def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
+        """Replace the state file. The service must not run, because it would overwrite the file."""
+        file = self.state_file
+        directory = os.path.dirname(file.path)
+        if not os.path.isdir(directory):
+            os.makedirs(directory, 0o700)
+            os.chown(directory, self.user.uid, self.user.gid)
+        with act_as(self.user):
+            state = replace(file.load() or EMPTY_STATE, nodes=members)
+            file.save(state if keys is None else replace(state, cluster_key=keys.primary.key, keys=keys))
+
+
+def _get_option_name(variable: str) -> str:
+    return "--" + variable.removeprefix("WESHER_").lower().replace("_", "-")

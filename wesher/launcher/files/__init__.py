@@ -1,1 +1,0 @@
-"""The files that a start reads, or gives to the agent."""

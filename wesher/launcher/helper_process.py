@@ -1,0 +1,215 @@
+"""The last step of a start: this process becomes the helper, with open descriptors and one capability."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from dataclasses import asdict, dataclass
+from typing import Final, NoReturn
+
+from privhelper.configuration import CONFIGURATION_FD, Configuration
+from privhelper.host_networks import ALIAS, GROUPS, read_links
+from privhelper.netlink import connect
+from privhelper.policy import Pinned
+from privhelper.protocol import Backend
+from privhelper.sandbox import NET_ADMIN, NoSandbox
+from privhelper.service_manager import ServiceManager
+from wesher import messages
+from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.running_helper import publish_settings
+from wesher.host.users import Credentials, set_resource_limits
+from wesher.launcher import spawn
+from wesher.launcher.keys import NodeKeys
+from wesher.launcher.sandbox import prepare
+from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.profiles import HELPER_PROFILE
+from wesher.launcher.spawn import install_fds, open_dev_null, reopen_for_append
+from wesher.launcher.wireguard.blocking import restore_for_helper
+from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
+from wesher.launcher.wireguard.link import (
+    WireGuardLink,
+    delete_link,
+    open_generic_netlink,
+    open_rtnetlink,
+    read_host_resolvers,
+)
+from wesher.launcher.wireguard.loop_filter import attach_loop_filter
+from wesher.options import SANDBOX_OFF, describe_value
+
+HELPER_MODULE: Final = "privhelper"
+
+MAX_OPEN_FDS: Final = 64  # the helper needs about twelve
+
+RECEIVE_BUFFER_BYTES: Final = 4 << 20
+"""The buffer for the kernel's notifications. A thousand peers cause thousands. If one is lost, the helper must read all
+networks again."""
+
+_SO_RCVBUFFORCE: Final = 33
+
+
+@dataclass(frozen=True, slots=True)
+class HelperConfig:
+    """The settings for a helper. `agent_connection` leads to the agent that the launcher started. Without it, agents
+    connect to `listener`. With `has_next`, a service manager starts another helper after this one. The helper only
+    holds `kept_open_fds` open, and does not use them. `cluster_port` is known if the agent has the same settings."""
+
+    pinned: Pinned
+    user: Credentials
+    link: WireGuardLink
+    node_keys: NodeKeys
+    key_dir: str
+    hosts_fd: int | None
+    log_fd: int
+    log_level: str
+    log_format: str
+    sandbox: str
+    agent_connection: socket.socket | None = None
+    listener: socket.socket | None = None
+    agent_uid: int = -1
+    linger: float = 0.0
+    has_next: bool = False
+    child_pids: tuple[int, ...] = ()
+    kept_open_fds: tuple[int, ...] = ()
+    cluster_port: str = ""
+    digest: str = ""  # of a separate helper's options
+
+
+def exec_helper(config: HelperConfig) -> NoReturn:
+    """Become the helper by exec. If that fails, delete a link of the kernel's WireGuard. Raises NoSandbox, OSError."""
+    try:
+        _exec_helper(config)
+    except (OSError, NoSandbox):
+        if config.link.backend is Backend.KERNEL:
+            with closing(open_rtnetlink()) as routing:
+                delete_link(routing, config.link.index)
+        raise
+
+
+def _exec_helper(config: HelperConfig) -> NoReturn:
+    # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
+    prepared = prepare.prepare(config.sandbox, HELPER_PROFILE, Grants(signals=True))
+    routing, changes = open_rtnetlink(), connect(socket.NETLINK_ROUTE, GROUPS)
+    changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # the kernel gives less
+    with suppress(PermissionError):  # root of an unprivileged container may not have more than others
+        changes.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
+    # With another --overlay-net or --accept-routes, the helper would not see the closing routes of the former one.
+    open_addresses(routing, config.pinned.interface, kept=config.pinned)
+    remove_former_networks(routing, config.pinned, config.link.index)
+    attach_loop_filter(routing, config.pinned, config.link.index)
+    record = restore_for_helper(routing, config.pinned, config.key_dir, config.user)
+    others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]
+    generic = open_generic_netlink() if config.link.uapi is None else None
+    opened = {
+        "routing": routing.socket.detach(),
+        "changes": changes.detach(),
+        "wireguard": generic.socket.detach() if generic is not None else _get_fileno(config.link.uapi),
+        "agent": _get_fileno(config.agent_connection),
+        "listener": _get_fileno(config.listener),
+        "hosts": config.hosts_fd if config.pinned.etc_hosts else None,
+        "revoked": config.node_keys.revoked_fd,
+        "blocked": record,
+    }
+    given_fds = {name: fd for name, fd in opened.items() if fd is not None}
+    first = CONFIGURATION_FD + 1
+    start = Configuration(
+        pinned=config.pinned,
+        link=config.link.index,
+        keeps_link=config.link.keep,
+        public_key=config.link.public_key,
+        family=config.link.family,
+        resolvers=tuple(read_host_resolvers()),
+        host_name=socket.gethostname(),
+        is_alone=not others,
+        descriptors={name: first + i for i, name in enumerate(given_fds)},
+        revoked=config.node_keys.revoked,
+        agent_uid=config.agent_uid,
+        linger=config.linger,
+        has_next=config.has_next,
+        children=len(config.child_pids),
+        log_level=config.log_level,
+        log_format=config.log_format,
+        sandbox=prepared.to_sandbox(first + len(given_fds)),
+        remark=prepared.remark,
+    )
+    environment = build_main_environment(config.log_fd)
+    # The log must not block the helper. If a terminal is stopped or a reader is slow, log lines are lost.
+    output = reopen_for_append(config.log_fd, os.O_NONBLOCK)
+    configuration = prepare.make_memfd("wesher-helper", as_json(start))
+    install_fds(
+        [
+            open_dev_null(),
+            open_dev_null(),
+            output,
+            configuration,
+            *given_fds.values(),
+            *prepared.list_fds(),
+            *config.kept_open_fds,
+        ]
+    )
+    hosts_file = config.pinned.hosts_file if "hosts" in given_fds else None
+    publish_settings(config.pinned.interface, _collect_settings(config), hosts_file)
+    spawn.block_signals()
+    config.user.assume([NET_ADMIN])
+    if config.sandbox != SANDBOX_OFF:
+        set_resource_limits(MAX_OPEN_FDS)
+    exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
+
+
+def _collect_settings(config: HelperConfig) -> dict[str, str]:
+    """Return what root's commands must not learn from the agent: the settings that all nodes share, the accepted
+    networks and, in a mesh with an owner, what the owner signs and where the node key is."""
+    pinned = config.pinned
+    settings: dict[str, object] = {
+        "interface": pinned.interface,
+        "node-name": pinned.node_name,
+        "overlay-net": pinned.overlay_net,
+        "wireguard-port": pinned.wireguard_port,
+        "hosts-suffix": pinned.hosts_suffix,
+        "key-dir": config.key_dir,
+        "digest": config.digest,
+    }
+    if pinned.accept_routes:
+        settings["accept-routes"] = describe_value(pinned.accept_routes)
+    if pinned.owners:
+        settings |= {
+            "owner": describe_value(pinned.owners),
+            "address": pinned.address or "",
+            "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
+            "key-file": config.node_keys.path,
+        }
+    if config.cluster_port:
+        settings["cluster-port"] = config.cluster_port
+    return {name: str(value) for name, value in settings.items()}
+
+
+def as_json(start: Configuration) -> bytes:
+    """Return `start` as JSON, for `Configuration.from_json`."""
+    return json.dumps(asdict(start), default=_convert).encode("ascii")
+
+
+def _convert(value: object) -> object:
+    """Return bytes as hex, a set as a list, and anything else as text, because JSON has no such types."""
+    if isinstance(value, frozenset):
+        return list(value)
+    return value.hex() if isinstance(value, bytes) else str(value)
+
+
+def exec_python_module(module: str, environment: Mapping[str, str], *arguments: str) -> NoReturn:
+    """Exec Python with `module` in this process."""
+    command = [sys.executable, "-I", "-m", module, *arguments]
+    os.execve(sys.executable, command, dict(environment))  # noqa: S606 - an absolute path
+
+
+def build_main_environment(log_fd: int) -> dict[str, str]:
+    """Return the environment of a service's main process, which logs to `log_fd` and notifies its service manager."""
+    manager = {name: os.environ[name] for name in ServiceManager.VARIABLES if name in os.environ}
+    return BASE_ENVIRONMENT | manager | messages.get_journal_environment(log_fd)
+
+
+def _get_fileno(opened: socket.socket | None) -> int | None:
+    return None if opened is None else opened.fileno()

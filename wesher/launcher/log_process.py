@@ -1,0 +1,50 @@
+"""The log process: only it has the operator's terminal or log file, and it writes the other processes' output there.
+
+With the descriptor of a terminal, even a write-only one, a process can read what the operator types, and stop the
+output of all processes. With the descriptor of a log file, it can rewrite the file. So the other processes write to a
+pipe, which `cat -v` copies to the operator's output. If the disk is full, cat ends, and the shell starts it again after
+a second. Both end with the last writer.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from privhelper.sandbox import give_up
+from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.users import Credentials, set_resource_limits
+from wesher.launcher.sandbox import prepare
+from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.profiles import LOG_PROFILE
+from wesher.launcher.spawn import block_signals, reopen_for_append, spawn
+from wesher.options import SANDBOX_OFF
+
+COMMAND: Final = ("/bin/sh", "-c", "until cat -v; do sleep 1; done")
+
+_PROGRAM_DIRECTORIES: Final = ("/bin", "/usr/bin", "/lib", "/lib64", "/usr/lib", "/usr/lib64")
+_READ_AT_START: Final = ("/etc/ld.so.cache",)
+_MAX_OPEN_FDS: Final = 32
+
+
+def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
+    """Start the log process as `user`, in a sandbox as `--sandbox` says. Return the writing end of its pipe. The log
+    process keeps the descriptors `held` open as long as it runs, but does not use them."""
+    reader, writer = os.pipe()
+
+    def before_exec() -> None:
+        os.setsid()  # Ctrl-C must only reach the helper, which still logs after it
+        block_signals()  # for good, because this process must end only with its last writer
+        user.assume()
+        if sandbox_mode == SANDBOX_OFF:
+            return
+        prepared = prepare.prepare(sandbox_mode, LOG_PROFILE, Grants(read=_READ_AT_START, execute=_PROGRAM_DIRECTORIES))
+        give_up()
+        set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
+        prepare.enter(prepared)
+
+    errors = reopen_for_append(2)
+    # Without a locale, because its tables would take as much memory as the program.
+    spawn(COMMAND, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held], before_exec)
+    os.close(reader)
+    return writer

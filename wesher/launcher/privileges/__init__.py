@@ -1,1 +1,0 @@
-"""The users and privileges of each process, and its sandbox."""

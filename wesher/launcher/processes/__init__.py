@@ -1,1 +1,0 @@
-"""The start of other processes, and what each of them inherits."""

@@ -1,0 +1,96 @@
+"""The files that a process may open, and the TCP ports to which it may connect: a landlock ruleset.
+
+Open descriptors stay usable. The ruleset does not restrict stat(2) or UDP, and restricts connections to unix sockets
+with a path only from ABI 9 on. `list_missing_features` returns what else an older kernel cannot restrict. ABI 1 is
+Linux 5.13, 2 is 5.19, 3 is 6.2 (truncate), 4 is 6.7 (TCP), 5 is 6.10 (device ioctl), and 6 is 6.12 (scopes).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from landlockpy import AccessFS, AccessNet, Ruleset, Scope, abi_version
+
+from wesher.launcher.sandbox.sonames import skip_library_search
+
+_TRUNCATE_MIN_ABI: Final = 3
+_TCP_MIN_ABI: Final = 4
+
+# UDP is not restricted, although ABI 10 could do it, because the members' addresses are not known before.
+_TCP: Final = AccessNet.BIND_TCP | AccessNet.CONNECT_TCP
+
+_READ: Final = AccessFS.READ_FILE
+_EXECUTE: Final = AccessFS.READ_FILE | AccessFS.EXECUTE
+_WRITE: Final = (
+    AccessFS.READ_FILE
+    | AccessFS.READ_DIR  # to sync it
+    | AccessFS.WRITE_FILE
+    | AccessFS.TRUNCATE
+    | AccessFS.MAKE_REG
+    | AccessFS.REMOVE_FILE
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Grants:
+    """The actions that a sandbox allows.
+
+        read         read files
+        execute      execute and read files
+        write        read, make, write, rename and remove files
+        remove       remove files
+        tcp_ports    connect to these ports
+        signals      send signals to processes outside the sandbox
+
+    The first four are paths, which include everything below them.
+    """
+
+    read: Sequence[str] = ()
+    execute: Sequence[str] = ()
+    write: Sequence[str] = ()
+    remove: Sequence[str] = ()
+    tcp_ports: Sequence[int] = ()
+    signals: bool = False
+
+
+def get_abi_version() -> int:
+    """Return the version of the kernel's landlock ABI, or 0 if landlock cannot be used."""
+    with skip_library_search():
+        try:
+            return abi_version()
+        except OSError:  # none, switched off, or forbidden by a container's filter
+            return 0
+
+
+def list_missing_features(version: int) -> list[str]:
+    """Return what ABI `version` cannot restrict, for the log. `version` must not be 0."""
+    found = []
+    if version < _TRUNCATE_MIN_ABI:
+        found.append("landlock for truncate(2) (Linux 6.2)")
+    if version < _TCP_MIN_ABI:
+        found.append("landlock for TCP (Linux 6.7)")
+    return found
+
+
+def make_ruleset(grants: Grants) -> int:
+    """Return a descriptor of a ruleset that allows `grants`. Raises OSError. The ruleset denies all other files, TCP
+    ports and abstract unix sockets. Paths that do not exist are skipped."""
+    scopes = Scope.ABSTRACT_UNIX_SOCKET | (Scope.NONE if grants.signals else Scope.SIGNAL)
+    rights = (
+        (grants.read, _READ),
+        (grants.execute, _EXECUTE),
+        (grants.write, _WRITE),
+        (grants.remove, AccessFS.REMOVE_FILE),
+    )
+    with Ruleset(handled_net=_TCP, scoped=scopes) as ruleset:
+        for paths, access in rights:
+            for path in paths:
+                with suppress(FileNotFoundError, NotADirectoryError):
+                    ruleset.allow_path(path, access)
+        for port in grants.tcp_ports:
+            ruleset.allow_port(port, AccessNet.CONNECT_TCP)
+        return os.dup(ruleset.fileno())

@@ -1,0 +1,252 @@
+"""The system calls that each process may make in its sandbox, as data.
+
+A call without a matching rule kills the process (SIGSYS). If libraries can work without a call, it gets an error number
+as its answer. The kernel compares arguments as 64-bit numbers, and does not read memory, so no rule can check what a
+pointer points to. `tests/hostile` tries every system call number.
+
+wireguard-go, the shell and cat are other projects' programs, and each release makes other calls. So their calls without
+a rule get the answer ENOSYS. The program then works without the call, as on an older kernel.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import socket
+import termios
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from privhelper.sandbox import SO_PASSRIGHTS
+from wesher.host.addresses import (
+    IP_PKTINFO,
+    IPV6_ADDR_PREFERENCES,
+    SIOCGIFCONF,
+    SIOCGIFFLAGS,
+    SIOCGIFINDEX,
+    SIOCGIFNETMASK,
+)
+
+Comparison = Literal["==", "<", ">", "has", "lacks"]
+"""The comparison of an argument with a number. `has` requires all bits of the number to be set, `lacks` requires none
+of them."""
+
+ANY_OTHER: Final = "any other call"
+"""The `syscall` of a rule for all calls that no other rule allows. They get its answer, and kill no process."""
+
+OWN_PID: Final = -1
+"""The number in a condition that stands for the process id of the process that makes the filter."""
+
+
+@dataclass(frozen=True, slots=True)
+class SyscallRule:
+    """A system call, with conditions that must all be true: (position of the argument, comparison, number). If
+    `error_number` is not None, the kernel only answers with this number, and does not carry out the call."""
+
+    syscall: str
+    conditions: tuple[tuple[int, Comparison, int], ...] = ()
+    error_number: int | None = None
+
+
+Profile = tuple[SyscallRule, ...]
+
+
+def _make_rules(calls: str, *when: tuple[int, Comparison, int], answer: int | None = None) -> Profile:
+    return tuple(SyscallRule(call, when, answer) for call in calls.split())
+
+
+def _make_rules_by_value(call: str, argument: int, numbers: tuple[int, ...]) -> Profile:
+    return tuple(SyscallRule(call, ((argument, "==", number),)) for number in numbers)
+
+
+_PROT_EXEC: Final = 4
+_PROT_READ_EXEC: Final = 5
+_PROT_BTI: Final = 16  # arm64: branches lead to marked instructions only
+_IP_RECVERR: Final = 11
+_IPV6_RECVERR: Final = 25
+
+_OWN_PROCESS: Final = _make_rules(
+    "brk munmap mremap madvise futex sched_yield rseq set_robust_list restart_syscall"  # malloc and locks
+    " exit exit_group getpid gettid getuid geteuid getgid getegid"
+    " clock_gettime clock_getres gettimeofday time clock_nanosleep nanosleep getrandom"  # if there is no vDSO
+    " rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack"
+)
+"""Calls that change only the process itself."""
+
+_MEMORY: Final = (
+    *_make_rules("mmap mprotect", (2, "lacks", _PROT_EXEC)),
+    *_make_rules("mmap mprotect", (2, "has", _PROT_EXEC), answer=errno.EACCES),  # as with MDWE: no new code
+)
+
+_STREAMS: Final = _make_rules("read readv write writev close lseek fstat")
+"""Calls that use an open descriptor, whichever process has opened it."""
+
+_NO_TERMINAL: Final = _make_rules("ioctl", (1, "==", termios.TCGETS), answer=errno.ENOTTY)  # for Python's open()
+_BLOCKING: Final = _make_rules_by_value("ioctl", 1, (termios.FIONBIO, termios.FIONREAD, termios.FIOCLEX))
+_FLAGS: Final = _make_rules_by_value("fcntl", 1, (fcntl.F_GETFD, fcntl.F_SETFD, fcntl.F_GETFL, fcntl.F_SETFL))
+
+_NO_SOCKET: Final = _make_rules("socket socketpair", answer=errno.EAFNOSUPPORT)
+_NO_PATH: Final = _make_rules(
+    "open openat openat2 creat access faccessat faccessat2 readlink readlinkat", answer=errno.EPERM
+)
+
+HELPER_PROFILE: Final[Profile] = (
+    *_OWN_PROCESS,
+    *_MEMORY,
+    *_STREAMS,
+    *_NO_TERMINAL,
+    *_BLOCKING,
+    *_FLAGS,
+    *_NO_SOCKET,
+    *_NO_PATH,  # not fatal, because Python looks for source lines when it prints a traceback
+    # For the agent, netlink and the UAPI.
+    *_make_rules("recvfrom sendto recvmsg sendmsg accept accept4 shutdown getsockname getpeername"),
+    *_make_rules("poll ppoll epoll_wait epoll_pwait epoll_ctl"),
+    *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_PEERCRED)),
+    *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", SO_PASSRIGHTS)),
+    *_make_rules("stat lstat newfstatat statx"),  # whether the hosts file was replaced
+    *_make_rules("pread64 pwrite64 ftruncate fsync fdatasync"),  # the hosts file
+    *_make_rules_by_value("fcntl", 1, (fcntl.F_OFD_SETLK,)),
+    *_make_rules("wait4"),  # for its child processes, at the end
+)
+"""The calls of the helper, for open sockets (netlink, UAPI, the agent) and the open hosts file."""
+
+AGENT_PROFILE: Final[Profile] = (
+    *_OWN_PROCESS,
+    *_MEMORY,
+    *_STREAMS,
+    *_NO_TERMINAL,
+    *_BLOCKING,
+    *_FLAGS,
+    *_make_rules("poll ppoll epoll_wait epoll_pwait epoll_ctl"),
+    *_make_rules("recvfrom recvmsg connect shutdown accept accept4 getsockname getpeername"),
+    # MSG_FASTOPEN is not allowed, because it opens a TCP connection that landlock does not check.
+    *_make_rules("sendto", (3, "lacks", socket.MSG_FASTOPEN)),
+    *_make_rules("sendmsg", (2, "lacks", socket.MSG_FASTOPEN)),
+    *_make_rules("sendmmsg", (3, "lacks", socket.MSG_FASTOPEN)),
+    # asyncio calls listen(2) again for listening sockets, so this only reports success. With the real call, an attacker
+    # could get a port without asking landlock, or shorten the queue of the control socket.
+    *_make_rules("listen", answer=0),
+    *(
+        row
+        for domain in (socket.AF_INET, socket.AF_INET6)
+        for kind, protocols in (
+            (socket.SOCK_STREAM, (0, socket.IPPROTO_TCP)),
+            (socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
+        )
+        for flags in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        for protocol in protocols
+        for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
+    ),
+    # All other domains. The resolver tries a netlink socket, and a unix socket to a cache, but works without them.
+    *_make_rules("socket", (0, "<", socket.AF_INET), answer=errno.EAFNOSUPPORT),
+    *(
+        row
+        for domain in range(socket.AF_INET + 1, socket.AF_INET6)
+        for row in _make_rules("socket", (0, "==", domain), answer=errno.EAFNOSUPPORT)
+    ),
+    *_make_rules("socket", (0, ">", socket.AF_INET6), answer=errno.EAFNOSUPPORT),
+    *_make_rules("socketpair", answer=errno.EAFNOSUPPORT),
+    *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_ERROR)),
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_NODELAY)),
+    # For the question to a host in a network behind this node.
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_QUICKACK)),
+    *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_LINGER)),
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IP), (2, "==", _IP_RECVERR)),  # for the resolver
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", _IPV6_RECVERR)),
+    # To find the address from which packets leave this host.
+    *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", IPV6_ADDR_PREFERENCES)),
+    *_make_rules("open openat stat lstat newfstatat statx"),  # landlock restricts the files
+    *_make_rules("rename renameat renameat2 unlink unlinkat fsync fdatasync"),  # the state file
+    *_make_rules("access faccessat faccessat2 readlink readlinkat", answer=errno.EPERM),
+    # To find new addresses, and WireGuard's interface.
+    *_make_rules_by_value("ioctl", 1, (SIOCGIFCONF, SIOCGIFFLAGS, SIOCGIFNETMASK, SIOCGIFINDEX)),
+    *_make_rules("uname sysinfo sched_getaffinity"),  # for the resolver's search list and malloc's arenas
+)
+"""The calls of the agent: gossip, resolving names, the state file, and clients of the control socket."""
+
+_THREAD: Final = 0x00010000  # CLONE_THREAD
+_CLONE_FLAGS: Final = 1 if os.uname().machine == "s390x" else 0  # the position of clone(2)'s flags
+_NAMESPACES: Final = 0x7E020000  # CLONE_NEWNS, CLONE_NEWUSER and the others of clone(2)
+WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+"""Flags of open(2) that are not needed to read a file."""
+_UDP_GRO: Final = 104
+
+TUNGETIFF: Final = 0x800454D2
+TUNSETOFFLOAD: Final = 0x400454D0
+SIOCGIFMTU: Final = 0x8921
+SIOCSIFMTU: Final = 0x8922
+
+WIREGUARD_GO_PROFILE: Final[Profile] = (
+    SyscallRule(ANY_OTHER, error_number=errno.ENOSYS),
+    *_OWN_PROCESS,
+    *_STREAMS,
+    *_FLAGS,
+    *_make_rules_by_value("fcntl", 1, (fcntl.F_DUPFD_CLOEXEC,)),
+    # Needed once. Later it is harmless: landlock restricts the programs, and they stay in this sandbox.
+    *_make_rules("execve"),
+    # Calls for every packet. The kernel allows them without running the filter, because they have no conditions.
+    *_make_rules("sendto sendmsg sendmmsg recvfrom recvmsg recvmmsg getsockopt epoll_pwait epoll_wait poll ppoll"),
+    *_make_rules("epoll_create1 epoll_ctl eventfd2 pipe2"),
+    *_make_rules("set_tid_address arch_prctl set_thread_area set_tls sched_getaffinity uname sysinfo"),  # threads
+    *_make_rules("clone", (_CLONE_FLAGS, "has", _THREAD)),
+    *_make_rules("tgkill", (0, "==", OWN_PID)),  # Go interrupts its own threads
+    *_make_rules("getrlimit"),
+    *_make_rules("prlimit64", (0, "==", 0)),
+    *_make_rules("mmap", (2, "lacks", _PROT_EXEC)),
+    # The dynamic linker loads libraries.
+    *_make_rules_by_value("mmap", 2, (_PROT_READ_EXEC, _PROT_READ_EXEC | _PROT_BTI)),
+    *_make_rules("mprotect", (2, "lacks", _PROT_EXEC)),
+    *_make_rules("open", (1, "lacks", WRITE_FLAGS)),
+    *_make_rules("openat", (2, "lacks", WRITE_FLAGS)),
+    *_make_rules("pread64 stat lstat newfstatat statx"),
+    # It watches the path of its UAPI socket, and ends when the socket is gone.
+    *_make_rules("inotify_init inotify_init1 inotify_add_watch inotify_rm_watch"),
+    *_make_rules("bind getsockname getpeername accept4 shutdown"),
+    *(
+        row
+        for domain, kind, protocols in (
+            (socket.AF_INET, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
+            (socket.AF_INET6, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
+            (socket.AF_NETLINK, socket.SOCK_RAW, (0,)),  # rtnetlink: changes of its link, and routes to peers
+        )
+        for flags in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        for protocol in protocols
+        for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
+    ),
+    *(
+        row
+        for level, options in (
+            (socket.SOL_SOCKET, (socket.SO_BROADCAST, socket.SO_RCVBUF, socket.SO_SNDBUF)),
+            (socket.IPPROTO_IP, (IP_PKTINFO,)),
+            (socket.IPPROTO_IPV6, (socket.IPV6_V6ONLY, socket.IPV6_RECVPKTINFO)),
+            (socket.IPPROTO_UDP, (_UDP_GRO,)),
+        )
+        for option in options
+        for row in _make_rules("setsockopt", (1, "==", level), (2, "==", option))
+    ),
+    *_make_rules_by_value("ioctl", 1, (TUNGETIFF, TUNSETOFFLOAD, SIOCGIFMTU, SIOCGIFINDEX)),
+    *_make_rules("ioctl", (1, "==", SIOCSIFMTU), answer=0),  # the helper sets the MTU, and this needs a capability
+)
+"""The calls of wireguard-go: UDP, TUN device, UAPI socket and Go's threads. The filter is active before the exec."""
+
+LOG_PROFILE: Final[Profile] = (
+    SyscallRule(ANY_OTHER, error_number=errno.ENOSYS),
+    *_OWN_PROCESS,
+    *_STREAMS,
+    *_FLAGS,
+    *_make_rules("execve fork vfork wait4"),  # the shell starts cat; landlock restricts the programs
+    *_make_rules("clone", (_CLONE_FLAGS, "lacks", _NAMESPACES)),
+    *_make_rules("dup dup2 dup3 arch_prctl set_thread_area set_tls set_tid_address uname getppid getcwd"),
+    *_make_rules("prlimit64", (0, "==", 0)),
+    *_make_rules("mmap", (2, "lacks", _PROT_EXEC)),
+    # The dynamic linker loads libraries.
+    *_make_rules_by_value("mmap", 2, (_PROT_READ_EXEC, _PROT_READ_EXEC | _PROT_BTI)),
+    *_make_rules("mprotect", (2, "lacks", _PROT_EXEC)),
+    *_make_rules("open", (1, "lacks", WRITE_FLAGS)),
+    *_make_rules("openat", (2, "lacks", WRITE_FLAGS)),
+    *_make_rules("pread64 stat lstat newfstatat statx access faccessat faccessat2"),
+    *_make_rules_by_value("ioctl", 1, (termios.FIONREAD,)),
+)
+"""The calls of the log process, a shell and cat. The filter is active before the exec."""

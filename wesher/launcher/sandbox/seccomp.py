@@ -1,0 +1,112 @@
+"""Make a filter for the kernel from a profile. libseccomp knows the numbers of the system calls.
+
+If this architecture does not have a call (`open` on arm64), its rules are skipped. Calls of another architecture (i386,
+x32) kill the process. 32-bit architectures have other names for some calls, and those get the same rules.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from wesher.launcher.sandbox.profiles import ANY_OTHER, OWN_PID, Comparison, Profile
+from wesher.launcher.sandbox.sonames import skip_library_search
+
+with skip_library_search():
+    import pyseccomp
+
+_OPTIMIZE_AS_BINARY_TREE: Final = 2  # a binary tree of the numbers instead of a list
+_COMPARISONS: Final[dict[Comparison, int]] = {"==": pyseccomp.EQ, "<": pyseccomp.LT, ">": pyseccomp.GT}
+
+_NATIVE: Final[int] = pyseccomp.Arch.NATIVE
+
+SYSCALL_NAMES_32_BIT: Final[Mapping[str, str]] = {
+    "clock_getres": "clock_getres_time64",
+    "clock_gettime": "clock_gettime64",
+    "clock_nanosleep": "clock_nanosleep_time64",
+    "fcntl": "fcntl64",
+    "fstat": "fstat64",
+    "ftruncate": "ftruncate64",
+    "futex": "futex_time64",
+    "getegid": "getegid32",
+    "geteuid": "geteuid32",
+    "getgid": "getgid32",
+    "getuid": "getuid32",
+    "lseek": "_llseek",
+    "lstat": "lstat64",
+    "mmap": "mmap2",
+    "newfstatat": "fstatat64",
+    "ppoll": "ppoll_time64",
+    "recvfrom": "recv",
+    "rt_sigreturn": "sigreturn",
+    "sendto": "send",
+    "stat": "stat64",
+}
+"""System calls that 32-bit architectures have next to ours or instead of them. The arguments that profiles compare are
+in the same positions."""
+
+_SOCKETCALL_NUMBERS: Final = range(-120, -100)
+"""libseccomp's numbers for calls through socketcall(2), on i386 and s390x. No filter can read their arguments."""
+
+
+def is_available() -> bool:
+    """Return whether this kernel has seccomp filters."""
+    with open("/proc/self/status", encoding="ascii", errors="replace") as status:
+        return any(line.startswith("Seccomp:") for line in status)
+
+
+def make_filter(profile: Profile) -> int:
+    """Return a descriptor of the filter for `profile`, in the kernel's format. Raises OSError."""
+    others = next((row.error_number for row in profile if row.syscall == ANY_OTHER), None)
+    filters = pyseccomp.SyscallFilter(pyseccomp.KILL_PROCESS if others is None else pyseccomp.ERRNO(others))
+    filters.set_attr(pyseccomp.Attr.ACT_BADARCH, pyseccomp.KILL_PROCESS)
+    filters.set_attr(pyseccomp.Attr.CTL_OPTIMIZE, _OPTIMIZE_AS_BINARY_TREE)
+    filters.set_attr(pyseccomp.Attr.API_SYSRAWRC, 1)  # raise errors with the kernel's own number
+    for action, number, conditions in make_rules(profile):
+        filters.add_rule(action, number, *conditions)
+    fd = os.memfd_create("seccomp", os.MFD_CLOEXEC)
+    with os.fdopen(fd, "wb", closefd=False) as file:
+        filters.export_bpf(file)
+    return fd
+
+
+def make_rules(profile: Profile, architecture: int = _NATIVE) -> Iterator[tuple[int, int, tuple[pyseccomp.Arg, ...]]]:
+    """Yield libseccomp's action, system call number and conditions for each rule of `profile` on `architecture`. A call
+    through socketcall(2) gets one rule without conditions. The call is allowed if any of its rules allows it."""
+    multiplexed: dict[int, int] = {}
+    for row in profile:
+        action = pyseccomp.ALLOW if row.error_number is None else pyseccomp.ERRNO(row.error_number)
+        for number in _resolve_syscall_numbers(row.syscall, architecture):
+            if number not in _SOCKETCALL_NUMBERS:
+                yield action, number, tuple(_make_condition(*condition) for condition in row.conditions)
+            elif multiplexed.get(number) != pyseccomp.ALLOW:
+                multiplexed[number] = action
+    for number, action in multiplexed.items():
+        yield action, number, ()
+
+
+def list_missing_features() -> list[str]:
+    """Return what a filter cannot check on this architecture. `make_filter` omits these checks."""
+    is_hidden = pyseccomp.resolve_syscall(_NATIVE, "socket") in _SOCKETCALL_NUMBERS
+    return ["seccomp for the arguments of socket calls (64-bit systems)"] if is_hidden else []
+
+
+def _resolve_syscall_numbers(call: str, architecture: int) -> list[int]:
+    names = (call, SYSCALL_NAMES_32_BIT[call]) if call in SYSCALL_NAMES_32_BIT else (call,)
+    numbers = [pyseccomp.resolve_syscall(architecture, name) for name in names]
+    found = [number for number in numbers if number >= 0 or number in _SOCKETCALL_NUMBERS]
+    return found[-1:] if call == "mmap" else found  # i386's own `mmap` keeps its arguments in memory; mmap2 does not
+
+
+def resolve_syscall_number(call: str) -> int | None:
+    """Return the number of a system call, or None if this architecture does not have it."""
+    number = pyseccomp.resolve_syscall(_NATIVE, call)
+    return number if number >= 0 else None
+
+
+def _make_condition(argument: int, test: Comparison, number: int) -> pyseccomp.Arg:
+    number = os.getpid() if number == OWN_PID else number
+    if test in _COMPARISONS:
+        return pyseccomp.Arg(argument, _COMPARISONS[test], number)
+    return pyseccomp.Arg(argument, pyseccomp.MASKED_EQ, number, number if test == "has" else 0)

@@ -1,1 +1,0 @@
-"""The sockets that are bound before the agent starts."""
