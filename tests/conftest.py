@@ -11,8 +11,8 @@ import pytest
 from tests import levels
 from tests.lab.requirements import pytest_runtest_setup
 
-# Tests in other directories also import these modules, and pytest can only rewrite assertions before the first import.
-pytest.register_assert_rewrite("tests.hostile")
+# Failed assertions in these modules should show their values. pytest can only arrange that before the first import.
+pytest.register_assert_rewrite("tests.hostile", "tests.e2e.checks", "tests.e2e.diagnosis", "tests.e2e.refusals")
 
 __all__ = ["pytest_runtest_setup"]
 

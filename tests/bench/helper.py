@@ -16,8 +16,8 @@ from statistics import median
 from privhelper.protocol import Peer
 from tests.bench.table import Result
 from tests.e2e.mesh import overlay_addresses, start
+from tests.e2e.processes import all_of, proc_status
 from tests.e2e.split import start_wireguard
-from tests.e2e.test_processes import all_of, proc_status
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import members

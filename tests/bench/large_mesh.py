@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from tests.bench.node import Program, processor_seconds, read_memory
 from tests.bench.table import Result
 from tests.e2e.mesh import managed_names
-from tests.interop.test_large_cluster import add_routes, announce, make_silent_members
+from tests.interop.silent_members import add_routes, announce, make_silent_members
 from tests.lab import Lab, until
 
 SETTLE_S = 30

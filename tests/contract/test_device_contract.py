@@ -11,7 +11,6 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.wireguard_userspace import UserspaceDevice
-from tests.contract.conftest import Machine
 from tests.contract.device_contract import (
     CLAIMS,
     KEEPALIVE,
@@ -26,6 +25,7 @@ from tests.contract.device_contract import (
     check_device,
 )
 from tests.contract.fakes import FakeDevice, public_half
+from tests.contract.machine import Machine
 from tests.lab.keys import public_key_of
 from wesher.launcher.wireguard import link
 

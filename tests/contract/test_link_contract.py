@@ -24,7 +24,7 @@ from privhelper.host_networks import surroundings as surroundings_of
 from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
 from privhelper.policy import AcceptedNetwork, PeerVerdict, Pinned, Surroundings
-from tests.contract.conftest import Machine
+from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link

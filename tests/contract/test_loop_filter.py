@@ -15,8 +15,8 @@ import pytest
 
 from privhelper.addressing import MAX_ATTEMPT, Address
 from privhelper.policy import own_address
-from tests.contract.conftest import Machine
 from tests.contract.device_contract import PINNED
+from tests.contract.machine import Machine
 from tests.lab import bound
 from wesher.launcher.wireguard.link import open_rtnetlink
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter

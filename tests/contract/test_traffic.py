@@ -8,8 +8,8 @@ from contextlib import ExitStack
 import pytest
 
 from privhelper.wireguard_userspace import UserspaceDevice
-from tests.contract.conftest import Machine
 from tests.contract.device_contract import PINNED, Device
+from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from wesher.launcher.wireguard import link
 

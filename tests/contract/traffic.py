@@ -13,8 +13,8 @@ from ipaddress import ip_address
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
-from tests.contract.conftest import SET_UP, Machine
 from tests.contract.device_contract import Device
+from tests.contract.machine import SET_UP, Machine
 from tests.lab.keys import public_key_of
 from tests.lab.namespaces import Namespaces, inside
 

@@ -12,8 +12,8 @@ from tests.deploy.conftest import Layers
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.releases import SCRIPT
 from tests.deploy.test_boot import ADDRESS, await_mesh, plug_in
+from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
-from tests.e2e.test_guests import FILE, LINK, connect
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]

@@ -18,7 +18,7 @@ from tests.deploy.mesh import status
 from tests.deploy.releases import SCRIPT, Way
 from tests.deploy.test_join import join
 from tests.deploy.test_readme import pings
-from tests.e2e.test_check_between import ONLY_ANSWERS
+from tests.e2e.firewall import ONLY_ANSWERS
 from tests.lab import Cloud, Lab, Router, until
 from wesher.joining.token import decode_token
 

@@ -1,43 +1,14 @@
-"""Fixtures of the end-to-end tests. They remove the lab after a test, and show its programs' output after a failure."""
+"""Fixtures of the end-to-end tests, and the output of the lab's programs in the report of a failure."""
 
-from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
-from pathlib import Path
+from collections.abc import Generator
 from zlib import crc32
 
 import pytest
 
+from tests.e2e.labs import LABS, lab, make_lab
 from tests.e2e.layouts import LAYOUTS, Layout
-from tests.lab import Lab
-from tests.lab.hosts import PLAIN
-from tests.lab.turns import host_of
 
-LABS = pytest.StashKey[list[Lab]]()
-HERE = Path(__file__).parent
-
-
-@pytest.fixture
-def make_lab(request: pytest.FixtureRequest) -> Iterator[Callable[[int], Lab]]:
-    """Return a function that makes a lab of so many nodes. The host profile follows from the test's name."""
-    labs = request.node.stash.setdefault(LABS, [])
-    # Tests in other directories use this fixture too, with plain machines. Go peers, for example, listen only on the
-    # address by which machines join them.
-    host = host_of(request.node) if request.path.parent == HERE else PLAIN
-    with ExitStack() as stack:
-
-        def make(size: int) -> Lab:
-            made = stack.enter_context(Lab(size, host))
-            labs.append(made)
-            return made
-
-        yield make
-    labs.clear()
-
-
-@pytest.fixture
-def lab(make_lab: Callable[[int], Lab]) -> Lab:
-    """Return a lab with three nodes."""
-    return make_lab(3)
+__all__ = ["lab", "make_lab"]
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -161,3 +161,9 @@ def has_only_a_bare_link(node: Node, interface: str = INTERFACE) -> bool:
     and names."""
     left = (overlay_addresses, overlay_routes, peer_keys, managed_names)
     return public_key(node, interface) == "(none)" and not any(look(node, interface) for look in left)
+
+
+def announced(node: Node) -> str:
+    """Return the address that the node announces, or "hidden"."""
+    own = status(node)["node"]
+    return "hidden" if own["hidden"] else own["gossip_addr"].removesuffix(":7946")

@@ -44,3 +44,16 @@ def start_signed(nodes: Sequence[Node]) -> list[Daemon]:
 def problems(node: Node) -> str:
     """Return the texts of the node's problems."""
     return " ".join(map(str, status(node)["problems"]))
+
+
+def find(node: Node, words: str, *command: str) -> str:
+    """Run a command until it prints a line with these words, and return this line."""
+    found: list[str] = []
+
+    def look() -> bool:
+        lines = node.wesher(*(command or ("status", "--check")), check=False).stdout.splitlines()
+        found[:] = [line for line in lines if words in line]
+        return bool(found)
+
+    until(look, 20, f"{node.name} prints: {words}")
+    return found[0]

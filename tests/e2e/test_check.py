@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import json
 import signal
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Callable
 
 import pytest
 
+from tests.e2e.checks import WESHER, check, last_words
 from tests.e2e.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
@@ -23,15 +23,13 @@ from tests.e2e.mesh import (
     start,
     status,
 )
+from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_agent, start_split
-from tests.e2e.test_refusals import everything, occupy, plug_in
-from tests.lab import Daemon, Lab, Node, until
-from tests.lab.lab import wesher_command
+from tests.lab import Lab, Node, until
 from tests.lab.turns import on_ipv4
 
 pytestmark = pytest.mark.root
 
-WESHER = wesher_command()
 STATE_FILE = "/var/lib/wesher/wgoverlay.json"
 SOMEBODY = 61003
 
@@ -40,40 +38,6 @@ SOMEBODY = 61003
 def node(make_lab: Callable[[int], Lab]) -> Node:
     """Return one machine."""
     return make_lab(1).nodes[0]
-
-
-class Checked(NamedTuple):
-    """The exit status of a check, and its findings for each subject."""
-
-    code: int
-    findings: dict[str, list[tuple[str, str]]]
-
-    def of(self, level: str) -> dict[str, str]:
-        """Return the text for each subject that has a finding of this level. No subject may have two of them."""
-        found = [(what, text) for what, said in self.findings.items() for at, text in said if at == level]
-        assert len(dict(found)) == len(found)
-        return dict(found)
-
-
-def check(node: Node, *arguments: str, by: tuple[str, ...] = (), env: Mapping[str, str] | None = None) -> Checked:
-    """Run a check, and assert that it changes nothing. `by` is the beginning of its command line, which chooses the
-    user."""
-    before = everything(node)
-    program = node.start_program(*by, WESHER, "check", "--json", *arguments, env=env)
-    code = program.wait(30)
-    assert everything(node) == before
-    assert program.stderr_text() == ""
-    findings: dict[str, list[tuple[str, str]]] = {}
-    for finding in json.loads(program.stdout_text())["findings"]:
-        findings.setdefault(finding["what"], []).append((finding["level"], finding["text"]))
-    return Checked(code, findings)
-
-
-def last_words(daemon: Daemon) -> tuple[int, str]:
-    """Return the exit status and the only line of a start that fails."""
-    code = daemon.wait(15)
-    (line,) = daemon.stderr_text().splitlines()
-    return code, line.removeprefix("wesher: error: ")
 
 
 @on_ipv4

@@ -4,45 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.e2e.checks import check, check_join, mesh_of_one
+from tests.e2e.firewall import FILTER, ONLY_ANSWERS, dropping, rules
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
-from tests.e2e.test_check import Checked, check
-from tests.lab import Lab, Node, until
+from tests.lab import Lab, until
 from tests.lab.turns import on_ipv4
 
 pytestmark = [pytest.mark.root, on_ipv4]
-
-FILTER = """
-table inet filter {{
-    chain input {{
-        type filter hook input priority 0; policy {policy};
-        {rules}
-    }}
-}}
-"""
-ONLY_ANSWERS = FILTER.format(policy="drop", rules="ct state established,related accept\niifname lo accept")
-
-
-def rules(node: Node, text: str) -> None:
-    """Give the node these firewall rules and no others."""
-    node.write("/run/rules", f"flush ruleset\n{text}".encode())
-    node.run("nft", "-f", "/run/rules")
-
-
-def dropping(node: Node, what: str) -> None:
-    """Let the node drop the packets that `what` describes, and no others."""
-    rules(node, FILTER.format(policy="accept", rules=f"{what} drop"))
-
-
-def mesh_of_one(node: Node) -> None:
-    """Start a node that others can join."""
-    start(node)
-    until(lambda: status(node), 10, "up")
-
-
-def check_join(node: Node, other: Node, *arguments: str) -> Checked:
-    """Run a check on `node`, with `other` as its contact."""
-    node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())
-    return check(node, "--user", USERS, "--cluster-key-file", KEY_FILE, "--join", other.address, *arguments)
 
 
 def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:

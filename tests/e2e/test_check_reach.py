@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.e2e.checks import check_join, mesh_of_one
 from tests.e2e.mesh import start, status
-from tests.e2e.test_check_between import check_join, mesh_of_one
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.e2e.checks import Checked, check, last_words
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE, USERS, status
+from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import as_user, helper_socket, start_agent, start_split
-from tests.e2e.test_check import Checked, check, last_words
-from tests.e2e.test_refusals import occupy, plug_in
 from tests.lab import Lab, Node, until
 from tests.lab.lab import wesher_command
 

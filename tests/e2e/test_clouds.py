@@ -7,8 +7,7 @@ import sys
 
 import pytest
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, await_mesh, start, status
-from tests.e2e.test_hidden_members import announced
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, announced, await_mesh, start, status
 from tests.lab import Cloud, Lab, Node, Router, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

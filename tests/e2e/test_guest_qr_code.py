@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.mesh import start, status
 from tests.lab import Lab, until, wesher_command
-from tests.unit.cli.test_qr_code import LIGHT, decode
+from tests.unit.cli.qr_reader import LIGHT, decode
 
 pytestmark = pytest.mark.root
 

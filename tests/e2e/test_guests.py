@@ -10,13 +10,12 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
-LINK = "wesher-guests"
-FILE = f"/etc/wireguard/{LINK}.conf"
 NETWORK, NAS, PRINTER = "192.168.7.0/24", "192.168.7.50", "192.168.7.60"
 OFFICE, DESK = "192.168.9.0/24", "192.168.9.50"
 
@@ -27,12 +26,6 @@ class Guests(NamedTuple):
     server: Node
     database: Node
     laptop: Node
-
-
-def connect(laptop: Node, settings: str) -> None:
-    """Start the WireGuard app with the printed text."""
-    laptop.write("/etc/wireguard/office.conf", settings.encode())
-    laptop.run("wg-quick", "up", "office")
 
 
 def overlay_address(node: Node) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from tests.e2e.mesh import await_mesh, managed_names, start, status
+from tests.e2e.mesh import announced, await_mesh, managed_names, start, status
 from tests.e2e.owned_mesh import OWNED, approve, start_signed
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
@@ -32,12 +32,6 @@ def start_around(first: Node, others: Sequence[Node]) -> None:
     make_public(first)
     start(first, "--log-level", "debug")
     join(first, others)
-
-
-def announced(node: Node) -> str:
-    """Return the address that the node announces, or "hidden"."""
-    own = status(node)["node"]
-    return "hidden" if own["hidden"] else own["gossip_addr"].removesuffix(":7946")
 
 
 def way(node: Node, other: Node) -> str:

@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.diagnosis import assert_blocked, find, findings
+from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import await_mesh, start, start_mesh, status
-from tests.e2e.test_check_between import dropping, rules
-from tests.e2e.test_status_check import findings
-from tests.e2e.test_why_hidden import assert_blocked, find
 from tests.lab import Kind, Lab, Node, Router, close_firewall, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

@@ -12,10 +12,10 @@ from typing import Any, Final
 
 import pytest
 
+from tests.e2e.fake_members import let_in
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, overlay_addresses, start, status
-from tests.e2e.test_refusals import occupy
-from tests.e2e.test_strangers import let_in
+from tests.e2e.refusals import occupy
 from tests.lab import Lab, Node, until
 
 ROOT: Final = Path(__file__).parent.parent.parent

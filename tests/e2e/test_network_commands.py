@@ -10,10 +10,9 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import derive
+from tests.e2e.diagnosis import findings, why
 from tests.e2e.mesh import managed_names, start, status
 from tests.e2e.owned_mesh import OWNED, approve
-from tests.e2e.test_status_check import findings
-from tests.e2e.test_why import why
 from tests.lab import Lab, Node, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]

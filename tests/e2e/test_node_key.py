@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.e2e.checks import check
 from tests.e2e.layouts import LAUNCHED, SPLIT, Layout
 from tests.e2e.mesh import (
     AGENT_UID,
@@ -24,10 +25,9 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.e2e.owned_mesh import OWNED, approve
+from tests.e2e.refusals import HELPER, outcome, refusal
+from tests.e2e.refusals import LAUNCHED as ONE_COMMAND
 from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
-from tests.e2e.test_check import check
-from tests.e2e.test_refusals import HELPER, outcome, refusal
-from tests.e2e.test_refusals import LAUNCHED as ONE_COMMAND
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.lab import wesher_command
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from privhelper.addressing import derive
+from tests.e2e.fake_members import let_in
 from tests.e2e.layouts import SPLIT, Layout
 from tests.e2e.mesh import (
     AGENT_UID,
@@ -28,7 +29,6 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.e2e.split import as_user, helper_socket, start_agent, start_helper, start_wireguard
-from tests.e2e.test_strangers import let_in
 from tests.lab import Lab, Node, until
 from tests.lab.lab import wesher_command
 from tests.lab.turns import on_ipv4

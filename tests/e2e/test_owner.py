@@ -10,6 +10,7 @@ from ipaddress import ip_address
 import pytest
 
 from privhelper.addressing import derive
+from tests.e2e.fake_members import let_in
 from tests.e2e.mesh import (
     AGENT_UID,
     HELPER_UID,
@@ -23,7 +24,6 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.e2e.owned_mesh import OWNED, OWNER, approve, key_of, problems, publish, start_signed
-from tests.e2e.test_strangers import let_in
 from tests.lab import Lab, Node, until
 from tests.lab.owner import NET, as_argument
 from wesher.control.answers import MemberList

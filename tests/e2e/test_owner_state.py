@@ -10,8 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.mesh import public_key, start, status
-from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, publish
-from tests.e2e.test_owner_views import find
+from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, find, publish
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the state file does not depend on the networks")]

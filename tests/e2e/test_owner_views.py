@@ -13,8 +13,8 @@ import pytest
 
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import ask, await_mesh, managed_names, public_key, start, status
-from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, publish
-from tests.e2e.test_remedies import Machine
+from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, find, publish
+from tests.e2e.remedies import Machine
 from tests.lab import Lab, Node, until, wesher_command
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
@@ -30,19 +30,6 @@ def approve(at: Node, line: str) -> None:
     assert command is not None, line
     name, key, address = command.groups()
     publish(at, OWNER.approve(*shlex.split(name), b64decode(key), address))
-
-
-def find(node: Node, words: str, *command: str) -> str:
-    """Run a command until it prints a line with these words, and return this line."""
-    found: list[str] = []
-
-    def look() -> bool:
-        lines = node.wesher(*(command or ("status", "--check")), check=False).stdout.splitlines()
-        found[:] = [line for line in lines if words in line]
-        return bool(found)
-
-    until(look, 20, f"{node.name} prints: {words}")
-    return found[0]
 
 
 def check_key(node: Node) -> str:

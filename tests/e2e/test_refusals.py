@@ -5,7 +5,6 @@ The exit status is 2 for wrong usage, and 1 for a problem of the machine.
 """
 
 import json
-import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -26,29 +25,16 @@ from tests.e2e.mesh import (
     start,
     status,
 )
+from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, plug_in, refusal
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, until
-from tests.lab.lab import wesher_command
 from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
-LAUNCHED = ("wesher", "--user", USERS)
 AGENT = (*as_user(AGENT_UID), "wesher", "--helper-socket", helper_socket())
-HELPER = ("wesher-privhelper", "--listen", helper_socket(), "--user", USERS)
 PROGRAMS = {"launched": LAUNCHED, "agent": AGENT, "helper": HELPER}
 STATE_FILE = "/var/lib/wesher/wgoverlay.json"
-
-# Print links, addresses, routes, the hosts file, and every file in the directories in which wesher makes files. Leave
-# out link-local addresses, the state of bridges, and the lifetime of addresses, because the kernel changes these by
-# itself.
-LOOK = """
-{ ip -o link; ip -o address; ip route show table all; ip -6 route show table all; } | grep -Ev 'fe80:|ff00:' |
-  sed -E 's/ state [A-Z]+//; s/NO-CARRIER,//; s/ (valid_lft|preferred_lft|expires) [0-9]+sec//g'
-cat /etc/hosts
-find /run /var/lib /tmp /dev/shm -printf '%p %U:%G %m\\n' | sort
-find /run /var/lib /tmp /dev/shm -type f -printf '%p %s %T+\\n' -exec md5sum {} + | sort
-"""
 
 
 @pytest.fixture
@@ -70,33 +56,6 @@ def machine() -> Iterator[Node]:
     with Lab(1) as lab:
         lab.nodes[0].run("sh", "-c", PREPARE)
         yield lab.nodes[0]
-
-
-def everything(node: Node) -> str:
-    """Return the state that a refused start must not change."""
-    return node.run("sh", "-c", LOOK).stdout
-
-
-def outcome(node: Node, *command: str, env: dict[str, str] | None = None) -> tuple[int, str]:
-    """Return the exit status and the only line of a start that fails.
-
-    wesher's programs are called by their full path, because they are not in the PATH of a node.
-    """
-    home = os.path.dirname(wesher_command())
-    found = [os.path.join(home, word) if word in ("wesher", "wesher-privhelper") else word for word in command]
-    daemon = node.start_program(*found, env=env)
-    code = daemon.wait(15)
-    (line,) = daemon.stderr_text().splitlines()
-    assert line.startswith("wesher: error: ")
-    return code, line.removeprefix("wesher: error: ")
-
-
-def refusal(node: Node, *command: str, env: dict[str, str] | None = None) -> tuple[int, str]:
-    """Return the outcome of a command, and assert that it changes nothing."""
-    before = everything(node)
-    found = outcome(node, *command, env=env)
-    assert everything(node) == before
-    return found
 
 
 # --- wrong usage ------------------------------------------------------------------------------------------------------
@@ -257,16 +216,6 @@ def test_a_helper_without_its_capability_is_refused(machine: Node) -> None:
 # --- addresses and ports ----------------------------------------------------------------------------------------------
 
 
-def occupy(node: Node, kind: str, port: int, family: str = "AF_INET") -> None:
-    """Let another program use the port, for one family of addresses."""
-    listen = "s.listen()" if kind == "SOCK_STREAM" else "pass"
-    alone = "s.setsockopt(41, socket.IPV6_V6ONLY, 1)" if family == "AF_INET6" else "pass"
-    make = f"s = socket.socket(socket.{family}, socket.{kind}); {alone}"
-    script = f"{make}; s.bind(('', {port})); {listen}; print('ok', flush=True)"
-    blocker = node.start_program("python3", "-c", f"import socket, signal; {script}; signal.pause()")
-    until(lambda: "ok" in blocker.stdout_text(), 5, "the port is taken")
-
-
 WITHOUT_INTERNET_SOCKETS = (
     sys.executable,
     "-c",
@@ -356,13 +305,6 @@ def test_a_machine_without_a_usable_address_is_refused(prepared: Node) -> None:
 
 
 # --- this host's networks ---------------------------------------------------------------------------------------------
-
-
-def plug_in(node: Node, address: str) -> None:
-    """Add a local network, on a bridge without ports."""
-    node.run("ip", "link", "add", "other0", "type", "bridge")
-    node.run("ip", "address", "add", address, "dev", "other0")
-    node.run("ip", "link", "set", "dev", "other0", "up")
 
 
 @pytest.mark.guards("C-69")

@@ -26,6 +26,7 @@ from tests.e2e.mesh import (
     states,
     status,
 )
+from tests.e2e.processes import capabilities, proc_status
 from tests.e2e.split import (
     PREPARE,
     Split,
@@ -37,7 +38,6 @@ from tests.e2e.split import (
     start_split,
     start_wireguard,
 )
-from tests.e2e.test_processes import capabilities, proc_status
 from tests.lab import Daemon, Lab, Node, Pinging, bound, command_line, until
 from tests.lab.lab import wesher_command
 

@@ -9,22 +9,14 @@ from ipaddress import IPv4Address
 
 import pytest
 
+from tests.e2e.diagnosis import findings, why
+from tests.e2e.firewall import dropping, rules
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import await_mesh, start, start_mesh, states, status
-from tests.e2e.test_check_between import dropping, rules
-from tests.e2e.test_why import why
-from tests.lab import Lab, Node, Router, make_public, until
+from tests.lab import Lab, Router, make_public, until
 from wesher.diagnosis.health import MIN_MISSED_PINGS
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
-
-
-def findings(node: Node) -> list[str]:
-    """Return the lines of `wesher status --check`. Assert that its exit status agrees with them."""
-    done = node.wesher("status", "--check", check=False)
-    lines = done.stdout.splitlines()
-    assert done.returncode == (4 if lines else 0), done.stderr
-    return lines
 
 
 @pytest.mark.smoke

@@ -1,18 +1,15 @@
 """A bad member harms only itself. The others keep their tunnels, and `status` names the member with the reason."""
 
 import base64
-import json
-import sys
-from collections.abc import Callable, Mapping
-from ipaddress import IPv4Address, ip_address, ip_network
+from collections.abc import Callable
+from ipaddress import ip_address
 from itertools import count
-from pathlib import Path
 
 import pytest
 
 from privhelper.addressing import derive
+from tests.e2e.fake_members import NET, let_in, meta
 from tests.e2e.mesh import (
-    CLUSTER_KEY,
     managed_names,
     overlay_addresses,
     peer_keys,
@@ -20,22 +17,14 @@ from tests.e2e.mesh import (
     start_mesh,
     status,
 )
-from tests.lab import Daemon, Lab, Node, until
+from tests.lab import Lab, Node, until
 from wesher.joining.token import decode_token
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.mesh.metadata import AddressClaim
 from wesher.swim.members import MAX_VALID_TIME_S
 
 pytestmark = pytest.mark.root
 
-SOURCE = (Path(__file__).parent / "stranger.py").read_text()
 YOUNG = AddressClaim(0, MAX_VALID_TIME_S)
-NET = ip_network("10.20.30.0/24")  # small, so that a name for a given address is found quickly
-
-
-def meta(name: str, key: bytes, address: IPv4Address | None = None, claim: AddressClaim | None = None) -> bytes:
-    """Return the metadata that an honest node of this name would announce. Without a `claim`, it is a Go node."""
-    found = address or derive(NET, name.encode(), 0)
-    return encode(NodeMeta(found, key, MetaFormat.V03, claim))
 
 
 def with_unreadable_key(name: str) -> bytes:
@@ -48,18 +37,6 @@ def name_with_address_of(name: str) -> str:
     """Return another name that has the same address in NET."""
     wanted = derive(NET, name.encode(), 0)
     return next(f"twin-{i}" for i in count() if derive(NET, f"twin-{i}".encode(), 0) == wanted)
-
-
-def let_in(node: Node, members: Mapping[str, bytes], join: str, clock_ahead_s: int = 0) -> Daemon:
-    """Run members on `node`, which join the address `join`. `members` has the metadata of each name."""
-    plan = {
-        "key": CLUSTER_KEY.hex(),
-        "address": node.address,
-        "join": join,
-        "members": [{"name": name, "meta": data.hex()} for name, data in members.items()],
-        "clock_ahead_s": clock_ahead_s,
-    }
-    return node.start_program(sys.executable, "-c", SOURCE, json.dumps(plan))
 
 
 @pytest.mark.guards("T-36", "C-83", "C-93")

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable
-from typing import NamedTuple
 
 import pytest
 
+from tests.e2e.diagnosis import assert_good, why
+from tests.e2e.fake_members import NET, let_in, meta
+from tests.e2e.firewall import FILTER, ONLY_ANSWERS, dropping, rules
 from tests.e2e.mesh import (
     CLUSTER_KEY_TEXT,
     KEY_FILE,
@@ -19,36 +20,10 @@ from tests.e2e.mesh import (
     states,
     status,
 )
-from tests.e2e.test_check_between import FILTER, ONLY_ANSWERS, dropping, rules
-from tests.e2e.test_strangers import NET, let_in, meta
-from tests.lab import Lab, Node, until
+from tests.lab import Lab, until
 from tests.lab.turns import on_ipv4
 
 pytestmark = [pytest.mark.root, on_ipv4]
-
-
-class Answer(NamedTuple):
-    """The output of `wesher why`: the name and text of the first broken link, and the remedy. Both are empty if no link
-    is broken."""
-
-    link: str
-    text: str
-    remedy: str
-    links: dict[str, str]
-
-
-def why(node: Node, *names: str) -> Answer:
-    """Run `wesher why`. The exit status must agree with the output."""
-    done = node.wesher("why", *names, "--json", check=False)
-    answer = json.loads(done.stdout)
-    broken = [(one["step"], one["text"]) for one in answer["steps"] if one["state"] == "BROKEN"] or [("", "")]
-    assert done.returncode == (4 if answer["remedy"] else 0)
-    return Answer(*broken[0], answer["remedy"] or "", {one["step"]: one["state"] for one in answer["steps"]})
-
-
-def assert_good(node: Node, other: Node) -> None:
-    """Wait until no link is broken, and all could be tested."""
-    until(lambda: set(why(node, other.name).links.values()) == {"ok"}, 30, "no link is broken")
 
 
 @pytest.mark.smoke

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.e2e.diagnosis import assert_blocked, assert_good, find, why
+from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import await_mesh, start, states, status
-from tests.e2e.test_check_between import dropping, rules
-from tests.e2e.test_why import Answer, assert_good, why
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -22,29 +22,6 @@ def homes(make_lab: Callable[[int], Lab]) -> tuple[Node, Node, Node, Router]:
     make_public(server)
     router, _ = Router(lab, [laptop], Kind.RANDOM), Router(lab, [desktop])
     return server, laptop, desktop, router
-
-
-def find(node: Node, other: Node, words: str) -> Answer:
-    """Wait until `wesher why` names a cause with these words, and return its answer. No remedy asks for a forwarded
-    port, or for an option that a node needs only without this version."""
-    found: list[Answer] = []
-
-    def look() -> bool:
-        found[:] = [why(node, other.name)]
-        return words in found[0].text
-
-    until(look, 60, f"{node.name} finds: {words}")
-    assert not any(word in found[0].remedy for word in ("forward", "--advertise-addr", "--keepalive"))
-    return found[0]
-
-
-def assert_blocked(hidden: Node, public: Node) -> None:
-    """Check the remedies for a tunnel that a hidden member cannot open. The public one cannot ask it, and names the
-    command for it. This command has both remedies."""
-    found = find(public, hidden, "does not open its tunnel to")
-    assert found.remedy.endswith(f"if it runs already, run there: sudo wesher why {public.name}")
-    found = find(hidden, public, "no packet of")
-    assert found.remedy.startswith(f"open UDP port 51820 of {public.name}; if it is open, let the router or firewall")
 
 
 @pytest.mark.smoke

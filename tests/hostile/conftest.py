@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import cycle
 
 import pytest
 
 from tests.hostile.helper_machine import HelperMachine
+from tests.hostile.reports import pytest_runtest_makereport
+
+__all__ = ["pytest_runtest_makereport"]
 
 
 @pytest.fixture(scope="session")
@@ -32,14 +35,3 @@ def machine(machines: Iterator[HelperMachine]) -> Iterator[HelperMachine]:
     chosen = next(machines)
     yield chosen
     chosen.disconnect_agents()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the helper's log to the report of a failed test. The next test gets a new helper."""
-    report = yield
-    machine = getattr(item, "funcargs", {}).get("machine")
-    if report.failed and report.when == "call" and isinstance(machine, HelperMachine):
-        report.sections.append(("the helper", machine.report()))
-        machine.reset()
-    return report

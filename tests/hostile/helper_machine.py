@@ -21,8 +21,8 @@ from typing import Final, Self
 
 from privhelper.protocol import Peer
 from tests.e2e.mesh import AGENT_UID, INTERFACE, USERS, peer_keys, public_key
+from tests.e2e.processes import DESCRIPTORS, descriptors, proc_status
 from tests.e2e.split import PREPARE, as_user, helper_socket, is_listening, start_wireguard
-from tests.e2e.test_processes import DESCRIPTORS, descriptors, proc_status
 from tests.hostile.helper_log_lines import find_unknown_lines
 from tests.hostile.host_state import HostState, MeshState, read_host
 from tests.hostile.hostile_agent import At, HostileAgent

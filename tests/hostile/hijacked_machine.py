@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS
-from tests.e2e.test_processes import descriptors
+from tests.e2e.processes import descriptors
 from tests.hostile.attempted_actions import RUNTIME, STATE, TCP_NOT_GRANTED
 from tests.hostile.helper_machine import MAX_PEERS, assert_consistent, assert_unharmed
 from tests.hostile.host_state import HostState, MeshState, read_host

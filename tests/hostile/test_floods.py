@@ -16,7 +16,7 @@ import pytest
 from privhelper.policy import HostsVerdict
 from privhelper.protocol import MAX_MESSAGE
 from privhelper.server import BURST, SHARE
-from tests.e2e.test_processes import proc_status
+from tests.e2e.processes import proc_status
 from tests.hostile.forged_messages import Forged, record, set_of
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent

@@ -5,22 +5,19 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Generator, Iterator
-from typing import Any
 
 import pytest
 
-from tests.e2e.conftest import LABS, make_lab
+from tests.e2e.labs import LABS, make_lab
 from tests.interop import build
 from tests.interop.go import GoPeers
 from tests.interop.local_cluster import LocalCluster
 from tests.interop.loopback import Loopback
 from tests.interop.requirements import pytest_runtest_setup
 from tests.interop.serf import Serfs
-from tests.interop.watched_program import LivePeers
+from tests.interop.watched_program import PEERS
 
 __all__ = ["make_lab", "pytest_runtest_setup"]
-
-PEERS = pytest.StashKey[list[LivePeers[Any]]]()
 
 
 @pytest.fixture(scope="session")

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.e2e.conftest import LABS
+from tests.e2e.labs import LABS
 from tests.e2e.mesh import move, states
 from tests.e2e.split import Split, start_agent, start_split
-from tests.interop.conftest import PEERS
 from tests.interop.go import Event, GoPeer, GoPeers
 from tests.interop.mixed_cluster import MixedCluster, device
+from tests.interop.watched_program import PEERS
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.go]

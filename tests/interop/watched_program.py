@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import IO, Any, Generic, Protocol, Self, TypeVar
 
+import pytest
+
 from tests.interop.complaints import has_written
 from tests.lab import Node
 from tests.lab.namespaces import ENV, direct_children
@@ -196,3 +198,6 @@ class LivePeers(Generic[S]):
 def _read(stream: IO[str], to: Callable[[str], None]) -> None:
     for line in stream:
         to(line.rstrip("\n"))
+
+
+PEERS = pytest.StashKey[list[LivePeers[Any]]]()

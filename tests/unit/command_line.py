@@ -6,6 +6,7 @@ from __future__ import annotations
 import json
 import os
 import socket
+import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -123,3 +124,18 @@ def ask_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
         return (code if isinstance(code, int) else 0), out, err
 
     return run
+
+
+def subprocess_run(*arguments: str, **env: str) -> tuple[int, str, str]:
+    """Run `python -m wesher` in a new process, as a user does. No test gets as far as a launch."""
+    clean = {name: value for name, value in os.environ.items() if not name.startswith("WESHER_")}
+    done = subprocess.run(
+        [sys.executable, "-m", "wesher", *arguments],
+        env=clean | env,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        cwd=Path(__file__).parents[2],
+    )
+    return done.returncode, done.stdout, done.stderr

@@ -15,6 +15,7 @@ from privhelper.policy import AcceptedNetwork, Pinned
 from privhelper.protocol import Backend
 from tests.lab.helper_side import encode_reply
 from tests.lab.owner import Owner
+from tests.unit.default_options import DEFAULTS
 from tests.unit.privhelper.strategies import pinned
 from wesher.agent.tunnels.helper_protocol import PinnedPolicy, decode_reply
 from wesher.launcher.helper_arguments import parse_arguments
@@ -22,7 +23,6 @@ from wesher.options import AGENT_OPTIONS, NODE_NAME_OPTION, PINNED_OPTIONS, Opti
 
 OPTIONS: Mapping[str, Option] = {option.name: option for option in (NODE_NAME_OPTION, *PINNED_OPTIONS, *AGENT_OPTIONS)}
 OFFICE, HOME, CLUSTER = map(ip_network, ("192.168.7.0/24", "192.168.1.20/32", "fd00:7::/64"))
-DEFAULTS = Pinned("node-a", ip_network("10.0.0.0/8"), "wgoverlay", 51820, 1420, 1000, 0, True, "/etc/hosts", "")
 OWNED = "--owner", Owner().option
 
 

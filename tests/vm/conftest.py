@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.contract.conftest import machine
-from tests.hostile.conftest import pytest_runtest_makereport
+from tests.contract.machine import machine
+from tests.hostile.reports import pytest_runtest_makereport
 from tests.vm import marker
 
 __all__ = [

@@ -17,7 +17,6 @@ import pytest
 
 from privhelper.protocol import Peer
 from privhelper.wireguard_kernel import PEERS_A_MESSAGE, KernelDevice
-from tests.contract.conftest import Machine
 from tests.contract.device_contract import (
     CLAIMS,
     PINNED,
@@ -33,6 +32,7 @@ from tests.contract.device_contract import (
     assert_has,
     check_device,
 )
+from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link
 from wesher.launcher.wireguard.link import is_unconfigured
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e import conftest, test_gateway, test_gateways, test_guests
+from tests.e2e import labs, test_gateway, test_gateways, test_guests
 from tests.e2e.split import BOTH, HELPERS, PREPARE, Split, only, start_agent, start_helper, without
 from tests.lab import Lab, Node
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
-make_lab, lab = conftest.make_lab, conftest.lab
+make_lab, lab = labs.make_lab, labs.lab
 guests = test_guests.guests
 
 test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear = (

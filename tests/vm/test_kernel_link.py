@@ -14,8 +14,8 @@ import pytest
 from privhelper.host_networks import ALIAS, HostLink
 from privhelper.netlink import Netlink
 from privhelper.policy import Pinned
-from tests.contract.conftest import Machine
 from tests.contract.device_contract import PORT
+from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.link import WIREGUARD, is_unconfigured
 from wesher.launcher.wireguard.link_setup import create_kernel_link

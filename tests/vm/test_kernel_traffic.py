@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from privhelper.wireguard_kernel import KernelDevice
-from tests.contract.conftest import Machine
 from tests.contract.device_contract import PINNED, Device
+from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
 from wesher.launcher.wireguard import link

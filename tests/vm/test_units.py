@@ -18,7 +18,7 @@ import pytest
 
 from security.privileges.asked import cannot_ask, stopped
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start
-from tests.e2e.test_processes import descriptors, proc_status
+from tests.e2e.processes import descriptors, proc_status
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.owner import Owner
 from tests.vm import services

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.unit.agent.configs import KEY, config
 from wesher.agent.config import AgentConfig
 from wesher.options import (
     DAEMON_OPTIONS,
@@ -22,7 +23,6 @@ from wesher.options import (
     parse_seconds,
 )
 
-KEY = bytes(range(32))
 TEXT = base64.b64encode(KEY).decode()
 
 
@@ -161,37 +161,6 @@ def test_a_relative_directory_is_refused(text):
     """The daemon runs in the directory /, and not in the one of the shell."""
     with pytest.raises(ValueError, match="is not absolute; give the whole path"):
         parse_directory(text)
-
-
-def config(**changes: object) -> AgentConfig:
-    """Return a configuration with these changes."""
-    values = {
-        "cluster_key": KEY,
-        "join": (Contact("node-b", 0), Contact("fd00::1", 7946)),
-        "init": False,
-        "bind_addr": "0.0.0.0",
-        "announced_addr": bytes(10) + b"\xff\xff\xc0\x00\x02\x01",
-        "is_announced_addr_automatic": True,
-        "guest_interfaces": {"eth0": False, "docker0": True},
-        "is_relay": True,
-        "bind_iface": "",
-        "cluster_port": 7946,
-        "profile": "mesh",
-        "meta_format": "auto",
-        "retain_failed": 300.0,
-        "forget_after": 259200.0,
-        "interface": "wgoverlay",
-        "state_file": "/var/lib/wesher/wgoverlay.json",
-        "runtime_dir": "/run/wesher",
-        "log_level": "info",
-        "log_format": "text",
-        "sandbox": "strict",
-        "show_key": False,
-        "has_separate_helper": False,
-        "watchdog_interval": 60.0,
-        "expected_pinned_options": (("interface", "wgoverlay"),),
-    }
-    return AgentConfig(**(values | changes))
 
 
 @given(

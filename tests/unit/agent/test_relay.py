@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
 from ipaddress import ip_address
-from itertools import combinations, count
+from itertools import combinations
 
 import pytest
 
-from wesher.agent.relay import PacketRelay
+from tests.unit.agent.relay_packets import PORT, Fixture, make_data, make_initiation, new_index
 from wesher.swim.io import Endpoint
 
-PORT = 51820
 KEY = bytes.fromhex("25a426d5707991e2b2ab91279c570ef16eb5882bfdc52a269bcfb6b68bbdd874")
 REAL_INITIATION = bytes.fromhex(
     "01000000c64f6ca4419776d6e422efc3f9568f39141203f70ae1b375264904b0439da8a233947b3b3ac28b7ed893ff2ff8f76a4cdbc8b7ec7d"
@@ -20,42 +17,6 @@ REAL_INITIATION = bytes.fromhex(
     "c305bcc3d44dae1e0daf899decdae9cb6c7800000000000000000000000000000000"
 )
 """A packet of wireguard-go to a peer with the public key KEY."""
-
-_numbers = count(1)
-
-
-class Fixture:
-    """A relay for `number` clients, at a virtual time."""
-
-    def __init__(self, number: int = 4, prefix: str = "10.0.0.") -> None:
-        self.relay = PacketRelay(PORT)
-        self.members = [Endpoint(ip_address(f"{prefix}{last}"), PORT) for last in range(1, number + 1)]
-        self.keys = {member.ip: member.ip.packed[-2:] * 16 for member in self.members}
-        self.relay.set_clients(self.keys)
-        self.now = 1000.0
-
-    def send(self, data: bytes, source: Endpoint) -> Sequence[Endpoint] | None:
-        """Return the receivers of a packet."""
-        return self.relay.forward(data, source, self.now)
-
-    def initiate(self, source: Endpoint, to: Endpoint, index: bytes | None = None) -> tuple[bytes, bool]:
-        """Begin a handshake. Return the index that `source` has chosen, and whether the packet arrives."""
-        index = index or new_index()
-        receivers = self.send(make_initiation(self.keys[to.ip], index), source)
-        assert receivers in ([to], ())
-        return index, bool(receivers)
-
-
-def new_index() -> bytes:
-    """Return an index that no member has chosen yet."""
-    return next(_numbers).to_bytes(4, "big")
-
-
-def make_initiation(key: bytes, index: bytes) -> bytes:
-    """Return an initiation for the member with this public key."""
-    signed = b"\x01\0\0\0" + index + bytes(108)
-    mac1 = hashlib.blake2s(signed, digest_size=16, key=hashlib.blake2s(b"mac1----" + key).digest()).digest()
-    return signed + mac1 + bytes(16)
 
 
 def make_response(index: bytes, to: bytes) -> bytes:
@@ -66,11 +27,6 @@ def make_response(index: bytes, to: bytes) -> bytes:
 def make_cookie(to: bytes) -> bytes:
     """Return a cookie for the sender of the message with the index `to`."""
     return b"\x03\0\0\0" + to + bytes(56)
-
-
-def make_data(to: bytes, size: int = 32) -> bytes:
-    """Return a data packet for the member that has chosen the index `to`."""
-    return b"\x04\0\0\0" + to + bytes(size - 8)
 
 
 def test_an_initiation_of_wireguard_goes_to_the_member_with_its_key() -> None:

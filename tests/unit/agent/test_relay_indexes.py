@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.agent.test_relay import PORT, Fixture, make_data
+from tests.unit.agent.relay_packets import PORT, Fixture, make_data
 from wesher.agent import relay_indexes
 from wesher.agent.relay import INDEX_LIFETIME_S, Index, PacketRelay
 from wesher.agent.relay_indexes import RelayIndexFile

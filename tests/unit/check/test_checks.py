@@ -17,8 +17,7 @@ import pytest
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.fake_member import FakeMember
 from tests.unit.cli.saved_state import KEY, KEY_ONLY, KEY_TEXT, save
-from tests.unit.cli.test_main import subprocess_run
-from tests.unit.command_line import set_addresses
+from tests.unit.command_line import set_addresses, subprocess_run
 from wesher.agent.address import advertised
 from wesher.cli import main as cli
 from wesher.diagnosis import firewall

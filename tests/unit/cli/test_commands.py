@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import signal
 import subprocess
 import sys
-import termios
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +17,10 @@ from tests.lab.until import until
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.graphs import EVIL, MIXED
+from tests.unit.cli.terminal import KEY, ROOT, Terminal
 from tests.unit.command_line import Run
 from wesher.faults import Fault
 
-KEY = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
-ROOT = Path(__file__).parents[3]
 CAPTURES_KEY = "ILICZ3yBMCGAWNIq5Pn0bewBVimW3Q2yRVJ/Be+b1Uc="
 
 GOOD = status_answers.status(status_answers.peer())
@@ -325,48 +321,6 @@ def test_the_check_of_a_degraded_mesh_prints_a_line_for_each_problem(run, daemon
 def test_watch_needs_a_terminal_and_excludes_check_and_json(run, daemon_answers, options, error):
     """In a file, its screens would help nobody."""
     assert run("status", "--watch", *options) == (2, "", f"wesher: error: {error}\n")
-
-
-class Terminal:
-    """A command on its own terminal of 80 columns. `seen` has everything that it has drawn."""
-
-    def __init__(self, directory: Path, *command: str, **variables: str) -> None:
-        self._terminal, command_end = pty.openpty()
-        termios.tcsetwinsize(command_end, (24, 80))
-        os.set_blocking(self._terminal, False)
-        self.seen = b""
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("WESHER_", "NO_COLOR"))}
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "wesher", *command, "--runtime-dir", str(directory)],
-            stdin=command_end,
-            stdout=command_end,
-            stderr=command_end,
-            cwd=ROOT,
-            env=inherited | {"TERM": "vt100"} | variables,
-        )
-        os.close(command_end)
-
-    def has_drawn(self, *texts: bytes) -> bool:
-        """Whether `texts` have been drawn, in this order."""
-        with suppress(OSError):  # nothing to read yet, or the command has ended
-            self.seen += os.read(self._terminal, 65536)
-        rest = self.seen
-        for text in texts:
-            _, found, rest = rest.partition(text)
-            if not found:
-                return False
-        return True
-
-    def type(self, text: str) -> None:
-        """Type a line, and press Enter."""
-        os.write(self._terminal, f"{text}\n".encode())
-
-    def close(self) -> None:
-        """Kill the command if it is still running."""
-        if self.process.poll() is None:
-            self.process.kill()
-            self.process.wait()
-        os.close(self._terminal)
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 
 from tests.lab.until import until
 from tests.unit.cli.fake_daemon import serving
-from tests.unit.cli.test_commands import KEY, Terminal
+from tests.unit.cli.terminal import KEY, Terminal
 from tests.unit.command_line import Run
 from wesher.joining.token import TokenContact, decode_token
 

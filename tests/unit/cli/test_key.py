@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.fake_daemon import serving
+from tests.unit.cli.key_answers import answer, entry
 from tests.unit.cli.shown import read
 from tests.unit.command_line import Run
 from wesher.cli import key, terminal
@@ -18,25 +19,6 @@ from wesher.faults import Fault
 
 KEY_TEXT = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
 NEW, OLD, OTHER = "a1b2c3d4", "00112233", "ffff0000"
-
-
-def entry(fingerprint: str, part: str, **changes: Any) -> dict[str, Any]:
-    """Return a key for an answer to /keys. All members have it."""
-    values = {
-        "fingerprint": fingerprint,
-        "part": part,
-        "epoch": None,
-        "seconds_left": None,
-        "without": [],
-        "untold": [],
-        "not_sealing": [],
-    }
-    return values | changes
-
-
-def answer(*keys: dict[str, Any], go: tuple[str, ...] = (), size: int = 3) -> dict[str, Any]:
-    """Return a whole answer to /keys."""
-    return {"size": size, "go": list(go), "absent": [], "keys": list(keys)}
 
 
 @pytest.fixture

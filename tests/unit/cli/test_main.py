@@ -9,7 +9,6 @@ import base64
 import codecs
 import errno
 import os
-import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from ipaddress import IPv4Address
@@ -18,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from privhelper.sandbox import NET_ADMIN
-from tests.unit.command_line import set_addresses
+from tests.unit.command_line import set_addresses, subprocess_run
 from wesher.agent.config import AgentConfig
 from wesher.cli import main as cli
 from wesher.cli import run as daemon_command
@@ -85,21 +84,6 @@ def get_only_plan(plans: list[LaunchPlan]) -> tuple[LaunchPlan, AgentConfig]:
     """Return the only plan, and the agent's configuration in it."""
     (plan,) = plans
     return plan, plan.agent_config
-
-
-def subprocess_run(*arguments: str, **env: str) -> tuple[int, str, str]:
-    """Run `python -m wesher` in a new process, as a user does. No test gets as far as a launch."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("WESHER_")}
-    done = subprocess.run(
-        [sys.executable, "-m", "wesher", *arguments],
-        env=clean | env,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        cwd=Path(__file__).parents[3],
-    )
-    return done.returncode, done.stdout, done.stderr
 
 
 # --- mistakes

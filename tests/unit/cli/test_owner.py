@@ -16,7 +16,7 @@ from privhelper.addressing import derive
 from privhelper.signatures import is_signed
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
-from tests.unit.cli.test_key import answer, entry
+from tests.unit.cli.key_answers import answer, entry
 from tests.unit.command_line import Run
 from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020

@@ -15,6 +15,7 @@ from typing import ClassVar
 
 import pytest
 
+from tests.unit.control.listeners import full_queue, listening
 from wesher.control import client
 from wesher.control.client import ControlSocketError, DaemonNotRunning, connect_control_socket, get, stream
 from wesher.faults import Fault
@@ -36,15 +37,6 @@ class Reply:
 def path(tmp_path: Path) -> str:
     """Return the path of the socket."""
     return str(tmp_path / "wgoverlay.sock")
-
-
-@contextmanager
-def listening(path: str, backlog: int) -> Iterator[socket.socket]:
-    """Listen on a socket at `path`."""
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(path)
-        listener.listen(backlog)
-        yield listener
 
 
 @contextmanager
@@ -91,16 +83,6 @@ def make_slow_answer(byte: bytes) -> Answer:
             connection.send(byte)
 
     return answer
-
-
-@contextmanager
-def full_queue(path: str) -> Iterator[socket.socket]:
-    """Listen on a socket whose queue is full, and accept no connection."""
-    with listening(path, 0) as listener, socket.socket(socket.AF_UNIX) as first:
-        first.connect(path)
-        with pytest.raises(BlockingIOError):
-            connect_control_socket(path)
-        yield listener
 
 
 # --- time

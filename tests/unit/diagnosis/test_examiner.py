@@ -12,8 +12,7 @@ import pytest
 
 from tests.unit.cli.shown import read, show
 from tests.unit.cli.status_answers import peer, status
-from tests.unit.diagnosis.test_health import DESK, make_hidden
-from tests.unit.diagnosis.test_steps import OUTER, REPORT
+from tests.unit.diagnosis.samples import DESK, OUTER, REPORT, make_hidden
 from wesher.cli.status import format_status
 from wesher.control.answers import End, ListedPeer, NodeStatus, TunnelEnds
 from wesher.diagnosis import examiner as tunnel_examiner

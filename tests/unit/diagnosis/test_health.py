@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, refusal, status
+from tests.unit.diagnosis.samples import DESK, make_hidden
 from wesher.control.answers import NodeStatus
 from wesher.diagnosis import health
 from wesher.diagnosis.proof import Proof
@@ -18,7 +19,6 @@ from wesher.faults import Fault
 from wesher.text import Name, escape_name
 
 SHARING = Fault.SHARED_ADDRESS.remedy
-DESK: Any = {"name": "desk", "gossip_addr": "10.1.2.4:7946", "overlay_addr": "10.1.2.4"}
 LAPTOP: Any = {"name": "laptop", "gossip_addr": "10.1.2.5:7946", "overlay_addr": "10.1.2.5"}
 
 
@@ -164,12 +164,6 @@ def test_all_faults_are_found_and_those_of_this_node_come_first():
         health_score=7,
     )
     assert [finding.split()[0] for finding in find_degraded(many)] == ["the", "this", "x", "z", "y", "no"]
-
-
-def make_hidden(answer: dict[str, Any]) -> dict[str, Any]:
-    """Return the answer of a hidden node."""
-    answer["node"] |= {"hidden": True, "gossip_addr": "10.9.9.9:7946"}
-    return answer
 
 
 def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():

@@ -13,7 +13,7 @@ import pytest
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
-from tests.unit.diagnosis.test_steps import REPORT
+from tests.unit.diagnosis.samples import REPORT
 from wesher.control.answers import NodeStatus, Tunnel
 from wesher.diagnosis.proof import find_answers, has_arrived, prove_tunnels
 from wesher.messages import CommandError

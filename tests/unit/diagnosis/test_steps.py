@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
+from tests.unit.diagnosis.samples import HERE, OUTER, REPORT, THERE
 from wesher.cli.terminal import style_line
-from wesher.control.answers import End, Tunnel
+from wesher.control.answers import End
 from wesher.diagnosis.probes import EndpointResult
 from wesher.diagnosis.proof import Proof
 from wesher.diagnosis.steps import LocalTests, StepState, TunnelFacts, examine, find_cause, format_steps
@@ -19,17 +20,6 @@ from wesher.faults import Fault, read_reason
 from wesher.swim.io import Endpoint
 from wesher.text import Name
 
-HERE, THERE = Endpoint(ip_address("192.0.2.1"), 7946), Endpoint(ip_address("192.0.2.2"), 7946)
-REPORT = Tunnel(
-    last_handshake_s=5,
-    rx_bytes=100,
-    tx_bytes=100,
-    missed_pings=0,
-    is_tcp_open=True,
-    source_ip=None,
-    refusal=read_reason(""),
-)
-OUTER = EndpointResult(THERE, 0, True, True, None, 1480)
 TESTS = LocalTests(
     outer=OUTER,
     answers_echo=True,

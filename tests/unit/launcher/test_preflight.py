@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.test_options import DEFAULTS
+from tests.unit.default_options import DEFAULTS
 from wesher.launcher import preflight
 from wesher.launcher.preflight import Preflight, make_no_wireguard_error
 from wesher.launcher.spawn import LaunchError

@@ -14,8 +14,7 @@ import pytest
 from privhelper.host_networks import GROUPS, Changes
 from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
-from tests.contract.conftest import inside
-from tests.lab.namespaces import Namespaces
+from tests.lab.namespaces import Namespaces, inside
 from tests.lab.until import until
 from tests.unit.privhelper.helper_with_fakes import PINNED
 from wesher.launcher.wireguard import link as links

@@ -10,13 +10,23 @@ from typing import Final
 
 from tests.unit.swim.virtual_network import KEY, PORT, START, endpoint, make_node
 from wesher.swim.config import SwimConfig
+from wesher.swim.event import (
+    Event,
+)
 from wesher.swim.io import CloseStream, Connect, Endpoint, SendDatagram, SendStream
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.wire.codec import encode
 from wesher.wire.keyring import Keyring
 from wesher.wire.limits import VSN
-from wesher.wire.messages import Alive, IndirectPing, Message, Ping
+from wesher.wire.messages import (
+    Alive,
+    IndirectPing,
+    Message,
+    NodeState,
+    Ping,
+    PushNodeState,
+)
 from wesher.wire.packet import decrypt_packet, encrypt_packet
 from wesher.wire.stream import StreamReader, encrypt_stream
 
@@ -119,3 +129,15 @@ def wait_for_ping(node: Node, now: float = START) -> tuple[float, Endpoint, Ping
             return max(now, node._probe_at - node.config.probe_interval), to, message
         now = max(now, node.get_timer())
         node.handle_timer(now)
+
+
+def pass_time(node: Node, until: float) -> list[Event]:
+    """Let time pass. Return the events."""
+    while node.get_timer() <= until:
+        node.handle_timer(node.get_timer())
+    return node.drain_events()
+
+
+def entry(name: str, number: int, incarnation: int = 1, state: NodeState = NodeState.ALIVE) -> PushNodeState:
+    """Return a push/pull entry for the member at `endpoint(number)`."""
+    return PushNodeState(name, endpoint(number).ip.packed, PORT, b"", incarnation, state)

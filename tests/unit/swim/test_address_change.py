@@ -17,6 +17,7 @@ from tests.unit.swim.single_node import (
     discard_output,
     find_member,
     make_node_with,
+    pass_time,
     sealed,
     stream,
     take_broadcasts,
@@ -24,7 +25,6 @@ from tests.unit.swim.single_node import (
     take_packets,
     take_stream_actions,
 )
-from tests.unit.swim.test_name_takeovers import pass_time
 from tests.unit.swim.virtual_network import PORT, START, TODAY, VirtualNetwork, endpoint, make_node
 from wesher.swim.address_change import LEAVE_PROPAGATION_S, RESEND_INTERVAL_S, AddressChange
 from wesher.swim.config import PROFILES, SwimConfig

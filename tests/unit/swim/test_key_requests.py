@@ -8,8 +8,7 @@ import pytest
 
 from tests.lab.compression import compress_message
 from tests.lab.owner import Owner
-from tests.unit.swim.single_node import STRANGER, discard_output, find_member, make_node_with, stream
-from tests.unit.swim.test_node_streams import entry
+from tests.unit.swim.single_node import STRANGER, discard_output, entry, find_member, make_node_with, stream
 from tests.unit.swim.virtual_network import KEY, START, endpoint
 from wesher.swim.event import ReportRequested, ViewQueryFinished
 from wesher.swim.io import Connect, SendStream, StreamAccepted, StreamConnected, StreamData

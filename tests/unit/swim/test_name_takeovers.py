@@ -12,6 +12,7 @@ from tests.unit.swim.single_node import (
     discard_output,
     find_member,
     make_node_with,
+    pass_time,
     sealed,
     take_broadcasts,
     take_messages,
@@ -19,7 +20,7 @@ from tests.unit.swim.single_node import (
 )
 from tests.unit.swim.virtual_network import PORT, START, VirtualNetwork, endpoint
 from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
-from wesher.swim.event import Event, LeaveFinished, MemberGone, MemberJoined, NameConflictDetected
+from wesher.swim.event import LeaveFinished, MemberGone, MemberJoined, NameConflictDetected
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.name_takeovers import MAX_TAKEOVERS, TAKEOVER_TIMEOUT_S, WAITING_TAKEOVER_TIMEOUT_S, NameTakeovers
@@ -45,13 +46,6 @@ def make_node_with_takeover_after_leave(*others: str) -> tuple[Node, Ping]:
     assert isinstance(ping, Ping)
     assert leave == Dead(1, "b", "b")
     return node, ping
-
-
-def pass_time(node: Node, until: float) -> list[Event]:
-    """Let time pass. Return the events."""
-    while node.get_timer() <= until:
-        node.handle_timer(node.get_timer())
-    return node.drain_events()
 
 
 def test_a_takeover_after_a_leave_is_accepted_if_the_old_address_does_not_answer():

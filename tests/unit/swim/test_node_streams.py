@@ -9,6 +9,7 @@ import pytest
 from tests.unit.swim.single_node import (
     LAN,
     RING,
+    entry,
     find_member,
     make_node_with,
     sealed,
@@ -46,11 +47,6 @@ from wesher.wire.messages import (
 )
 from wesher.wire.stream import StreamReader, encrypt_stream
 from wesher.wire.structs import write_struct
-
-
-def entry(name: str, number: int, incarnation: int = 1, state: NodeState = NodeState.ALIVE) -> PushNodeState:
-    """Return a push/pull entry for the member at `endpoint(number)`."""
-    return PushNodeState(name, endpoint(number).ip.packed, PORT, b"", incarnation, state)
 
 
 def serve(node: Node, data: bytes) -> list[tuple[int, object]]:

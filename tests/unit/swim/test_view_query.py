@@ -10,13 +10,13 @@ from tests.unit.swim.single_node import (
     LAN,
     RING,
     STRANGER,
+    entry,
     find_member,
     make_node_with,
     sealed,
     stream,
     take_stream_actions,
 )
-from tests.unit.swim.test_node_streams import entry
 from tests.unit.swim.virtual_network import KEY, START, endpoint
 from wesher.swim.event import ReportRequested, ViewQueryFinished
 from wesher.swim.io import SendStream, StreamAccepted, StreamConnected, StreamData, StreamEnded

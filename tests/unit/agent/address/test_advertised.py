@@ -10,7 +10,7 @@ from typing import cast
 
 import pytest
 
-from tests.unit.agent.test_config import config
+from tests.unit.agent.configs import config
 from wesher.agent.address import advertised
 from wesher.agent.address.advertised import choose_announced_address, find_fixed_address, resolve_contacts
 from wesher.host.addresses import InterfaceAddress, InterfaceKind, InterfaceReader

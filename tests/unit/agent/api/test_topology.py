@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from privhelper.protocol import Peer, PeerStatus
-from tests.unit.swim.single_node import alive, sealed
-from tests.unit.swim.virtual_network import START, endpoint, make_node
+from tests.unit.agent.known_members import make_node_with_members
+from tests.unit.swim.single_node import sealed
+from tests.unit.swim.virtual_network import START, endpoint
 from wesher.agent.api import topology
 from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery
 from wesher.agent.tunnels import reports
@@ -48,15 +49,6 @@ class Adapter:
         await asyncio.sleep(0)
         self.running -= 1
         return ViewQueryFinished(to)
-
-
-def make_node_with_members(*numbers: int) -> Node:
-    """Return the node `me`, which knows the members n2, n3, … at the endpoints with these numbers."""
-    node = make_node("me", endpoint(1))
-    for number in numbers:
-        node.receive_datagram(sealed(alive(f"n{number}", number)), endpoint(number), START)
-    node.drain_actions()
-    return node
 
 
 def run_query(

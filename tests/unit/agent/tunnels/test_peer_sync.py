@@ -14,7 +14,7 @@ import pytest
 
 from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
 from privhelper.protocol import Backend, HostsResult, Op, Peer, PeerStatus
-from tests.unit.agent.test_relay import make_initiation, new_index
+from tests.unit.agent.relay_packets import make_initiation, new_index
 from tests.unit.mesh.members import POLICY, hide, member
 from wesher.agent.relay import PacketRelay
 from wesher.agent.transport import GossipTransport

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from privhelper.protocol import Peer, PeerStatus
-from tests.unit.agent.api.test_topology import make_node_with_members
+from tests.unit.agent.known_members import make_node_with_members
 from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.reports import MAX_RUNNING_REPORTS, TunnelReporter
 from wesher.mesh.peer_selection import Refusal

@@ -1,0 +1,80 @@
+"""Read a process's credentials and file descriptors from /proc."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import Counter
+from pathlib import Path
+
+from tests.e2e.layouts import Running
+from tests.lab import children
+from wesher.host.running_helper import SETTINGS_DIRECTORY
+
+HELPER_DESCRIPTORS = {"/etc/hosts": 1, "settings file": 1, "blocked addresses": 1, "unix": 3, "netlink": 2}
+AGENT_DESCRIPTORS = {"seqpacket": 1, "unix": 3, "udp": 1, "tcp": 1, "epoll": 1, "/proc/self/net/if_inet6": 1}
+
+# The descriptors of each idle process, counted by kind. docs/internals/processes.md explains them. In the lab, the
+# operator's output is a file in memory. In the split layout, wireguard-go belongs to the administrator, and can have
+# any descriptors.
+DESCRIPTORS = {
+    "launched": {
+        "log process": Counter({"output": 2, "pipe": 2}),
+        "helper": Counter({"/dev/null": 2, "pipe": 2, "seqpacket": 1, **HELPER_DESCRIPTORS}),
+        "agent": Counter({"/dev/null": 1, "pipe": 2, **AGENT_DESCRIPTORS}),
+    },
+    "split": {
+        "helper": Counter({"/dev/null": 2, "output": 1, "seqpacket": 2, **HELPER_DESCRIPTORS}),
+        "agent": Counter({"/dev/null": 1, "output": 2, **AGENT_DESCRIPTORS}),
+    },
+}
+
+
+def proc_status(pid: int) -> dict[str, str]:
+    """Return the fields of /proc/PID/status."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+
+
+def capabilities(pid: int) -> dict[str, int]:
+    """Return the five sets of capabilities as numbers."""
+    found = proc_status(pid)
+    return {name: int(found[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")}
+
+
+def sockets(pid: int) -> dict[str, str]:
+    """Return the kind of every socket in the process's network namespace. The keys are inodes."""
+    kinds = {}
+    for kind, inode_column in (("udp", 9), ("udp6", 9), ("tcp", 9), ("tcp6", 9), ("netlink", 9)):
+        for line in Path(f"/proc/{pid}/net/{kind}").read_text().splitlines()[1:]:
+            kinds[line.split()[inode_column]] = kind.rstrip("6")
+    for line in Path(f"/proc/{pid}/net/unix").read_text().splitlines()[1:]:
+        fields = line.split()
+        kinds[fields[6]] = "seqpacket" if fields[4] == "0005" else "unix"
+    return kinds
+
+
+def descriptors(pid: int) -> Counter[str]:
+    """Return the open descriptors of a process, counted by kind. A socket that is too new for the first look has no
+    known kind."""
+    kinds = sockets(pid)
+    found: Counter[str] = Counter()
+    for fd in os.listdir(f"/proc/{pid}/fd"):
+        target = os.readlink(f"/proc/{pid}/fd/{fd}")
+        if match := re.fullmatch(r"socket:\[(\d+)\]", target):
+            found[kinds.get(match[1], "socket of no known kind")] += 1
+        elif target.startswith(("/memfd:std", "pipe:")):
+            found["output" if target.startswith("/memfd") else "pipe"] += 1
+        else:
+            target = re.sub(r"^/proc/\d+/", "/proc/self/", target)
+            target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
+            target = "blocked addresses" if target.endswith(".blocked") else target
+            found["epoll" if target == "anon_inode:[eventpoll]" else target] += 1
+    return found
+
+
+def all_of(running: Running) -> dict[str, int]:
+    """Return the host pid of each process of a node's wesher, by its role."""
+    found = {"helper": running.pid, "agent": running.agent_pid, "wireguard-go": running.wireguard_pid}
+    logs = [pid for pid, argv in children(running.pid).items() if argv == ["cat", "-v"]]
+    return found | dict(zip(("log process",), logs, strict=False))

@@ -1,0 +1,71 @@
+"""Fill a mesh with many members that exist only in gossip."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import sys
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+from pathlib import Path
+
+from nacl.public import PrivateKey
+
+from tests.e2e.mesh import CLUSTER_KEY
+from tests.interop.mixed_cluster import Peer, overlay
+from tests.lab import Node, until
+from wesher.mesh.metadata import MetaFormat, NodeMeta, encode
+
+SOURCE = (Path(__file__).parent / "large_cluster_member.py").read_text()
+SILENT = IPv4Address("192.168.80.0")
+"""Silent members have addresses above this one. They belong to the lab's Ethernet, but to no machine."""
+
+
+@dataclass(frozen=True)
+class SilentMember:
+    """A member that is announced, but does not answer."""
+
+    name: str
+    address: str
+
+    @property
+    def key(self) -> bytes:
+        """Its WireGuard key, which is the same in every run."""
+        return bytes(PrivateKey(hashlib.sha256(self.name.encode()).digest()).public_key)
+
+    @property
+    def plan(self) -> dict[str, str]:
+        """The member in the format of large_cluster_member.py."""
+        meta = encode(NodeMeta(IPv4Address(overlay(self.name)), self.key, MetaFormat.V03, None))
+        return {"name": self.name, "address": self.address, "meta": meta.hex()}
+
+    @property
+    def peer(self) -> Peer:
+        """The member as wg(8) shows it."""
+        return Peer(base64.b64encode(self.key).decode(), f"{self.address}:51820", f"{overlay(self.name)}/32")
+
+
+def make_silent_members(count: int) -> list[SilentMember]:
+    """Return so many silent members."""
+    return [SilentMember(f"silent{number}", str(SILENT + number)) for number in range(1, count + 1)]
+
+
+def announce(node: Node, members: list[SilentMember], *, is_lively: bool = False) -> SilentMember:
+    """Run large_cluster_member.py on the node, so that it announces the members. Return the node's own entry. If
+    `is_lively`, the node has the members' addresses too, and answers for them."""
+    own = SilentMember(node.name, node.address)
+    if is_lively:
+        node.inside.ip(f"route add local {SILENT}/20 dev lo")
+    plan = own.plan | {"key": CLUSTER_KEY.hex(), "members": [m.plan for m in members], "is_lively": is_lively}
+    node.write("/run/members.json", json.dumps(plan).encode())
+    node.start_program(sys.executable, "-c", SOURCE, "/run/members.json")
+    listening = ("sh", "-c", "ss -Htln 'sport = 7946' | grep -q .")
+    until(lambda: node.run(*listening, check=False).returncode == 0, 20, f"{len(members)} members are announced")
+    return own
+
+
+def add_routes(*nodes: Node) -> None:
+    """Add a route to the network of the silent members. Packets go to the lab's Ethernet, where no machine answers."""
+    for node in nodes:
+        node.inside.ip("route add 192.168.80.0/20 dev eth0")
