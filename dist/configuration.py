@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from wesher.mesh.advertised_subnets import MAX_ANNOUNCED_NETWORKS
+from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.options import (
     DAEMON_OPTIONS,
     HELPER_OPTIONS,
@@ -74,7 +74,7 @@ DETAILS: Final = {
     "cluster-port": "If root starts wesher, ports below 1024 are refused, because the agent is not root.",
     "advertise-addr": "See [networking](networking.md#several-addresses-on-one-machine).",
     "routes": f"ADDR can have a TCP port, such as `10.43.0.0/16=10.43.0.1:443`. There can be up to "
-    f"{MAX_ANNOUNCED_NETWORKS} networks.",
+    f"{MAX_ADVERTISED_SUBNETS} networks.",
     "accept-routes": f"There can be up to {MAX_ACCEPTED_ROUTES}. With `--owner`, a network can name its gateways: "
     "`192.168.7.0/24=gw1+gw2`. Then no other member can lead there.",
     "no-relay": "See [relays](networking.md#relays).",

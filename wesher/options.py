@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.policy import NOT_HOSTS, AcceptedNetwork, Pinned, is_foreign_unicast, is_named
 from privhelper.protocol import MAX_INTERFACE, MAX_NAME, MAX_PEERS_LIMIT
-from wesher.mesh.advertised_subnets import MAX_ANNOUNCED_NETWORKS
+from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
 from wesher.swim.io import Endpoint
 from wesher.wire.limits import CLUSTER_KEY_SIZE
@@ -326,8 +326,8 @@ def parse_unsigned(text: str) -> tuple[str, ...]:
 def parse_routes(text: str) -> tuple[Route, ...]:
     """Return the networks behind this node, such as `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`."""
     routes = tuple(_parse_route(part.strip()) for part in text.split(","))
-    if len(routes) > MAX_ANNOUNCED_NETWORKS:
-        raise ValueError(f"there are {len(routes)} networks; give up to {MAX_ANNOUNCED_NETWORKS}")
+    if len(routes) > MAX_ADVERTISED_SUBNETS:
+        raise ValueError(f"there are {len(routes)} networks; give up to {MAX_ADVERTISED_SUBNETS}")
     _refuse_overlaps([route.network for route in routes])
     return routes
 

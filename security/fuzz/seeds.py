@@ -24,7 +24,7 @@ from tests.lab.helper_side import encode_reply
 from tests.lab.owner import Owner
 from wesher.agent.tunnels import helper_protocol
 from wesher.mesh import metadata as node_meta
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
 from wesher.wire.codec import encode
@@ -162,7 +162,7 @@ def _metadata() -> Iterator[bytes]:
             for certificate in (b"", _CERTIFICATE.signature):
                 yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claimed, certificate=certificate))
             wide, single = ("10.42.0.0/16", "192.168.7.9") if address.version == 4 else ("fd01::/64", "fd02::9")
-            networks = AnnouncedNetwork(ip_network(wide)), AnnouncedNetwork(ip_network(single), is_silent=True)
+            networks = AdvertisedSubnet(ip_network(wide)), AdvertisedSubnet(ip_network(single), is_silent=True)
             yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claimed, networks=networks))
 
 

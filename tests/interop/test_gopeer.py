@@ -11,7 +11,7 @@ from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.go import QUICK, GoPeer, GoPeers, WesherMeta, decode
 from tests.interop.loopback import Loopback
 from tests.lab import until
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import MAX_ANNOUNCED_KEYS, AddressClaim, MetaFormat, NodeMeta, encode
 
 pytestmark = pytest.mark.go
@@ -38,7 +38,7 @@ def test_each_version_of_the_go_wesher_reads_only_its_own_form_of_the_metadata(
 
     keys = (b"aaaa",) * MAX_ANNOUNCED_KEYS
     own = ip_address(overlay), peer_key(meta), FORMS[shape], AddressClaim(3, 123456)
-    networks = (AnnouncedNetwork(ip_network("192.168.7.0/24" if "." in overlay else "fd01::/64"), is_silent=True),)
+    networks = (AdvertisedSubnet(ip_network("192.168.7.0/24" if "." in overlay else "fd01::/64"), is_silent=True),)
     ours = NodeMeta(*own, keys, "1.2.3+sixteen.ch", certificate, networks=networks)
     read = decode(encode(ours))
 

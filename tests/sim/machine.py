@@ -34,7 +34,7 @@ from tests.sim.loop import VirtualLoop
 from tests.sim.network import KEY, PORT
 from tests.sim.sockets import LineEnd, Ports
 from tests.sim.underlay import START, TODAY, Underlay
-from wesher.agent.address.advertised import replace_announced_address
+from wesher.agent.address.advertised import replace_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.config import AgentConfig
 from wesher.agent.leave import StopRequest
@@ -375,8 +375,8 @@ class Machine:
             join=contacts,
             init=False,
             bind_addr="0.0.0.0" if self.follows_addresses else str(self.at.ip),
-            announced_addr=self.at.ip.packed,
-            is_announced_addr_automatic=self.follows_addresses,
+            advertised_addr=self.at.ip.packed,
+            is_advertised_addr_automatic=self.follows_addresses,
             guest_interfaces={},
             is_relay=False,  # no simulated machine has an interface
             bind_iface="",
@@ -411,7 +411,7 @@ class Machine:
         if helper_session is None:
             return 0
         if self.follows_addresses:
-            config = await replace_announced_address(config, interfaces, saved)
+            config = await replace_advertised_address(config, interfaces, saved)
         state = prepare_state(config, disk, saved)
         agent = Agent(config, disk, state, helper, helper_session, stop, ServiceManager({}), sockets, interfaces)
         life.agent = agent

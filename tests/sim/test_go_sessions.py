@@ -14,7 +14,7 @@ from tests.sim import machine
 from tests.sim.cluster import Cluster
 from tests.sim.virtual_system import virtual_system
 from wesher.agent import local_node
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import NodeMeta, encode
 
 
@@ -61,7 +61,7 @@ def mesh(monkeypatch: pytest.MonkeyPatch) -> Iterator[MixedMesh]:
 
 @pytest.mark.guards("C-95")
 def test_sessions_are_renewed_when_this_gateways_health_changes(mesh: MixedMesh) -> None:
-    office = AnnouncedNetwork(ip_network("192.168.7.0/24"))
+    office = AdvertisedSubnet(ip_network("192.168.7.0/24"))
     for health in (office, office._replace(is_silent=True)):
         set_health = partial(mesh.ours.agent._local_node.set_networks, [health])
         mesh.assert_renewed_after(partial(mesh.ours.life.loop.call_later, 0.1, set_health))

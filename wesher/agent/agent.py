@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from privhelper.protocol import Event
 from privhelper.service_manager import ServiceManager
-from wesher.agent.address.advertised import AddressAnnouncer, AddressGone
+from wesher.agent.address.advertised import AddressAdvertiser, AddressGone
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.address.outer import OuterAddress
 from wesher.agent.api.routes import ControlApi
@@ -46,10 +46,10 @@ from wesher.agent.problems import (
 from wesher.agent.relay import PacketRelay
 from wesher.agent.relay_indexes import RelayIndexFile
 from wesher.agent.state import StateFile
-from wesher.agent.subnets import NetworkProbe, NetworkReport
+from wesher.agent.subnets import SubnetProbe, SubnetReport
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
-from wesher.agent.tunnels.gateways import NetworkGateways
+from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.helper_protocol import GetActivePeers
@@ -163,7 +163,7 @@ class Agent:
         self._node = node = Node(
             replace(SwimConfig.profile(config.profile), max_members=max_members),
             Keyring(keys.open_keys),
-            Identity(session.pinned.node_name, config.announced_addr, config.cluster_port),
+            Identity(session.pinned.node_name, config.advertised_addr, config.cluster_port),
             meta=own_meta,
             incarnation=choose_first_incarnation(saved, session.pinned.node_name, today),
             now=monotonic(),
@@ -181,11 +181,11 @@ class Agent:
         self._local_node = local_node = LocalNode(
             node, gossip, file, known_nodes, session, keys, meta_format, ownership
         )
-        self._network_probe = NetworkProbe(session.pinned.interface, config.routes, local_node.set_networks)
+        self._network_probe = SubnetProbe(session.pinned.interface, config.routes, local_node.set_networks)
         # The parts that follow gossip.
         self._key_rotation = KeyRotation(node, local_node, known_nodes, self._log_limit, self._events)
         self._outer_address = OuterAddress(config, node, gossip, local_node, known_nodes, rng)
-        self._address_announcer = AddressAnnouncer(
+        self._address_advertiser = AddressAdvertiser(
             config, interfaces, node, gossip, local_node, known_nodes, self._on_host_address_changed, rng
         )
         addresses = MemberAddresses(node.identity, session.pinned.accepted_networks)
@@ -197,7 +197,7 @@ class Agent:
         self._retained = RetainedPeers(config.retain_failed, node.is_takeover_pending)
         self._retained.adopt(restore_saved_peers(saved.nodes, session.pinned, alive_since=today - config.retain_failed))
         self._retained.adopt(session.active_peers.values())
-        gateways = NetworkGateways(node, known_nodes, session.pinned.accept_routes, config.routes)
+        gateways = SubnetGateways(node, known_nodes, session.pinned.accept_routes, config.routes)
         self._peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, known_nodes)
         self._statement_exchange = StatementExchange(
             node, gossip, local_node, known_nodes, helper, self._peer_sync, self._member_log, rng
@@ -245,7 +245,7 @@ class Agent:
             statement_exchange=self._statement_exchange,
             get_problems=self._get_problems,
             events=self._events,
-            network_report=NetworkReport(node, self._peer_sync.gateways, self._network_probe, self._events),
+            network_report=SubnetReport(node, self._peer_sync.gateways, self._network_probe, self._events),
             started_at=monotonic(),
             contacts=config.join,
         )
@@ -317,7 +317,7 @@ class Agent:
                     self._local_node.keep_saving(),
                     self._relay_indexes.keep_saving(),
                     self._discovery.run(),
-                    self._address_announcer.run(),
+                    self._address_advertiser.run(),
                     self._outer_address.run(),
                     self._network_probe.run(),
                     self._send_heartbeats(),
@@ -413,7 +413,7 @@ class Agent:
         problems = [
             self._name_problem,
             self._address_conflict_resolver.problem,
-            self._address_announcer.problem,
+            self._address_advertiser.problem,
             self._reachability.describe_problem(self._node.identity, monotonic()),
             find_missing_relay(self._node.identity, members, neighbours, monotonic()),
             self._local_node.session.pinned.chooses_peers

@@ -28,9 +28,9 @@ class AgentConfig:
     join: tuple[Contact, ...]
     init: bool
     bind_addr: str
-    announced_addr: bytes
-    is_announced_addr_automatic: bool
-    """Whether wesher chose `announced_addr` itself. If so, the agent may announce another address later."""
+    advertised_addr: bytes
+    is_advertised_addr_automatic: bool
+    """Whether wesher chose `advertised_addr` itself. If so, the agent may announce another address later."""
     guest_interfaces: Mapping[str, bool]
     """For each interface of this host, whether it leads only to containers and virtual machines (host/addresses.py)."""
     is_relay: bool
@@ -84,7 +84,7 @@ class AgentConfig:
         values = json.loads(data)
         key = values["cluster_key"]
         values["cluster_key"] = None if key is None else bytes.fromhex(key)
-        values["announced_addr"] = bytes.fromhex(values["announced_addr"])
+        values["advertised_addr"] = bytes.fromhex(values["advertised_addr"])
         values["join"] = tuple(Contact(host, port) for host, port in values["join"])
         values["expected_pinned_options"] = tuple((name, value) for name, value in values["expected_pinned_options"])
         values["routes"] = tuple(

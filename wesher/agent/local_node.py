@@ -22,7 +22,7 @@ from wesher.agent.tunnels.session import HelperSession
 from wesher.faults import Fault, list_names
 from wesher.host.bind_address import encode_address
 from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import (
@@ -62,7 +62,7 @@ def encode_own_metadata(
     fingerprints: Sequence[bytes],
     certificate: bytes | None,
     local_ip: Address | None = None,
-    networks: Sequence[AnnouncedNetwork] = (),
+    networks: Sequence[AdvertisedSubnet] = (),
     alternate_ip: Address | None = None,
     *,
     is_relay: bool,
@@ -103,7 +103,7 @@ class LocalNode:
         self.session = session
         self.ownership = ownership
         self.keys = keys
-        self.networks: Sequence[AnnouncedNetwork] = ()
+        self.networks: Sequence[AdvertisedSubnet] = ()
         self._announced_fingerprints = keys.fingerprints
         self._meta_format = meta_format
         self._node = node
@@ -278,7 +278,7 @@ class LocalNode:
         if before is not self._meta_format.requested_format:
             self._changed.set()
 
-    def set_networks(self, networks: Sequence[AnnouncedNetwork]) -> None:
+    def set_networks(self, networks: Sequence[AdvertisedSubnet]) -> None:
         """Announce the networks behind this node."""
         self.networks = networks
         self.announce()

@@ -27,7 +27,7 @@ from privhelper import log as logs
 from privhelper.sandbox import NoSandbox, Sandbox, give_up
 from privhelper.service_manager import ServiceManager
 from wesher import messages
-from wesher.agent.address.advertised import AddressGone, replace_announced_address
+from wesher.agent.address.advertised import AddressGone, replace_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
@@ -128,7 +128,7 @@ async def _run(config: AgentConfig) -> int:
         if config.no_address_error:
             await _open_session_unless_stopped(config, saved, helper, stop)
             raise StartError(config.no_address_error)
-        config = await replace_announced_address(config, interfaces, saved)
+        config = await replace_advertised_address(config, interfaces, saved)
         session = await _open_session_unless_stopped(config, saved, helper, stop)
         if session is None:
             return 0

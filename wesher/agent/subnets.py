@@ -25,12 +25,12 @@ from typing import Any, Final
 from privhelper.addressing import Network
 from privhelper.policy import AcceptedNetwork, is_named
 from wesher.agent.events import EventHistory
-from wesher.agent.tunnels.gateways import NetworkGateways
+from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.faults import Fault, list_names, read_fault
 from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
 from wesher.host.clock import monotonic
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
-from wesher.mesh.gateways import NetworkHealth
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
+from wesher.mesh.gateways import SubnetHealth
 from wesher.mesh.metadata import decode_or_none
 from wesher.options import Route
 from wesher.swim.node import Node
@@ -43,24 +43,24 @@ _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)  # struct linger
 log = logging.getLogger("agent")
 
 
-class NetworkProbe:
+class SubnetProbe:
     """Asks a host in each of `routes`. `announce` gets the networks to announce when they have changed.
 
     `silent_since` has the silent networks, each with the time of the change, on the node's monotonic clock.
     `unforwarded` has those that this host does not forward to from `interface`, each with the reason."""
 
     def __init__(
-        self, interface: str, routes: Sequence[Route], announce: Callable[[Sequence[AnnouncedNetwork]], None]
+        self, interface: str, routes: Sequence[Route], announce: Callable[[Sequence[AdvertisedSubnet]], None]
     ) -> None:
         self.routes = routes
         self.silent_since: dict[Network, float] = {}
         self.unforwarded: dict[Network, Fault] = {}
         self._interface = interface
         # A firewall reload may block packets for a moment, which is not worth resetting all connections.
-        self._forwarding = {route.network: NetworkHealth(answers_until_good=1) for route in routes}
-        self._asked = {route: NetworkHealth() for route in routes if route.address is not None}
+        self._forwarding = {route.network: SubnetHealth(answers_until_good=1) for route in routes}
+        self._asked = {route: SubnetHealth() for route in routes if route.address is not None}
         self._announce = announce
-        self._announced: Sequence[AnnouncedNetwork] = []
+        self._announced: Sequence[AdvertisedSubnet] = []
 
     async def ask_all(self) -> None:
         """Ask all hosts once, and announce the networks if something has changed. The first call announces all."""
@@ -80,7 +80,7 @@ class NetworkProbe:
                 log.info("network %s: %s answers again", route.network, route.address)
         self._check_forwarding()
         unhealthy = {*self.silent_since, *self.unforwarded}
-        networks = [AnnouncedNetwork(route.network, route.network in unhealthy) for route in self.routes]
+        networks = [AdvertisedSubnet(route.network, route.network in unhealthy) for route in self.routes]
         if networks != self._announced:
             self._announced = networks
             self._announce(networks)
@@ -134,10 +134,10 @@ MISSING_AFTER_S: Final = 10.0
 """Seconds without a gateway after which this is a problem. A start of this node or of a gateway is none."""
 
 
-class NetworkReport:
+class SubnetReport:
     """Reports the gateways of the accepted networks, and the networks of `probe`, which are behind this node."""
 
-    def __init__(self, node: Node, gateways: NetworkGateways, probe: NetworkProbe, events: EventHistory) -> None:
+    def __init__(self, node: Node, gateways: SubnetGateways, probe: SubnetProbe, events: EventHistory) -> None:
         self._node = node
         self._gateways = gateways
         self._probe = probe

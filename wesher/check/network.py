@@ -43,7 +43,7 @@ def check_bind_address(start: PlannedStart) -> CheckOutput:
     """Report which address is bound, which one is announced, and why."""
     if isinstance(start.bind_address, START_FAILURES):
         raise start.bind_address
-    (announced, why), report = start.announced_addr, start.address_report
+    (announced, why), report = start.advertised_addr, start.address_report
     assert announced is not None  # noqa: S101 - something is bound
     if report is not None and not report.is_reached:
         yield ok("members cannot open connections to this machine, so it takes part through its tunnels")
@@ -90,7 +90,10 @@ def check_join(start: PlannedStart) -> CheckOutput:
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
         ports = contact.port or gossip, tunnels  # not from the result, because the user opens them
         yield from _describe_contact(
-            escape_name(contact.host), result, ports, lambda: suggest_commands(gossip, tunnels, start.is_ipv6_announced)
+            escape_name(contact.host),
+            result,
+            ports,
+            lambda: suggest_commands(gossip, tunnels, start.is_ipv6_advertised),
         )
 
 
@@ -330,5 +333,5 @@ def check_ports(start: PlannedStart) -> CheckOutput:
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     yield ok(
         f"TCP {gossip}, UDP {gossip} and UDP {tunnels} must be open on at least one member; if this host's firewall "
-        f"drops their packets, run: {suggest_commands(gossip, tunnels, start.is_ipv6_announced)}"
+        f"drops their packets, run: {suggest_commands(gossip, tunnels, start.is_ipv6_advertised)}"
     )

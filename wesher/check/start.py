@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
-from wesher.agent.address.advertised import choose_announced_address, find_fixed_address
-from wesher.agent.address.outer import AddressAnswer, choose_answer, is_private_way
+from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address
+from wesher.agent.address.outer import AddressAnswer, choose_answer, is_private_path
 from wesher.agent.config import AgentConfig
 from wesher.agent.state import EMPTY_STATE, StartError, StateFile, read_state
 from wesher.diagnosis.contacts import ContactResult, probe_contacts_as_agent
@@ -145,14 +145,14 @@ class PlannedStart:
         return probe_contacts_as_agent(agent_user, self.config.join, self.probe_settings)
 
     @cached_property
-    def announced_addr(self) -> tuple[Endpoint | None, str]:
+    def advertised_addr(self) -> tuple[Endpoint | None, str]:
         """The endpoint that this node announces, and why. The endpoint is None if no address can be bound.
         The first access may wait for `contact_results`."""
         if isinstance(self.bind_address, START_FAILURES):
             return None, ""
         contacts = [endpoint for result in self.contact_results for endpoint in result.endpoints]
         interfaces = InterfaceReader(self.config.guest_interfaces, self.config.interface)
-        announced, why = find_fixed_address(self.config, interfaces, self.known_state) or choose_announced_address(
+        announced, why = find_fixed_address(self.config, interfaces, self.known_state) or choose_advertised_address(
             self.config, interfaces, self.known_state, contacts
         )
         return make_endpoint(announced, self.config.cluster_port), why or self.bind_address.why
@@ -161,26 +161,26 @@ class PlannedStart:
     def address_report(self) -> AddressReport | None:
         """The report that decides which address the node announces after its start (wesher/agent/address/outer.py).
         None if no member has sent one, or if the address is fixed."""
-        own, _ = self.announced_addr
+        own, _ = self.advertised_addr
         results = [best for result in self.contact_results if (best := result.best_result) is not None]
         reports = [
             AddressAnswer(found.endpoint.ip, AddressReport(found.own_ip, is_reached=found.is_own_ip_reached is True))
             for found in results
             if found.own_ip is not None
         ]
-        valid = [one for one in reports if not is_private_way(*one)]
+        valid = [one for one in reports if not is_private_path(*one)]
         return choose_answer(valid, own.ip).report if own is not None and valid else None
 
-    def is_ipv6_announced(self) -> bool:
+    def is_ipv6_advertised(self) -> bool:
         """Return whether this node announces an IPv6 address. This may wait for `contact_results`."""
-        announced, _ = self.announced_addr
+        announced, _ = self.advertised_addr
         return announced is not None and announced.ip.version == 6
 
     @property
     def is_address_fixed(self) -> bool:
         """Whether the options decide which address this node announces."""
         config = self.config
-        return bool(config.announced_addr and (config.bind_iface or not config.is_announced_addr_automatic))
+        return bool(config.advertised_addr and (config.bind_iface or not config.is_advertised_addr_automatic))
 
     @property
     def probe_settings(self) -> ProbeSettings:
@@ -189,7 +189,7 @@ class PlannedStart:
         return ProbeSettings(
             keys=self._keys(),
             bind_addr=IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind,
-            announced_addr=make_endpoint(config.announced_addr, 0).ip if is_fixed else None,
+            advertised_addr=make_endpoint(config.advertised_addr, 0).ip if is_fixed else None,
             gossip_port=config.cluster_port,
             wireguard_port=self.pinned.wireguard_port,
             overlay_mtu=self.pinned.mtu,

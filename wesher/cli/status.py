@@ -24,9 +24,9 @@ from wesher.control.answers import (
     Forgotten,
     Left,
     ListedMember,
-    ListedNetwork,
     ListedPeer,
     ListedRoute,
+    ListedSubnet,
     MemberList,
     NodeStatus,
 )
@@ -175,7 +175,7 @@ def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
     return 0, (str(route.network), str(route.asked), f"none for {format_duration(route.silent_since_s)}")
 
 
-def _make_network_row(network: ListedNetwork, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
+def _make_network_row(network: ListedSubnet, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
     """Return the urgency and the row of an accepted network."""
     states = {peer.name: peer.state for peer in status.peers}
 

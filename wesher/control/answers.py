@@ -191,7 +191,7 @@ class ListedGateway:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ListedNetwork:
+class ListedSubnet:
     """An accepted network, and the members that lead there. `gateway` is the one in use."""
 
     network: NetworkNumbers
@@ -220,7 +220,7 @@ class NodeStatus:
     cluster: Cluster
     problems: tuple[Problem, ...] = ()
     refused: tuple[RefusedMember, ...]
-    networks: tuple[ListedNetwork, ...] = ()
+    networks: tuple[ListedSubnet, ...] = ()
     routes: tuple[ListedRoute, ...] = ()
     peers: tuple[ListedPeer, ...]
 

@@ -68,7 +68,7 @@ def probe_contacts(contacts: Sequence[Contact], settings: ProbeSettings) -> tupl
 
     def is_own(endpoint: Endpoint) -> bool:
         is_bound = settings.bind_addr.is_unspecified and is_of_this_host(endpoint.ip)
-        return endpoint.port == settings.gossip_port and (is_bound or endpoint.ip == settings.announced_addr)
+        return endpoint.port == settings.gossip_port and (is_bound or endpoint.ip == settings.advertised_addr)
 
     own = settings.bind_addr, settings.gossip_port, settings.node_name, settings.keys
     with OwnPort(*own) as own_port, ThreadPoolExecutor(_MAX_CONCURRENT_PROBES) as pool:

@@ -29,9 +29,9 @@ from wesher.control.answers import (
     End,
     Key,
     ListedMember,
-    ListedNetwork,
     ListedPeer,
     ListedRoute,
+    ListedSubnet,
     NodeStatus,
     TunnelEnds,
 )
@@ -220,7 +220,7 @@ class TunnelExaminer:
         settings = ProbeSettings(
             keys=(send_query(Key, *self._place).cluster_key,),
             bind_addr=own.ip,
-            announced_addr=own.ip,
+            advertised_addr=own.ip,
             gossip_port=own.port,
             wireguard_port=self._status.node.wireguard_port,
             overlay_mtu=self._read_mtu(),
@@ -369,7 +369,7 @@ def _examine_own_network(status: NodeStatus, route: ListedRoute, target: Endpoin
 
 
 def _examine_accepted_network(
-    daemon: TunnelExaminer, status: NodeStatus, network: ListedNetwork, target: Endpoint
+    daemon: TunnelExaminer, status: NodeStatus, network: ListedSubnet, target: Endpoint
 ) -> dict[str, Step]:
     steps, gateway = {"network": good(f"this node accepts {network.network}")}, network.gateway
     if gateway is None:

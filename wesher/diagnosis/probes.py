@@ -167,7 +167,7 @@ class ProbeSettings:
 
     keys: tuple[bytes, ...]  # the primary key first; without a key no ping is sent
     bind_addr: IPv4Address | IPv6Address
-    announced_addr: IPv4Address | IPv6Address | None  # None if it depends on the members to join
+    advertised_addr: IPv4Address | IPv6Address | None  # None if it depends on the members to join
     gossip_port: int
     wireguard_port: int
     overlay_mtu: int
@@ -282,7 +282,7 @@ class EndpointProbe:
         """Return whether an answer arrives at the gossip port itself. Return None if this cannot be tried, or if the
         member answers only to the port that sent the ping."""
         ours, own = self._own_port.udp, ip_address(udp.getsockname()[0].partition("%")[0])
-        if ours is None or self._settings.announced_addr not in (None, own):
+        if ours is None or self._settings.advertised_addr not in (None, own):
             return None  # a NAT may be in between, so members send to another address
         if reached.is_own_ip_reached is False:
             return None if reached.own_ip != own else False

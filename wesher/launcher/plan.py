@@ -104,8 +104,8 @@ def make_agent_config(
         join=values["join"] or (),
         init=values["init"],
         bind_addr=str(bind_address.bind),
-        announced_addr=bind_address.announced,
-        is_announced_addr_automatic=_is_announced_addr_automatic(values),
+        advertised_addr=bind_address.announced,
+        is_advertised_addr_automatic=_is_advertised_addr_automatic(values),
         guest_interfaces=bind_address.guest_interfaces,
         is_relay=not values["no-relay"] and bind_address.bind.is_unspecified,
         bind_iface=values["bind-iface"] or "",
@@ -129,7 +129,7 @@ def make_agent_config(
     )
 
 
-def _is_announced_addr_automatic(values: Mapping[str, Any]) -> bool:
+def _is_advertised_addr_automatic(values: Mapping[str, Any]) -> bool:
     given = values["bind-addr"]
     return values["advertise-addr"] is None and (given is None or given.is_unspecified)
 

@@ -13,18 +13,18 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 
-MAX_ANNOUNCED_NETWORKS: Final = 8
+MAX_ADVERTISED_SUBNETS: Final = 8
 
 
-class AnnouncedNetwork(NamedTuple):
+class AdvertisedSubnet(NamedTuple):
     """A network behind a node. `is_silent`: its health check fails, or the node does not forward to it."""
 
     network: Network
     is_silent: bool = False
 
 
-def encode_networks(networks: Sequence[AnnouncedNetwork]) -> bytes:
-    """Return the content of the field for 1 to MAX_ANNOUNCED_NETWORKS networks."""
+def encode_subnets(networks: Sequence[AdvertisedSubnet]) -> bytes:
+    """Return the content of the field for 1 to MAX_ADVERTISED_SUBNETS networks."""
     silent = sum(one.is_silent << number for number, one in enumerate(networks))
     return bytes([silent]) + b"".join(_encode_network(one.network) for one in networks)
 
@@ -33,18 +33,18 @@ def _encode_network(network: Network) -> bytes:
     return bytes([network.prefixlen]) + network.network_address.packed[: (network.prefixlen + 7) // 8]
 
 
-def decode_networks(data: bytes, version: int) -> tuple[AnnouncedNetwork, ...]:
+def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
     """Return the networks in the content of the field. `version` is the IP version of the overlay."""
     rest = data[1:]
-    found: list[AnnouncedNetwork] = []
-    while rest and len(found) < MAX_ANNOUNCED_NETWORKS:
+    found: list[AdvertisedSubnet] = []
+    while rest and len(found) < MAX_ADVERTISED_SUBNETS:
         length = rest[0]
         size = (length + 7) // 8
         packed = rest[1 : 1 + size]
         network = _build_network(packed, length, version) if len(packed) == size else None
         if network is None:
             break
-        found.append(AnnouncedNetwork(network, bool(data[0] >> len(found) & 1)))
+        found.append(AdvertisedSubnet(network, bool(data[0] >> len(found) & 1)))
         rest = rest[1 + size :]
     return tuple(found)
 

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from privhelper.policy import AcceptedNetwork, is_named
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 
 SUSPICION_DELAY_S: Final = 1.0
 """Seconds until a suspicion against a gateway counts, and until its end counts. A live member refutes a suspicion in
@@ -31,13 +31,13 @@ class Gateway(NamedTuple):
     """A member that announces networks. `networks_in_use` has a bit for each accepted network that it leads to now."""
 
     name: str
-    announced: Sequence[AnnouncedNetwork]
+    announced: Sequence[AdvertisedSubnet]
     is_alive: bool = True
     networks_in_use: int = 0
 
     def is_silent(self, network: Network) -> bool:
         """Return whether the host in this network that the member asks does not answer."""
-        return AnnouncedNetwork(network, is_silent=True) in self.announced
+        return AdvertisedSubnet(network, is_silent=True) in self.announced
 
 
 def rank_gateways(
@@ -108,7 +108,7 @@ class GatewayLiveness:
         return min(times, default=None)
 
 
-class NetworkHealth:
+class SubnetHealth:
     """Whether the host in a network behind this node answers. One lost packet must cause no switch, and a network that
     flaps only one."""
 

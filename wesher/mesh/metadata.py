@@ -48,7 +48,7 @@ from ipaddress import IPv4Address, IPv6Address
 
 from privhelper.addressing import MAX_ATTEMPT
 from wesher.mesh import gob
-from wesher.mesh.advertised_subnets import AnnouncedNetwork, decode_networks, encode_networks
+from wesher.mesh.advertised_subnets import AdvertisedSubnet, decode_subnets, encode_subnets
 from wesher.mesh.gob import GobError, GobValue
 from wesher.wire.limits import SIGNATURE_SIZE
 
@@ -63,7 +63,7 @@ RELAY_FLAG, CHOOSY_FLAG = 1, 2  # in the flags of a claim
 
 _EXTENSION_VERSION = 1
 _EXTENSION = struct.Struct(">BBBI")
-_CERTIFICATE_KIND, _LOCAL_ADDR_KIND, _VERSION_KIND, _NETWORKS_KIND, _ALTERNATE_ADDR_KIND = (
+_CERTIFICATE_KIND, _LOCAL_ADDR_KIND, _VERSION_KIND, _SUBNETS_KIND, _ALTERNATE_ADDR_KIND = (
     2,
     3,
     4,
@@ -150,7 +150,7 @@ class NodeMeta:
     version: str | None = None
     certificate: bytes | None = None
     local_addr: IPv4Address | IPv6Address | None = None
-    networks: tuple[AnnouncedNetwork, ...] = ()
+    networks: tuple[AdvertisedSubnet, ...] = ()
     alternate_addr: IPv4Address | IPv6Address | None = None
 
     def __post_init__(self) -> None:
@@ -238,7 +238,7 @@ def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
         (_CERTIFICATE_KIND, meta.certificate),
         (_LOCAL_ADDR_KIND, None if meta.local_addr is None else meta.local_addr.packed),
         (_VERSION_KIND, version or None),
-        (_NETWORKS_KIND, encode_networks(meta.networks) if meta.networks else None),
+        (_SUBNETS_KIND, encode_subnets(meta.networks) if meta.networks else None),
         (_ALTERNATE_ADDR_KIND, None if meta.alternate_addr is None else meta.alternate_addr.packed),
     ]
     fields = b"".join(bytes([kind, len(value)]) + value for kind, value in found if value is not None)
@@ -388,7 +388,7 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
         version=version if _VERSION_TEXT.fullmatch(version) else None,
         certificate=certificate if is_signature else None,
         local_addr=_parse_address_field(fields.get(_LOCAL_ADDR_KIND, b"")),
-        networks=decode_networks(fields.get(_NETWORKS_KIND, b""), meta.overlay_addr.version),
+        networks=decode_subnets(fields.get(_SUBNETS_KIND, b""), meta.overlay_addr.version),
         alternate_addr=_parse_address_field(fields.get(_ALTERNATE_ADDR_KIND, b"")),
     )
 

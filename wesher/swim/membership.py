@@ -144,7 +144,7 @@ class Membership:
         self._address_change.end()
         self._mark_dead_or_left(self.me, Dead(incarnation, self._identity.name, self._identity.name), now)
 
-    def announce_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
+    def advertise_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
         """Leave at the old address. Announce the new one, which the identity has, and `meta` when all members know of
         the leave. The members named in `direct_recipients` get both messages now (address_change.py). If there are no
         other members, nobody knows the old address, so announce the new one at once."""

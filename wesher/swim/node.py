@@ -348,7 +348,7 @@ class Node:
         """
         if not self._leave_broadcast.has_begun and addr != self.identity.addr:
             self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
-            self._membership.announce_address(self.me.meta if meta is None else meta, direct_recipients, now)
+            self._membership.advertise_address(self.me.meta if meta is None else meta, direct_recipients, now)
             self._events.append(LocalNodeUpdated())
             self._events.append(AddressesChanged())
 

@@ -171,7 +171,7 @@ def test_a_relative_directory_is_refused(text):
 )
 def test_the_agent_receives_the_same_configuration(key, join, announced, path):
     """It is sent as JSON, which has fewer types."""
-    sent = config(cluster_key=key, join=join, announced_addr=announced, state_file=path)
+    sent = config(cluster_key=key, join=join, advertised_addr=announced, state_file=path)
     received = AgentConfig.from_json(sent.to_json())
     assert received == sent
     assert all(isinstance(contact, Contact) for contact in received.join)

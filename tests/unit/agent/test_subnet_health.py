@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from wesher.agent import subnets
-from wesher.agent.subnets import NetworkProbe
+from wesher.agent.subnets import SubnetProbe
 from wesher.faults import Fault
 from wesher.gateway.verdicts import format_verdicts
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import FAILURES_UNTIL_SILENT
 from wesher.options import Route
 
@@ -46,24 +46,24 @@ def test_a_refusal_is_an_answer_and_a_service_notices_no_question(version: int) 
 
         def ask() -> bool:
             """Return whether the service has noticed the question."""
-            asyncio.run(NetworkProbe("wg0", [route], announced.append).ask_all())
+            asyncio.run(SubnetProbe("wg0", [route], announced.append).ask_all())
             try:
                 service.accept()[0].close()
             except BlockingIOError:
                 return False
             return True
 
-        asyncio.run(NetworkProbe("wg0", [route], announced.append).ask_all())
+        asyncio.run(SubnetProbe("wg0", [route], announced.append).ask_all())
         service.listen()
         assert not all(ask() for _ in range(20))
-    assert [AnnouncedNetwork(route.network)] == announced[0] == announced[-1]
+    assert [AdvertisedSubnet(route.network)] == announced[0] == announced[-1]
 
 
 def test_a_host_without_a_way_to_it_is_silent_at_once_and_each_change_is_announced_once() -> None:
     """The network without a host to ask counts as good. The broadcast address has no TCP, so the kernel refuses it."""
     asked, other = BROADCAST, PODS
     announced = []
-    probe = NetworkProbe("wg0", [Route(asked, ip_address("255.255.255.255")), Route(other)], announced.append)
+    probe = SubnetProbe("wg0", [Route(asked, ip_address("255.255.255.255")), Route(other)], announced.append)
 
     async def ask() -> None:
         async with asyncio.timeout(0.9):
@@ -71,13 +71,13 @@ def test_a_host_without_a_way_to_it_is_silent_at_once_and_each_change_is_announc
                 await probe.ask_all()
 
     asyncio.run(ask())
-    assert announced == [[AnnouncedNetwork(asked, is_silent=True), AnnouncedNetwork(other)]]
+    assert announced == [[AdvertisedSubnet(asked, is_silent=True), AdvertisedSubnet(other)]]
     assert [*probe.silent_since] == [asked]
 
 
 def test_a_node_without_networks_announces_nothing() -> None:
     announced = []
-    asyncio.run(NetworkProbe("wg0", (), announced.append).ask_all())
+    asyncio.run(SubnetProbe("wg0", (), announced.append).ask_all())
     assert announced == []
 
 
@@ -95,13 +95,13 @@ def test_a_network_is_withdrawn_after_a_lasting_bad_verdict_and_returns_with_the
     verdicts: Path, text: str, reason: Fault
 ) -> None:
     announced, good = [], verdicts.read_text()
-    probe = NetworkProbe("wg0", [Route(PODS)], announced.append)
+    probe = SubnetProbe("wg0", [Route(PODS)], announced.append)
     asyncio.run(probe.ask_all())
     verdicts.write_text(text)
     for _ in range(FAILURES_UNTIL_SILENT):
-        assert announced == [[AnnouncedNetwork(PODS)]]
+        assert announced == [[AdvertisedSubnet(PODS)]]
         asyncio.run(probe.ask_all())
-    assert (announced[-1], probe.unforwarded) == ([AnnouncedNetwork(PODS, is_silent=True)], {PODS: reason})
+    assert (announced[-1], probe.unforwarded) == ([AdvertisedSubnet(PODS, is_silent=True)], {PODS: reason})
     verdicts.write_text(good)
     asyncio.run(probe.ask_all())
-    assert (announced[-1], probe.unforwarded) == ([AnnouncedNetwork(PODS)], {})
+    assert (announced[-1], probe.unforwarded) == ([AdvertisedSubnet(PODS)], {})

@@ -12,9 +12,9 @@ from privhelper.policy import AcceptedNetwork
 from tests.unit.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory
-from wesher.agent.subnets import MISSING_AFTER_S, NetworkReport
+from wesher.agent.subnets import MISSING_AFTER_S, SubnetReport
 from wesher.faults import read_fault
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import Gateway
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.options import parse_routes
@@ -25,7 +25,7 @@ OFFICE = ip_network("172.20.7.0/24")
 
 def announcing(name: str, *networks: str) -> Member:
     """Return a member with these networks behind it."""
-    found = tuple(AnnouncedNetwork(ip_network(network)) for network in networks)
+    found = tuple(AdvertisedSubnet(ip_network(network)) for network in networks)
     meta = NodeMeta(NET[7], key(name), MetaFormat.V03, AddressClaim(0, 0), networks=found)
     return member(name, meta=encode(meta))
 
@@ -40,7 +40,7 @@ class Reporting:
         self.gateways: Any = SimpleNamespace(accepted=[AcceptedNetwork(OFFICE, trusted)], ranked=[[]])
         self.probe: Any = SimpleNamespace(routes=(), silent_since={}, unforwarded={})
         self.events = EventHistory(list)
-        self.report = NetworkReport(node, self.gateways, self.probe, self.events)
+        self.report = SubnetReport(node, self.gateways, self.probe, self.events)
 
     def get_problems(self) -> list[str]:
         """Return the causes of all problems."""
@@ -87,7 +87,7 @@ def test_a_node_that_leads_to_a_network_itself_misses_no_gateway(monkeypatch):
 
 def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatch):
     """The first one is in use. If it is silent, all are."""
-    silent, good = (Gateway(name, [AnnouncedNetwork(OFFICE, name == "gw1")], is_alive=True) for name in ("gw1", "gw2"))
+    silent, good = (Gateway(name, [AdvertisedSubnet(OFFICE, name == "gw1")], is_alive=True) for name in ("gw1", "gw2"))
     reporting = Reporting(monkeypatch)
     reporting.gateways.ranked = [[good, silent]]
     assert reporting.get_problems() == []

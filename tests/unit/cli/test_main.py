@@ -215,8 +215,8 @@ def test_without_options_the_defaults_are_those_of_the_original(run, plans):
         join=(),
         init=False,
         bind_addr="0.0.0.0",
-        announced_addr=bytes(10) + b"\xff\xff\xc0\xa8\x01\x0a",
-        is_announced_addr_automatic=True,
+        advertised_addr=bytes(10) + b"\xff\xff\xc0\xa8\x01\x0a",
+        is_advertised_addr_automatic=True,
         guest_interfaces={},
         is_relay=True,
         bind_iface="",
@@ -282,7 +282,7 @@ def check_given(plan: LaunchPlan, agent: AgentConfig) -> None:
     assert (pinned.mtu, pinned.max_peers, pinned.hosts_file, pinned.etc_hosts) == (1300, 50, "/srv/hosts", False)
     assert (plan.state_dir, agent.state_file) == ("/srv/state", "/srv/state/wg7.json")
     assert agent.join == (Contact("node-b", 0), Contact("fd00::1", 7000))
-    assert (agent.init, agent.bind_addr, agent.announced_addr) == (True, "192.0.2.7", b"\xc6\x33\x64\x07")
+    assert (agent.init, agent.bind_addr, agent.advertised_addr) == (True, "192.0.2.7", b"\xc6\x33\x64\x07")
     assert (pinned.keepalive, pinned.hosts_suffix, plan.wireguard_mode) == (25, "mesh.example", "userspace")
     assert (agent.profile, agent.meta_format, agent.retain_failed) == ("wan", "0.2", 120.0)
     assert (agent.log_format, agent.has_separate_helper) == ("json", False)

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from wesher.mesh.advertised_subnets import MAX_ANNOUNCED_NETWORKS, AnnouncedNetwork, decode_networks, encode_networks
+from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS, AdvertisedSubnet, decode_subnets, encode_subnets
 
 
-def draw_networks(version: int) -> st.SearchStrategy[tuple[AnnouncedNetwork, ...]]:
+def draw_networks(version: int) -> st.SearchStrategy[tuple[AdvertisedSubnet, ...]]:
     """Draw as many networks as a node can announce."""
     kind = {4: IPv4Network, 6: IPv6Network}[version]
     network = st.builds(
@@ -19,27 +19,27 @@ def draw_networks(version: int) -> st.SearchStrategy[tuple[AnnouncedNetwork, ...
         st.ip_addresses(v=version),
         st.integers(0, {4: 32, 6: 128}[version]),
     )
-    one = st.builds(AnnouncedNetwork, network, st.booleans())
-    return st.lists(one, min_size=1, max_size=MAX_ANNOUNCED_NETWORKS).map(tuple)
+    one = st.builds(AdvertisedSubnet, network, st.booleans())
+    return st.lists(one, min_size=1, max_size=MAX_ADVERTISED_SUBNETS).map(tuple)
 
 
 def test_the_bytes_are_those_of_the_specification() -> None:
     networks = [
-        AnnouncedNetwork(ip_network("10.42.0.0/16")),
-        AnnouncedNetwork(ip_network("192.168.7.128/25"), is_silent=True),
+        AdvertisedSubnet(ip_network("10.42.0.0/16")),
+        AdvertisedSubnet(ip_network("192.168.7.128/25"), is_silent=True),
     ]
-    assert encode_networks(networks) == bytes.fromhex("02  10 0a2a  19 c0a80780")
+    assert encode_subnets(networks) == bytes.fromhex("02  10 0a2a  19 c0a80780")
 
 
 @pytest.mark.parametrize("version", [4, 6])
 @given(data=st.data())
 def test_a_cut_anywhere_leaves_the_networks_before_it(data: st.DataObject, version: int) -> None:
     networks = data.draw(draw_networks(version))
-    encoded = encode_networks(networks)
-    ends = [len(encode_networks(networks[: number + 1])) for number in range(len(networks))]
+    encoded = encode_subnets(networks)
+    ends = [len(encode_subnets(networks[: number + 1])) for number in range(len(networks))]
     for length in range(len(encoded) + 1):
         complete = sum(end <= length for end in ends)
-        assert decode_networks(encoded[:length], version) == networks[:complete]
+        assert decode_subnets(encoded[:length], version) == networks[:complete]
 
 
 @pytest.mark.parametrize(
@@ -52,9 +52,9 @@ def test_a_cut_anywhere_leaves_the_networks_before_it(data: st.DataObject, versi
     ],
 )
 def test_reading_ends_at_an_invalid_network(second: str) -> None:
-    first = AnnouncedNetwork(ip_network("10.0.0.0/8"), is_silent=True)
-    assert decode_networks(bytes.fromhex("01 08 0a" + second), 4) == (first,)
+    first = AdvertisedSubnet(ip_network("10.0.0.0/8"), is_silent=True)
+    assert decode_subnets(bytes.fromhex("01 08 0a" + second), 4) == (first,)
 
 
 def test_a_node_cannot_announce_more_networks_than_there_are_bits() -> None:
-    assert MAX_ANNOUNCED_NETWORKS == len(decode_networks(bytes(100), 4)) == 8
+    assert MAX_ADVERTISED_SUBNETS == len(decode_subnets(bytes(100), 4)) == 8

@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from privhelper.policy import AcceptedNetwork
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
-from wesher.mesh.gateways import Gateway, GatewayLiveness, NetworkHealth, get_network_bits, rank_gateways
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
+from wesher.mesh.gateways import Gateway, GatewayLiveness, SubnetHealth, get_network_bits, rank_gateways
 
 OFFICE, CLUSTER = ip_network("192.168.7.0/24"), ip_network("10.42.0.0/16")
 OF_OTHER_VERSION = ip_network("fd00::/8")
@@ -27,7 +27,7 @@ def gateway(
     name: str, *, silent: bool = False, alive: bool = True, in_use: int = 0, network: str = str(OFFICE)
 ) -> Gateway:
     """Return a gateway of OFFICE, or of another network."""
-    return Gateway(name, [AnnouncedNetwork(ip_network(network), silent)], alive, in_use)
+    return Gateway(name, [AdvertisedSubnet(ip_network(network), silent)], alive, in_use)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_a_gateway_that_gossip_has_forgotten_does_not_come_back_to_life() -> Non
 
 def announce(answers: list[bool]) -> list[bool]:
     """Return whether the network is announced as silent after each answer."""
-    health = NetworkHealth()
+    health = SubnetHealth()
     states = []
     for answer in answers:
         before = health.is_silent
@@ -136,7 +136,7 @@ def test_a_network_that_flaps_for_two_minutes_causes_one_switch() -> None:
     good, flapping = gateway("good"), gateway("flapping", in_use=2)
     used = []
     for is_silent in announce([second // 5 % 2 == 0 for second in range(120)]):
-        present = flapping._replace(announced=[AnnouncedNetwork(OFFICE, is_silent)])
+        present = flapping._replace(announced=[AdvertisedSubnet(OFFICE, is_silent)])
         used.append(rank(present, good)[0])
         flapping = flapping._replace(networks_in_use=2 * (used[-1] == "flapping"))
         good = good._replace(networks_in_use=2 * (used[-1] == "good"))

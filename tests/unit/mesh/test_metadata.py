@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from privhelper.addressing import Address
 from wesher.mesh import metadata as node_meta
-from wesher.mesh.advertised_subnets import AnnouncedNetwork
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import (
     MAX_ANNOUNCED_KEYS,
     MAX_VERSION_CHARS,
@@ -59,7 +59,7 @@ metas = st.builds(
     NodeMeta, overlay_addresses, public_keys, st.sampled_from(MetaFormat), claims, fingerprints, versions, certificates
 )
 MOST_NETWORKS = {
-    version: tuple(AnnouncedNetwork(ip_network((2**bits - 1 - n, bits)), n % 2 == 0) for n in range(8))
+    version: tuple(AdvertisedSubnet(ip_network((2**bits - 1 - n, bits)), n % 2 == 0) for n in range(8))
     for version, bits in ((4, 32), (6, 128))
 }
 

@@ -49,22 +49,24 @@ class AddressGone(Exception):
     """This host has lost the address that gossip is bound to, and has another. So the agent must start again."""
 
 
-async def replace_announced_address(config: AgentConfig, interfaces: InterfaceReader, saved: SavedState) -> AgentConfig:
+async def replace_advertised_address(
+    config: AgentConfig, interfaces: InterfaceReader, saved: SavedState
+) -> AgentConfig:
     """Return the configuration with the address to announce at the start. This may wait 2 s for a resolver."""
-    announced, _ = find_fixed_address(config, interfaces, saved) or choose_announced_address(
+    announced, _ = find_fixed_address(config, interfaces, saved) or choose_advertised_address(
         config, interfaces, saved, await resolve_contacts(config)
     )
-    return replace(config, announced_addr=announced)
+    return replace(config, advertised_addr=announced)
 
 
 def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: SavedState) -> tuple[bytes, str] | None:
     """Return the address to announce and the reason, if the choice does not depend on the members; else None. This is
     the address that the user gave, with an empty reason. Or it is the last one, if the host still has it, because the
     members know this node by it. Go 0.2.6 members refuse another one for a minute, even after a leave."""
-    if not config.is_announced_addr_automatic or config.bind_iface:
-        return config.announced_addr, ""
+    if not config.is_advertised_addr_automatic or config.bind_iface:
+        return config.advertised_addr, ""
     if saved.local_node is None and saved.meta_format:  # a Go wesher's state; it chose its address by the same rules
-        return config.announced_addr, "the Go wesher announced this address"
+        return config.advertised_addr, "the Go wesher announced this address"
     if saved.local_node is None or not saved.local_node.gossip_addr:
         return None
     last = Identity("", encode_address(ip_address(saved.local_node.gossip_addr)), 0, is_reached=True)
@@ -83,12 +85,12 @@ async def resolve_contacts(config: AgentConfig) -> list[Endpoint]:
     return found
 
 
-def choose_announced_address(
+def choose_advertised_address(
     config: AgentConfig, interfaces: InterfaceReader, saved: SavedState, contacts: Sequence[Endpoint]
 ) -> tuple[bytes, str]:
     """Return this host's address that leads to the contacts, or else to the saved members, and the reason. If the
     address in `config` is as good, return that one with an empty reason."""
-    guess = Identity("", config.announced_addr, 0)
+    guess = Identity("", config.advertised_addr, 0)
     found = find_better_address(config, interfaces, guess, contacts, saved.nodes)
     return (guess.addr, "") if found is None else (encode_address(found), "it leads to the members")
 
@@ -118,7 +120,7 @@ def find_better_address(
     return None if better == announced else better
 
 
-class AddressAnnouncer:
+class AddressAdvertiser:
     """Changes the announced gossip address of `node` when the host's addresses or the routes to the members change. If
     the node announces another address than its own, only its local address changes. `on_changed` is called after each
     change. `problem` is the text for `wesher status` if this host has no address to announce; else empty."""
@@ -148,7 +150,7 @@ class AddressAnnouncer:
         self._backoff = Backoff(rng, MAX_DELAY_AFTER_LEAVE_S)
         self._search_at = monotonic()
         # The address of --advertise-addr may belong to a router.
-        self._is_own = config.is_announced_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
+        self._is_own = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
         self._check_alternate()
 
     async def run(self) -> None:
@@ -178,7 +180,7 @@ class AddressAnnouncer:
         # A reached IPv4 address stays. While nothing changes, only every third check compares all addresses.
         is_final = is_reached and announced.version == 4 and not announced.is_link_local
         is_due = not is_held or self._replacement is not None or self._confirmations % 3 == 0
-        if config.is_announced_addr_automatic and is_due and not is_final:
+        if config.is_advertised_addr_automatic and is_due and not is_final:
             others = self._node.get_live_others()
             live = [one.endpoint for one in others if not is_hidden(one.endpoint.ip, one.meta)]
             found = find_better_address(config, self._interfaces, identity, live, self._known_nodes.nodes)
@@ -193,7 +195,7 @@ class AddressAnnouncer:
         """Advertise this host's public address in the other IP version. Only members can tell a translated one
         (agent/address/outer.py), so that stays as long as the host has a private one."""
         identity, self._alternate_checked_at = self._node.identity, monotonic()
-        if not self._config.is_announced_addr_automatic or self._config.bind_iface:
+        if not self._config.is_advertised_addr_automatic or self._config.bind_iface:
             return
         found = next((ip for ip in find_default_route_sources() if ip.version != identity.own_ip.version), None)
         known = identity.alternate_ip

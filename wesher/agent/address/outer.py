@@ -90,7 +90,7 @@ class OuterAddress:
         self._local_node = local_node
         self._known_nodes = known_nodes
         self._rng = rng
-        self._is_automatic = config.is_announced_addr_automatic and not config.bind_iface
+        self._is_automatic = config.is_advertised_addr_automatic and not config.bind_iface
         self._witness: Address | None = None  # the member whose answer counts
         self._is_dialled = False  # a request from the Internet has arrived at the advertised address
         self._asked: set[Address] = set()  # the addresses of live members that have had the question
@@ -335,10 +335,10 @@ def is_conclusive(asked: Address, report: AddressReport, identity: Identity) -> 
     """Return whether the report of the member at `asked` says how others reach this node. At a former address, this
     node refuses the question whether it is there."""
     is_refused = not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source)
-    return not (is_refused or is_private_way(asked, report))
+    return not (is_refused or is_private_path(asked, report))
 
 
-def is_private_way(asked: Address, report: AddressReport) -> bool:
+def is_private_path(asked: Address, report: AddressReport) -> bool:
     """Return whether the request to a public address has come from a private one. Then the member is a neighbour, and
     does not see the address that a cloud translates."""
     return is_private(report.source) and not is_private(asked)

@@ -28,7 +28,7 @@ from wesher.agent.keys.rotation import KeyRotation
 from wesher.agent.keys.statements import StatementExchange
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.local_node import LocalNode
-from wesher.agent.subnets import NetworkReport
+from wesher.agent.subnets import SubnetReport
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
@@ -69,7 +69,7 @@ class ControlApi:
     statement_exchange: StatementExchange
     get_problems: Callable[[], list[str]]
     events: EventHistory
-    network_report: NetworkReport
+    network_report: SubnetReport
     started_at: float
     contacts: Sequence[Contact] = ()  # those of --join
 

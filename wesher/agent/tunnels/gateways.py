@@ -17,7 +17,7 @@ from wesher.swim.node import Node
 from wesher.wire.messages import NodeState
 
 
-class NetworkGateways:
+class SubnetGateways:
     """Chooses the gateway of each of the `accepted` networks. `ranked` has the gateways of each, the used one first.
     `routes` are the networks behind this node. `on_switched` gets a network, and the names of its former and its new
     gateway."""

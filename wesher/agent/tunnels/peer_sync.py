@@ -19,7 +19,7 @@ from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_first_packets
-from wesher.agent.tunnels.gateways import NetworkGateways
+from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import HostsWritten, OperationFailure, Reply, Verdicts, build_set_requests
 from wesher.agent.tunnels.paths import TunnelPaths
@@ -60,7 +60,7 @@ class PeerSync:
         local_node: LocalNode,
         retention: RetainedPeers,
         gossip: GossipTransport,
-        gateways: NetworkGateways,
+        gateways: SubnetGateways,
         known_nodes: KnownNodes,
     ) -> None:
         self.active_peers: dict[str, Peer] = dict(local_node.session.active_peers)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.unit.agent.configs import config
 from wesher.agent.address import advertised
-from wesher.agent.address.advertised import choose_announced_address, find_fixed_address, resolve_contacts
+from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address, resolve_contacts
 from wesher.host.addresses import InterfaceAddress, InterfaceKind, InterfaceReader
 from wesher.host.bind_address import encode_address
 from wesher.mesh.metadata import MetaFormat
@@ -48,13 +48,13 @@ def _kernel(monkeypatch):
 
 def choose_address(contacts=(), saved=(), before="", **changes) -> str:
     """Return the announced address as text, if the first guess is 192.168.1.10."""
-    settings = {"announced_addr": encode_address(ip_address(GUESS)), **changes}
+    settings = {"advertised_addr": encode_address(ip_address(GUESS)), **changes}
     own = SavedLocalNode("a", 1, 0, 1, before)
     nodes = tuple(SavedNode(f"n{number}", address, None) for number, address in enumerate(saved))
     endpoints = [Endpoint(ip_address(contact), 0) for contact in contacts]
     options, saved_state, host = config(**settings), SavedState(bytes(32), nodes, own), make_host()
     fixed = find_fixed_address(options, host, saved_state)
-    found, _ = fixed or choose_announced_address(options, host, saved_state, endpoints)
+    found, _ = fixed or choose_advertised_address(options, host, saved_state, endpoints)
     return str(make_endpoint(found, 0).ip)
 
 
@@ -81,7 +81,7 @@ def test_a_node_announces_the_address_that_leads_to_its_contacts_or_saved_member
 def test_an_ipv4_guess_stays_if_the_contact_is_an_ipv6_neighbour():
     """Some members may have no IPv6. An IPv6 guess is replaced by the address that leads to the contact."""
     assert choose_address(["2a01:4f8::1"]) == GUESS
-    assert choose_address(["2a01:4f8::1"], announced_addr=ip_address("fd00::10").packed) == "2a01:4f8::10"
+    assert choose_address(["2a01:4f8::1"], advertised_addr=ip_address("fd00::10").packed) == "2a01:4f8::10"
 
 
 def test_a_restarted_node_keeps_the_address_that_the_members_know():
@@ -96,19 +96,19 @@ def test_a_node_keeps_the_address_of_the_go_wesher_before_it():
     """The members know the node by the address that the Go wesher has guessed, whichever address leads to them."""
     members = (SavedNode("n0", "10.1.0.1", None),)
     after_go, after_join = (SavedState(bytes(32), members, None, form) for form in (MetaFormat.V02, None))
-    guessed = config(announced_addr=encode_address(ip_address(GUESS)))
+    guessed = config(advertised_addr=encode_address(ip_address(GUESS)))
     assert find_fixed_address(guessed, make_host(), after_go) == (
-        guessed.announced_addr,
+        guessed.advertised_addr,
         "the Go wesher announced this address",
     )
     assert find_fixed_address(guessed, make_host(), after_join) is None  # `wesher join` has written this state
 
 
-@pytest.mark.parametrize("changes", [{"is_announced_addr_automatic": False}, {"bind_iface": "eth0"}])
+@pytest.mark.parametrize("changes", [{"is_advertised_addr_automatic": False}, {"bind_iface": "eth0"}])
 def test_an_address_or_interface_from_the_user_has_priority(changes):
     """The contacts and the former address do not matter then."""
     given = ip_address("192.0.2.9").packed
-    assert choose_address(["10.1.0.1"], before="10.1.0.10", announced_addr=given, **changes) == "192.0.2.9"
+    assert choose_address(["10.1.0.1"], before="10.1.0.10", advertised_addr=given, **changes) == "192.0.2.9"
 
 
 def test_contacts_that_resolve_in_time_are_used(monkeypatch):

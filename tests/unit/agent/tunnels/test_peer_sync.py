@@ -19,7 +19,7 @@ from tests.unit.mesh.members import POLICY, hide, member
 from wesher.agent.relay import PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels import peer_sync
-from wesher.agent.tunnels.gateways import NetworkGateways
+from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_protocol import (
     HostsWritten,
     OperationFailure,
@@ -83,7 +83,7 @@ def make_peer_sync(
     gossip = SimpleNamespace(relay=relay, set_tunnels=lambda *_: None, process_output=lambda: None)
     gossip.set_relay_clients = partial(GossipTransport.set_relay_clients, gossip)
     known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
-    return PeerSync(helper, node, local_node, retained, gossip, NetworkGateways(node, known_nodes), known_nodes)
+    return PeerSync(helper, node, local_node, retained, gossip, SubnetGateways(node, known_nodes), known_nodes)
 
 
 def test_the_refusal_of_a_remembered_member_is_reported_when_the_member_is_alive() -> None:
