@@ -13,4 +13,4 @@ packages+=(iperf3)
 install_packages
 make_venv bench
 export WESHER_BIN=$venv/bin/wesher PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$checkout
-exec "$venv/bin/python" -P -m tests.bench "$@" # without cd, because the caller's paths can be relative
+exec "$venv/bin/python" -P -m tests.tools.bench "$@" # without cd, because the caller's paths can be relative

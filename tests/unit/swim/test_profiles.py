@@ -9,8 +9,8 @@ from statistics import fmean, median
 
 import pytest
 
-from tests.sim.timing import FILE, MAIN, load
-from tests.sim.timing_runs import LATE, ROUND_TRIP, death, quiet, starved
+from tests.tools.timing.measurements import FILE, MAIN, load
+from tests.tools.timing.runs import LATE, ROUND_TRIP, death, quiet, starved
 from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
 
 MEMBERLIST_VALUES = {
@@ -100,7 +100,7 @@ def test_slow_members_are_not_declared_dead(how):
 
 
 def test_the_measurements_were_made_with_the_present_profiles():
-    """After a change of a profile, measure again with `python -m tests.sim.timing run`, `table` and `plot`."""
+    """After a change of a profile, measure again with `python -m tests.tools.timing run`, `table` and `plot`."""
     assert json.loads(FILE.read_text())["profiles"] == {name: asdict(SwimConfig.profile(name)) for name in MAIN}
 
 

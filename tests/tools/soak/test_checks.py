@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.soak.growth import MAX_GROWTH_KB, MAX_NEW_DESCRIPTORS, Growth, Sample
-from tests.soak.log_check import complaints
+from tests.tools.soak.growth import MAX_GROWTH_KB, MAX_NEW_DESCRIPTORS, Growth, Sample
+from tests.tools.soak.log_check import complaints
 
 
 def line(level: str, message: str, **more: str) -> str:

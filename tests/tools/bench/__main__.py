@@ -12,13 +12,13 @@ from subprocess import SubprocessError
 
 import click
 
-from tests.bench.helper import measure_memory, measure_speed
-from tests.bench.large_mesh import measure_large_mesh
-from tests.bench.modules import measure_modules
-from tests.bench.node import Program, measure_mesh, measure_node, measure_throughput
-from tests.bench.plots import draw_by_size
-from tests.bench.table import Result, Row, make_rows, make_table
 from tests.lab.lab import wesher_command
+from tests.tools.bench.helper import measure_memory, measure_speed
+from tests.tools.bench.large_mesh import measure_large_mesh
+from tests.tools.bench.modules import measure_modules
+from tests.tools.bench.node import Program, measure_mesh, measure_node, measure_throughput
+from tests.tools.bench.plots import draw_by_size
+from tests.tools.bench.table import Result, Row, make_rows, make_table
 
 SMALL = 10  # up to this size, a mesh is measured three times
 

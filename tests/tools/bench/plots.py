@@ -6,8 +6,8 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.bench.table import Row
-from tests.sim.timing_plots import COLOURS, INK, STYLE, save
+from tests.tools.bench.table import Row
+from tests.tools.timing.plots import COLOURS, INK, STYLE, save
 
 COLUMNS = {"ours": ("wesher", COLOURS["mesh"]), "other": ("the other one", COLOURS["lan"])}
 

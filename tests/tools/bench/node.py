@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.bench.helper import read_proportional_memory, seconds
-from tests.bench.table import Result
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, managed_names, start
 from tests.lab import Daemon, Lab, Node, until
+from tests.tools.bench.helper import read_proportional_memory, seconds
+from tests.tools.bench.table import Result
 
 SETTLE_S = 5  # after a change, members have news for each other
 

@@ -1,9 +1,9 @@
 """Measure a timing profile in virtual time: how soon is a failure known, and how many healthy members seem failed?
 
-    python -m tests.sim.timing run       do the runs that are missing in tests/sim/figures/timing.json, and save them
-    python -m tests.sim.timing table     print the results, as the tables of docs/internals/timing.md
-    python -m tests.sim.timing plot      draw the pictures for that page; needs the extra `figures`
-    python -m tests.sim.timing one MEASURE SEED PROFILE      do one run, such as "late" 3 "mesh suspicion_mult=3"
+    python -m tests.tools.timing run       add the missing runs to docs/internals/figures/timing.json
+    python -m tests.tools.timing table     print the results, as the tables of docs/internals/timing.md
+    python -m tests.tools.timing plot      draw the pictures for that page; needs the extra `figures`
+    python -m tests.tools.timing one MEASURE SEED PROFILE    do one run, such as "late" 3 "mesh suspicion_mult=3"
 
 At the start, the mesh is complete. It has a bad line: a round trip of 300 ms ± 10 %, and 5 % of the datagrams are lost.
 These things are measured:
@@ -34,7 +34,6 @@ wesher, not memberlist itself.
 
 from __future__ import annotations
 
-import argparse
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, replace
@@ -44,10 +43,10 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any, Final
 
-from tests.sim.timing_runs import Arrival, Death, Quiet, Starved, arrival, death, quiet, starved
+from tests.tools.timing.runs import Arrival, Death, Quiet, Starved, arrival, death, quiet, starved
 from wesher.swim.config import SwimConfig
 
-FIGURES: Final = Path(__file__).parent / "figures"
+FIGURES: Final = Path(__file__).parents[3] / "docs" / "internals" / "figures"
 FILE: Final = FIGURES / "timing.json"
 
 MEASURES: Final[dict[str, Callable[..., Arrival | Death | Quiet | Starved]]] = {
@@ -302,36 +301,3 @@ def measure_by_size(rows: list[Row]) -> dict[int, dict[str, list[float]]]:
         | {key: [row[key] for row in mesh if (row["measure"], row["size"]) == ("quiet", size)] for key in TRAFFIC}
         for size, _, _ in SCALE
     }
-
-
-def main() -> None:
-    """Run the command line."""
-    parser = argparse.ArgumentParser(prog="python -m tests.sim.timing", description="What a timing profile comes to.")
-    commands = parser.add_subparsers(dest="command", required=True)
-    run = commands.add_parser("run", help="do the runs that the file lacks")
-    run.add_argument("--jobs", type=int, default=1)
-    commands.add_parser("table", help="what they come to")
-    commands.add_parser("plot", help="draw it")
-    one = commands.add_parser("one", help="one run")
-    one.add_argument("measure", choices=MEASURES)
-    one.add_argument("seed", type=int)
-    one.add_argument("profile")
-    one.add_argument("--size", type=int, default=100)
-    one.add_argument("--seconds", type=float)
-    given = parser.parse_args()
-    match given.command:
-        case "run":
-            fill(given.jobs)
-        case "table":
-            print("\n".join(table(load())))
-        case "plot":
-            from tests.sim import timing_plots
-
-            timing_plots.draw(load(), FIGURES)
-        case "one":
-            which = {key: getattr(given, key) for key in WHICH if getattr(given, key) is not None}
-            print(json.dumps(measure(which)))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""`python -m tests.soak [--nodes 20] [--minutes 30] [--seed N]`, as root: real daemons and a random event every 2 s.
+"""`python -m tests.tools.soak [--nodes 20] [--minutes 30] [--seed N]`, as root: real daemons and a random event every 2 s.
 
 The events of events.py hit a mesh in the lab: restarts, kills, cuts, key rotations, equal addresses and moves. Half of
 the machines use each layout. When the time is over, the machines are left alone. Then four things must be true:
@@ -23,12 +23,12 @@ from pathlib import Path
 from random import SystemRandom
 
 from tests.lab import Lab
-from tests.soak.soak import Soak
+from tests.tools.soak.soak import Soak
 
 
 def main() -> int:
     """Return the exit status."""
-    parser = argparse.ArgumentParser(prog="python -m tests.soak", description=(__doc__ or "").partition("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.soak", description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--nodes", type=int, default=20)
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--seed", type=int, default=SystemRandom().randrange(10**6))

@@ -1,5 +1,5 @@
 """The tests notice changes of the rules for the gossip, for the cluster keys and in the helper. This file tests a
-sample of each set, and `python -m tests.mutants SET` tests all of it.
+sample of each set, and `python -m tests.tools.mutants SET` tests all of it.
 
 MUTANTS_SEED selects the sample. The CI runs none, because a new change must not fail because of an old gap."""
 
@@ -15,10 +15,10 @@ from types import FunctionType, ModuleType
 
 import pytest
 
-from tests.mutants import tables
-from tests.mutants.mutation import COMPARISONS, Mutant, mutants
-from tests.mutants.rules import SETS
-from tests.mutants.trial import ROOT, all_mutants, get_enums
+from tests.tools.mutants import tables
+from tests.tools.mutants.mutation import COMPARISONS, Mutant, mutants
+from tests.tools.mutants.rules import SETS
+from tests.tools.mutants.trial import ROOT, all_mutants, get_enums
 
 SAMPLES = {"gossip": 90, "keys": 20, "networks": 10, "line": 90}
 """The number of mutants of each set. Together they take about a minute on one processor core."""
@@ -38,8 +38,8 @@ def late(now, until, done):
 
 
 def run_mutants(*arguments: str, before: str = "") -> subprocess.CompletedProcess[str]:
-    """Run `python -m tests.mutants` with these arguments, in an interpreter that has run `before`."""
-    program = f"import sys\n{before}\nfrom tests.mutants.__main__ import main\nsys.exit(main())"
+    """Run `python -m tests.tools.mutants` with these arguments, in an interpreter that has run `before`."""
+    program = f"import sys\n{before}\nfrom tests.tools.mutants.__main__ import main\nsys.exit(main())"
     command = [sys.executable, "-c", program, *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
@@ -62,7 +62,7 @@ def test_a_mutant_that_no_test_notices_needs_an_excuse(excuses: dict[str, str], 
     """The rules are those of one module, and the tests those of another."""
     before = f"""
 from dataclasses import replace
-from tests.mutants import rules
+from tests.tools.mutants import rules
 tests = ("tests/unit/swim/test_awareness.py",)
 rules.SETS["gossip"] = replace(rules.SETS["gossip"], tests=tests, excuses={excuses})
 """

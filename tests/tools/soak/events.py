@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 from privhelper.addressing import derive, is_edge
 from tests.e2e.mesh import overlay_addresses
-from tests.soak.machine import SPLIT, Machine
+from tests.tools.soak.machine import SPLIT, Machine
 
 if TYPE_CHECKING:
     from ipaddress import IPv4Address, IPv6Address
 
-    from tests.soak.soak import Soak
+    from tests.tools.soak.soak import Soak
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,11 +30,11 @@ from typing import Any, BinaryIO, Final
 import pytest
 from _pytest.runner import runtestprotocol
 
-from tests.mutants import tables
-from tests.mutants.mutation import Mutant, codes, functions, mutants
-from tests.mutants.rules import Rules
+from tests.tools.mutants import tables
+from tests.tools.mutants.mutation import Mutant, codes, functions, mutants
+from tests.tools.mutants.rules import Rules
 
-ROOT: Final = Path(__file__).parents[2]
+ROOT: Final = Path(__file__).parents[3]
 
 MIN_TIME_LIMIT_S: Final = 2.0
 """Seconds of processor time that each test may take, in addition to ten times its normal time."""
@@ -83,7 +83,7 @@ def all_mutants(rules: Rules) -> list[Mutant]:
         missing = set(only or ()) - set(functions(source))
         if missing:
             raise LookupError(
-                f"{module} has no {', '.join(sorted(missing))}; correct the table in tests/mutants/rules.py"
+                f"{module} has no {', '.join(sorted(missing))}; correct the table in tests/tools/mutants/rules.py"
             )
         found += mutants(module, source, only, get_enums(rules), tables=rules.tables)
     return found

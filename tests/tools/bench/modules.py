@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tests.bench.table import Result
 from tests.lab.lab import wesher_command
+from tests.tools.bench.table import Result
 
 MIN_SHARE_KB: Final = 100  # smaller ones are left out
 

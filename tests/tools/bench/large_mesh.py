@@ -3,11 +3,11 @@
 import time
 from collections.abc import Iterator
 
-from tests.bench.node import Program, processor_seconds, read_memory
-from tests.bench.table import Result
 from tests.e2e.mesh import managed_names
 from tests.interop.silent_members import add_routes, announce, make_silent_members
 from tests.lab import Lab, until
+from tests.tools.bench.node import Program, processor_seconds, read_memory
+from tests.tools.bench.table import Result
 
 SETTLE_S = 30
 """Seconds after the join. WireGuard begins a handshake with each member, and gossip sends news."""

@@ -14,8 +14,8 @@ from functools import cache
 from types import FunctionType
 from typing import Any
 
-from tests.mutants.mutation import Mutant
-from tests.mutants.rules import Rules
+from tests.tools.mutants.mutation import Mutant
+from tests.tools.mutants.rules import Rules
 
 
 def apply_mutant(mutant: Mutant) -> None:

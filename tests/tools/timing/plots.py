@@ -15,7 +15,7 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from tests.sim.timing import FASTER, measure_by_size
+from tests.tools.timing.measurements import FASTER, measure_by_size
 
 INK: Final = "#808080"
 COLOURS: Final = {"mesh": "#2a9d5c", "lan": "#d9822b"}

@@ -30,7 +30,7 @@ from tests.e2e.split import (
     without,
 )
 from tests.lab import Daemon, Node, bound, until, wesher_command
-from tests.soak.log_check import complaints
+from tests.tools.soak.log_check import complaints
 
 LAUNCHED, SPLIT = "launched", "split"
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from statistics import median
 
 from privhelper.protocol import Peer
-from tests.bench.table import Result
 from tests.e2e.mesh import overlay_addresses, start
 from tests.e2e.processes import all_of, proc_status
 from tests.e2e.split import start_wireguard
@@ -22,6 +21,7 @@ from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import members
 from tests.lab import Lab, Node, command_line, until
+from tests.tools.bench.table import Result
 
 PEERS = 1000
 OTHER = "wgbench"

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from privhelper.addressing import MAX_ATTEMPT, derive
 from tests.e2e.mesh import INTERFACE
-from tests.soak.machine import Machine
+from tests.tools.soak.machine import Machine
 
 BANNER = f"# ! managed automatically by wesher interface {INTERFACE}"
 READ_SCRIPT = (

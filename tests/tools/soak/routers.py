@@ -1,4 +1,4 @@
-"""`python -m tests.soak.routers [--minutes 60] [--every 180] [--seed N]`, as root: routers get new addresses again and
+"""`python -m tests.tools.soak.routers [--minutes 60] [--every 180] [--seed N]`, as root: routers get new addresses again and
 again.
 
 Two members are public. Three others are hidden: two of them in one home, and one in an office with a symmetric NAT. No
@@ -34,7 +34,7 @@ LOSS: Final = re.compile(r"member '\S+' (failed|left|returned|forgotten)")
 
 def main() -> int:
     """Return the exit status."""
-    parser = argparse.ArgumentParser(prog="python -m tests.soak.routers")
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.soak.routers")
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--every", type=float, default=180.0, help="seconds between two moves, on average")
     parser.add_argument("--seed", type=int, default=SystemRandom().randrange(10**6))

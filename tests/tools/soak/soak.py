@@ -26,10 +26,10 @@ from typing import Final
 
 from privhelper.addressing import Network
 from tests.lab import Lab, Node, bound, until, wesher_command
-from tests.soak import growth, log_check, mesh_check, recovery_limit
-from tests.soak.events import EVENTS, draw
-from tests.soak.growth import Growth
-from tests.soak.machine import LAUNCHED, SPLIT, Machine
+from tests.tools.soak import growth, log_check, mesh_check, recovery_limit
+from tests.tools.soak.events import EVENTS, draw
+from tests.tools.soak.growth import Growth
+from tests.tools.soak.machine import LAUNCHED, SPLIT, Machine
 
 NET: Final[Network] = ip_network("10.20.30.0/24")
 """A small net, in which names often lead to the same address."""

@@ -1,4 +1,4 @@
-"""python -m tests.mutants [SET]: change each rule of a set in many small ways, and show which test notices each change.
+"""python -m tests.tools.mutants [SET]: change each rule of a set in many small ways, and show which test notices each change.
 
 Exit status 0: a test notices each mutant, except those that change no behaviour. 1: a mutant survives. 2: the tests
 fail without any mutant."""
@@ -12,8 +12,8 @@ from collections import Counter
 from fnmatch import fnmatchcase
 from random import Random
 
-from tests.mutants.rules import SETS
-from tests.mutants.trial import TestsFail, Verdict, all_mutants, source_file, try_all
+from tests.tools.mutants.rules import SETS
+from tests.tools.mutants.trial import TestsFail, Verdict, all_mutants, source_file, try_all
 
 
 def main() -> int:
@@ -43,7 +43,7 @@ def main() -> int:
     try:
         try_all(rules, chosen, options.jobs, report)
     except TestsFail as failure:
-        print(f"tests.mutants: error: {failure}", file=sys.stderr)
+        print(f"tests.tools.mutants: error: {failure}", file=sys.stderr)
         return 2
     for pattern in unused if options.sample is None and not options.only else ():
         print(f"no mutant needs the excuse {pattern!r}")
@@ -52,7 +52,7 @@ def main() -> int:
 
 
 def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.mutants", description=__doc__)
     parser.add_argument("set", nargs="?", choices=SETS, default="gossip", metavar="SET", help=", ".join(SETS))
     parser.add_argument("--only", default="", metavar="TEXT", help="mutants whose name contains this")
     parser.add_argument("--sample", type=int, metavar="N", help="test only a random sample of N mutants")

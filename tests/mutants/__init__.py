@@ -1,2 +1,0 @@
-"""Mutation tests: change each rule in small ways, and look for a test that notices. See `python -m tests.mutants
---help`."""

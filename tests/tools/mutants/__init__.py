@@ -1,0 +1,2 @@
+"""Mutation tests: change each rule in small ways, and look for a test that notices. See `python -m tests.tools.mutants
+--help`."""

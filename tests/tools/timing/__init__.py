@@ -1,0 +1,1 @@
+"""Measure the gossip's timing profiles in virtual time, for docs/internals/timing.md."""
