@@ -16,7 +16,7 @@ from tests.lab import Cloud, Kind, Lab, Node, Router, bound, close_firewall, mak
 from tests.lab.clouds import TunnelPackets
 from tests.lab.namespaces import inside
 
-pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
+pytestmark = [pytest.mark.root, pytest.mark.nightly, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 GOSSIP, WIREGUARD = 7946, 51820
 

@@ -3,8 +3,7 @@
 All marked tests run in one guest as one job, when the first of them is due, because its start takes longer than most
 tests. The guest runs the same pytest on the same checkout. It writes each report as JSON into the output of the job.
 
-A test with the fixture `guest` runs on the host, and controls the guest itself. If the host cannot run a guest, both
-kinds are skipped, and the end of the output says so. In the CI, they fail. Each directory with such tests calls
+If the host cannot run a guest, these tests are skipped, or fail in the CI. Each directory with such tests calls
 `register` in its conftest.py.
 """
 
@@ -14,7 +13,7 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from typing import Any
 
 import pytest
@@ -40,21 +39,13 @@ REPORTS = pytest.StashKey[Reports]()
 
 
 def register(config: pytest.Config) -> None:
-    """Register the hooks and the fixture of this file, once."""
+    """Register the hooks of this file, once."""
     if not config.pluginmanager.has_plugin(__name__):
         config.pluginmanager.register(sys.modules[__name__], __name__)
 
 
-@pytest.fixture
-def guest() -> Iterator[Guest]:
-    """Return a guest for the jobs of one test."""
-    with Guest() as made:
-        yield made
-
-
 def _is_for_guest(item: pytest.Item) -> bool:
-    fixtures = getattr(item, "fixturenames", ())
-    return GUEST_VARIABLE not in os.environ and item.get_closest_marker("vm") is not None and "guest" not in fixtures
+    return GUEST_VARIABLE not in os.environ and item.get_closest_marker("vm") is not None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

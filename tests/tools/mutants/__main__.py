@@ -1,4 +1,4 @@
-"""python -m tests.tools.mutants [SET]: change each rule of a set in many small ways, and show which test notices each change.
+"""python -m tests.tools.mutants [SET]: change each rule of a set in small ways, and show which test notices.
 
 Exit status 0: a test notices each mutant, except those that change no behaviour. 1: a mutant survives. 2: the tests
 fail without any mutant."""

@@ -2,7 +2,7 @@
 
 `gossip` has all modules of swim, and the relay for hidden members. They decide which message replaces which, handle
 refutation, suspicion and retransmits, and choose the members for probes, gossip and push/pulls. The numbers in the
-profiles are no rules, because test_profiles.py tests them in minutes of virtual time.
+profiles are no rules, because tests/sim/test_profiles.py tests them in minutes of virtual time.
 
 `keys` decides which cluster keys are held, used and dropped, and which members have them. It also has the statements of
 owners, which say whose WireGuard keys count.
@@ -45,7 +45,6 @@ class Rules:
     enums: tuple[EnumMeta, ...]
     """The enumerations in which rules are written."""
     tests: tuple[str, ...]
-    left_out: tuple[str, ...] = ()
     tables: bool = False
     excuses: Mapping[str, str] = field(default_factory=dict)
     """Mutants that change no behaviour, so that no test can notice them, and the reason.
@@ -82,7 +81,6 @@ SETS: Final = {
         },
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),
         tests=("tests/unit/swim", "tests/unit/agent/test_relay.py"),
-        left_out=("tests/unit/swim/test_profiles.py",),
         excuses={
             "Members.sample: * > tries -> * >= tries": "at the threshold, both ways are right",
             "Members.sample: 0 -> *": "a random try is right in a small mesh, too",

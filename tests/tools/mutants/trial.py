@@ -98,9 +98,8 @@ def try_all(rules: Rules, chosen: list[Mutant], jobs: int, report: Callable[[Ver
     """Test all mutants in `chosen`, and report the verdict on each. Raise TestsFail."""
     session = _Session(rules, chosen, jobs, report)
     arguments = ["--capture=no", "-qq", "--no-header", "--no-summary", "-p", "no:cacheprovider"]
-    ignored = [f"--ignore={ROOT / path}" for path in rules.left_out]
     given = [str(ROOT / path) for path in rules.tests]
-    pytest.main([f"--rootdir={ROOT}", *arguments, *ignored, *given], plugins=[session])
+    pytest.main([f"--rootdir={ROOT}", *arguments, *given], plugins=[session])
     if session.failure is not None:
         raise TestsFail(session.failure)
 

@@ -1,4 +1,4 @@
-"""`python -m tests.tools.soak [--nodes 20] [--minutes 30] [--seed N]`, as root: real daemons and a random event every 2 s.
+"""`python -m tests.tools.soak [--nodes 20] [--minutes 30] [--seed N]`, as root: a random event hits a mesh every 2 s.
 
 The events of events.py hit a mesh in the lab: restarts, kills, cuts, key rotations, equal addresses and moves. Half of
 the machines use each layout. When the time is over, the machines are left alone. Then four things must be true:

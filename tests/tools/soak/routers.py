@@ -1,5 +1,5 @@
-"""`python -m tests.tools.soak.routers [--minutes 60] [--every 180] [--seed N]`, as root: routers get new addresses again and
-again.
+"""`python -m tests.tools.soak.routers [--minutes 60] [--every 180] [--seed N]`, as root: routers get new addresses
+again and again.
 
 Two members are public. Three others are hidden: two of them in one home, and one in an office with a symmetric NAT. No
 machine ever stops. So no member may log that another one has failed, has left or has returned.

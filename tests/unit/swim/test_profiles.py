@@ -1,16 +1,15 @@
-"""The timing profiles: `lan` and `wan` have memberlist's values, and `mesh` reaches its aims on bad lines."""
+"""The timing profiles: `lan` and `wan` have memberlist's values, and those of `mesh` fit a bad line."""
 
 from __future__ import annotations
 
 import json
 import re
 from dataclasses import asdict
-from statistics import fmean, median
 
 import pytest
 
-from tests.tools.timing.measurements import FILE, MAIN, load
-from tests.tools.timing.runs import LATE, ROUND_TRIP, death, quiet, starved
+from tests.tools.timing.measurements import FILE, MAIN
+from tests.tools.timing.runs import LATE, ROUND_TRIP
 from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
 
 MEMBERLIST_VALUES = {
@@ -72,49 +71,6 @@ def test_a_slow_member_can_refute_a_suspicion_in_the_mesh_profile(size):
     assert shortest > LATE[1] + ROUND_TRIP + 2 * mesh.gossip_interval
 
 
-@pytest.mark.parametrize(("size", "seed"), [(3, 0), (10, 1), (10, 2), (30, 3), (100, 4)])
-def test_most_deaths_on_a_bad_line_are_known_to_all_members_in_ten_seconds(size, seed):
-    """With up to 30 members, all deaths are known in time. With 100 members, four of five deaths are known in time."""
-    found = death(seed, SwimConfig.mesh(), size)
-    print(found)
-    assert found.all <= 10
-    assert found.false_deaths == 0
-
-
-@pytest.mark.parametrize(("size", "seconds"), [(3, 600), (10, 120), (30, 40)])
-def test_no_live_member_is_declared_dead_on_a_bad_line(size, seconds):
-    """Stream pings do not get through here. So some probes fail, and members must refute suspicions."""
-    assert quiet(7, SwimConfig.mesh(), size, seconds, streams=False).false_deaths == 0
-
-
-@pytest.mark.parametrize("how", ["halting", "late"])
-def test_slow_members_are_not_declared_dead(how):
-    """Compared with memberlist's LAN profile, fewer live members are suspected, and real deaths are known sooner."""
-    mesh, lan = (
-        [starved(seed, SwimConfig.profile(name), how, size=10, seconds=40) for seed in range(8)]
-        for name in ("mesh", "lan")
-    )
-    assert {(run.false_deaths, run.starved_deaths, run.mended) for run in mesh} == {(0, 0, True)}
-    assert sum(run.false_suspicions for run in mesh) < sum(run.false_suspicions for run in lan)
-    assert fmean(run.all for run in mesh) < fmean(run.all for run in lan)
-
-
 def test_the_measurements_were_made_with_the_present_profiles():
     """After a change of a profile, measure again with `python -m tests.tools.timing run`, `table` and `plot`."""
     assert json.loads(FILE.read_text())["profiles"] == {name: asdict(SwimConfig.profile(name)) for name in MAIN}
-
-
-def test_the_measurements_show_the_documented_times():
-    """With 100 members, four of five deaths are known to all members within 10 s.
-
-    With up to 30 members, all deaths are known within 10 s. No member dies because of a bad line alone.
-    """
-    rows = [row for row in load() if row["profile"] == "mesh"]
-    deaths = [row for row in rows if row["measure"] == "death"]
-    calm = [row for row in rows if row["measure"] == "quiet"]
-    of_100 = [row["all"] for row in deaths if row["size"] == 100]
-    assert median(of_100) == pytest.approx(9.3, abs=0.05)
-    assert fmean(seconds > 10 for seconds in of_100) == pytest.approx(0.2)
-    assert max(of_100) == pytest.approx(12.0, abs=0.05)
-    assert max(row["all"] for row in deaths if row["size"] <= 30) <= 10
-    assert {row["false_deaths"] for row in deaths + calm} == {0}
