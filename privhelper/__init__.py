@@ -1,20 +1,25 @@
-"""The helper: the privileged process, which changes tunnels, routes and the hosts file for the agent.
+"""The helper: the privileged process that changes tunnels, routes and the hosts file on the agent's behalf.
 
-It accepts nine kinds of requests, and checks each by rules that were fixed before the agent started. These are the
-modules, in the order from a request's bytes to the kernel:
+It accepts nine kinds of request, and checks each against rules that were fixed before the agent started. A request
+passes through these modules on its way from the socket to the kernel:
 
-    protocol                                requests and replies as bytes
-    monitor                                 which request may come when
+    server                                  the main loop, which receives the bytes
+    protocol                                decodes requests and encodes replies
+    monitor                                 which request may come when, and what it does
     policy, addressing                      which of the wanted peers are accepted
     signatures                              the owner's signatures, and sealed boxes
-    tunnels                                 makes this host match the wanted peers
-    wireguard_kernel, wireguard_userspace   peers
-    link, host_networks, netlink            address and routes, and the networks of this host
-    blocked_record                          the blocked addresses, on disk for the next boot
-    hosts                                   names
-    lifetime                                when the helper ends, and whether closed addresses open then
-    server, service_manager, log            the main loop
-    __main__, configuration, sandbox        the start
+    tunnels                                 makes this host match the accepted peers, through:
+      wireguard_kernel, wireguard_userspace   peers
+      link, routes, netlink                   the address and the routes
+      hosts                                   names
 
-`wesher/launcher` prepares this process, and then becomes it by exec. Nothing here imports `wesher`.
+The others support them:
+
+    __main__, configuration, sandbox        startup
+    lifetime                                when the helper exits, and whether it unblocks addresses then
+    host_networks                           the host's own networks, which peers must stay out of
+    blocked_record                          the blocked addresses, saved for the next boot
+    service_manager, log                    reporting
+
+`wesher/launcher` prepares this process and then becomes it by exec. Nothing here imports `wesher`.
 """

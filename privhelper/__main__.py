@@ -1,5 +1,5 @@
-"""The helper's process, `python -m privhelper`: take over from the launcher, enter the sandbox, serve agents, take
-everything down. Any error is logged, and the exit status is then 1.
+"""The helper's process, `python -m privhelper`: take over from the launcher, enter the sandbox, serve agents, and take
+everything down. Any error is logged, and makes the exit status 1.
 """
 
 import logging
@@ -7,6 +7,7 @@ import os
 import socket
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Final, NoReturn
 
 from privhelper import log as logs
@@ -17,90 +18,134 @@ from privhelper.hosts import HostsFile
 from privhelper.link import Link
 from privhelper.netlink import Netlink
 from privhelper.protocol import Violation
-from privhelper.sandbox import NET_ADMIN, NoSandbox, give_up
+from privhelper.sandbox import NET_ADMIN, NoSandbox, drop_privileges
 from privhelper.server import Server, catch_signals
 from privhelper.service_manager import ServiceManager
-from privhelper.tunnels import Lost, Tunnels
+from privhelper.tunnels import Tunnels, TunnelsLost
 from privhelper.wireguard_kernel import KernelDevice
 from privhelper.wireguard_userspace import UserspaceDevice
 
-CHILDREN_WITHIN: Final = 1.0
-"""Seconds. The helper waits so long for agent and wireguard-go to end, and then as long again for the log process."""
+CHILDREN_TIMEOUT_S: Final = 1.0
+"""How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
 
 log = logging.getLogger("helper")
 
 
 def main() -> NoReturn:
     with os.fdopen(CONFIGURATION_FD, "rb") as file:
-        start = Configuration.from_json(file.read())
-    logs.configure(start.log_level, start.log_format, among_others=start.children > 0)
+        config = Configuration.from_json(file.read())
+    logs.configure(config.log_level, config.log_format, among_others=config.children > 0)
     status = 1
     try:
-        server = _build(start)
-        give_up([NET_ADMIN])
-        for remark in filter(None, (start.remark, start.sandbox.restrict_files(), start.sandbox.restrict_calls())):
-            log.warning("%s", remark)
+        server = _build_server(config)
+        _enter_sandbox(config)
         status = _serve(server)
     except NoSandbox as error:
         log.error("%s", error)
     except Exception:
         log.exception("stopping")
-    if start.children:
-        _await(start.children)
-        os.close(2)  # the log process ends with its last writer
-        _await(1)  # when the main process ends, a service manager kills the others at once
-    os._exit(status)  # not sys.exit: exit handlers could delay the end or change the status
+    if config.children:
+        _wait_for_children(config.children)
+        os.close(2)  # the log process exits when its last writer is gone
+        _wait_for_children(1)  # a service manager kills what is left as soon as the main process exits
+    os._exit(status)  # not sys.exit: exit handlers could delay the exit or change the status
 
 
-def _build(start: Configuration) -> Server:
-    """Make the server and all its parts from open descriptors. Nothing is sent and nothing is read."""
-    pinned, key = start.pinned, start.public_key
+def _build_server(config: Configuration) -> Server:
+    """Build the server and all its parts from the inherited file descriptors, without sending or receiving anything."""
+    pinned = config.pinned
+    fds = config.descriptors
     if pinned.owners:
-        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no import
-    hosts, store = start.descriptors.pop("hosts", None), start.descriptors.pop("revoked", -1)
-    record = BlockedRecord(start.descriptors.pop("blocked")) if "blocked" in start.descriptors else None
-    sockets = {name: socket.socket(fileno=number) for name, number in start.descriptors.items()}
-    routing = Netlink(sockets["routing"])
-    changes = Changes(sockets["changes"], routing, pinned.overlay_net, start.link)
-    link = Link(routing, pinned, start.link, changes, start.resolvers, keep=start.keeps_link)
-    process = None if start.family else UserspaceDevice(sockets["wireguard"], pinned)
-    device = process or KernelDevice(Netlink(sockets["wireguard"]), start.family, start.link, pinned, key)
-    file = None if hosts is None else HostsFile(hosts, pinned, alone=start.is_alone, host_name=start.host_name)
-    tunnels = Tunnels(pinned, key, device, link, file, time.monotonic, start.revoked, lambda new: os.write(store, new))
-    manager, agent, listener = ServiceManager(os.environ), sockets.get("agent"), sockets.get("listener")
-    rules = start.agent_uid, start.linger, start.has_next
-    return Server(tunnels, manager, catch_signals(), changes, process, agent, listener, *rules, record=record)
+        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports later
+
+    routing = Netlink(socket.socket(fileno=fds["routing"]))
+    changes = Changes(socket.socket(fileno=fds["changes"]), routing, pinned.overlay_net, config.link)
+    link = Link(routing, pinned, config.link, changes, config.resolvers, keep=config.keeps_link)
+    device = _build_device(config)
+    hosts = None
+    if "hosts" in fds:
+        hosts = HostsFile(fds["hosts"], pinned, alone=config.is_alone, host_name=config.host_name)
+    tunnels = Tunnels(
+        pinned=pinned,
+        public_key=config.public_key,
+        device=device,
+        link=link,
+        hosts=hosts,
+        clock=time.monotonic,
+        append_revoked=partial(os.write, fds.get("revoked", -1)),  # without an owner, there is no file and no REVOKE
+        revoked=config.revoked,
+    )
+    return Server(
+        tunnels=tunnels,
+        manager=ServiceManager(os.environ),
+        signals=catch_signals(),
+        changes=changes,
+        wireguard=device if isinstance(device, UserspaceDevice) else None,
+        agent=socket.socket(fileno=fds["agent"]) if "agent" in fds else None,
+        listener=socket.socket(fileno=fds["listener"]) if "listener" in fds else None,
+        agent_uid=config.agent_uid,
+        linger=config.linger,
+        has_successor=config.has_successor,
+        record=BlockedRecord(fds["blocked"]) if "blocked" in fds else None,
+    )
+
+
+def _build_device(config: Configuration) -> KernelDevice | UserspaceDevice:
+    connection = socket.socket(fileno=config.descriptors["wireguard"])
+    if config.family == 0:
+        return UserspaceDevice(connection, config.pinned)
+    return KernelDevice(Netlink(connection), config.family, config.link, config.pinned, config.public_key)
+
+
+def _enter_sandbox(config: Configuration) -> None:
+    """Keep only CAP_NET_ADMIN, restrict files and system calls, and warn about missing layers. Raises NoSandbox."""
+    drop_privileges([NET_ADMIN])
+    files_warning = config.sandbox.restrict_files()
+    calls_warning = config.sandbox.restrict_calls()
+    for warning in (config.remark, files_warning, calls_warning):
+        if warning:
+            log.warning("%s", warning)
 
 
 def _serve(server: Server) -> int:
-    """Serve agents. Then take everything down, or leave it for the next helper. Return the exit status."""
-    tunnels, status, hands_over = server.tunnels, 1, False
+    """Serve agents, then take everything down or leave it for the next helper. Return the exit status."""
+    status = 1
+    hands_over = False
     try:
         server.run()
-        reason, status, hands_over = server.lifetime.reason, server.lifetime.status, server.lifetime.hands_over
-    except (Violation, Lost) as fault:
-        is_lost = isinstance(fault, Lost)
-        reason = f"stopping: {fault}" if is_lost else f"stopping after a protocol violation: {fault}"
-    finally:  # the reason is logged only after everything is down
+    except Violation as violation:
+        reason = f"stopping after a protocol violation: {violation}"
+    except TunnelsLost as error:
+        reason = f"stopping: {error}"
+    else:
+        reason = server.lifetime.reason
+        status = server.lifetime.status
+        hands_over = server.lifetime.hands_over
+    finally:  # whatever has happened, and before anything is logged
         if not hands_over:
-            tunnels.take_down(opens=server.lifetime.opens)
-    failed = [f"cannot remove everything: {error.strerror}" for error in tunnels.failures]
-    for line in filter(None, (reason, *failed)):
-        log.log(logging.ERROR if status or failed else logging.WARNING, "%s", line)
+            server.tunnels.take_down(unblock=server.lifetime.unblocks)
+
+    if server.tunnels.failures:
+        status = 1
+    if reason:
+        log.log(logging.ERROR if status else logging.WARNING, "%s", reason)
+    for failure in server.tunnels.failures:
+        log.error("cannot remove everything: %s", failure.strerror)
     if server.agent is not None:
-        server.agent.close()  # by this the agent learns that it must end, and it still has time for it
-    return 1 if failed else status
+        server.agent.close()  # tells the agent to exit, while it still has time to
+    return status
 
 
-def _await(children: int) -> None:
-    """Wait up to CHILDREN_WITHIN seconds until this number of child processes has ended. They end by themselves."""
-    deadline = time.monotonic() + CHILDREN_WITHIN
+def _wait_for_children(count: int) -> None:
+    """Wait up to CHILDREN_TIMEOUT_S for `count` child processes to exit, which they do by themselves."""
+    deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     with suppress(ChildProcessError):  # none is left
-        while children and time.monotonic() < deadline:
-            ended, status = os.waitpid(-1, os.WNOHANG)
-            children -= ended > 0
-            if ended and os.WIFSIGNALED(status):
-                log.warning("process %d was ended by signal %d", ended, os.WTERMSIG(status))
+        while count and time.monotonic() < deadline:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if pid:
+                count -= 1
+                if os.WIFSIGNALED(status):
+                    log.warning("process %d was killed by signal %d", pid, os.WTERMSIG(status))
             time.sleep(0.01)
 
 

@@ -1,4 +1,4 @@
-"""The file that lists the blocked addresses (link.py), so that they can be blocked again after a reboot.
+"""The file that lists the blocked addresses (routes.py), so that they can be blocked again after a reboot.
 
 The sandbox doesn't allow replacing a file, so the record is updated in place. Each address has a line of its own,
 padded to a size that divides a disk sector. A power cut may lose the latest change, but can't damage another line.
@@ -22,16 +22,19 @@ class BlockedRecord:
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self._offsets: dict[Address, int] = {}
-        self._free: list[int] = []
-        self._seen: set[Address] = set()
+        self._free: list[int] = []  # the offsets of empty or damaged lines
+        self._seen: set[Address] = set()  # the addresses that callers have reported as blocked
         self._is_dirty = False
         content = os.pread(fd, MAX_BYTES, 0)
         self._end = len(content) - len(content) % LINE_BYTES
         for offset in range(0, self._end, LINE_BYTES):
+            line = content[offset : offset + LINE_BYTES]
             try:
-                self._offsets[ip_address(content[offset : offset + LINE_BYTES].decode("ascii").strip())] = offset
+                address = ip_address(line.decode("ascii").strip())
             except ValueError:
                 self._free.append(offset)
+            else:
+                self._offsets[address] = offset
 
     @property
     def addresses(self) -> Collection[Address]:
@@ -43,18 +46,24 @@ class BlockedRecord:
         current = set(blocked)
         self._seen |= current
         for address in (self._seen - current) & self._offsets.keys():
-            self._write("", self._offsets[address])
-            self._free.append(self._offsets.pop(address))
+            self._erase(address)
         self._seen = current
         for address in current.difference(self._offsets):
-            if not self._free:
-                self._free.append(self._end)
-                self._end += LINE_BYTES
-            self._write(str(address), self._free[-1])
-            self._offsets[address] = self._free.pop()
+            self._add(address)
         if self._is_dirty:
             os.fdatasync(self._fd)
             self._is_dirty = False
+
+    def _add(self, address: Address) -> None:
+        if not self._free:
+            self._free.append(self._end)
+            self._end += LINE_BYTES
+        self._write(str(address), self._free[-1])  # the line stays free if this fails
+        self._offsets[address] = self._free.pop()
+
+    def _erase(self, address: Address) -> None:
+        self._write("", self._offsets[address])
+        self._free.append(self._offsets.pop(address))
 
     def _write(self, text: str, offset: int) -> None:
         self._is_dirty = True

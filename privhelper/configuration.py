@@ -1,4 +1,4 @@
-"""The helper's configuration. The launcher passes it as JSON, in a file in memory."""
+"""The helper's configuration, which the launcher passes as JSON in an in-memory file."""
 
 import json
 from dataclasses import dataclass
@@ -6,38 +6,43 @@ from ipaddress import ip_address, ip_network
 from typing import Final, Self
 
 from privhelper.addressing import Address
-from privhelper.policy import AcceptedNetwork, Pinned
+from privhelper.policy import AcceptedSubnet, Pinned
 from privhelper.sandbox import Sandbox
 
-CONFIGURATION_FD: Final = 3  # the JSON text; 0 and 1 are /dev/null, 2 is the log
+CONFIGURATION_FD: Final = 3  # the JSON text; 0 and 1 are /dev/null, and 2 is the log
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The launcher has found out everything in it before the helper reads from the agent."""
+    """Everything that the helper knows at startup. The launcher settles it before the helper reads from any agent."""
 
     pinned: Pinned
     link: int  # the ifindex of the WireGuard link, which is up and has its key
-    keeps_link: bool  # the administrator made the link, so it stays at the end
+    keeps_link: bool  # the administrator created the link, so it isn't deleted at exit
     public_key: bytes
-    family: int  # WireGuard's number in generic netlink; 0 if wireguard-go is used
+    family: int  # WireGuard's generic netlink family, or 0 with wireguard-go
     resolvers: tuple[Address, ...]
     host_name: str
     is_alone: bool  # no other instance of wesher has a link on this host
     descriptors: dict[str, int]
-    """`routing` and `changes`: netlink, for requests and for notifications. `wireguard`: generic netlink, or the
-    connection to wireguard-go. `agent`: the connection to the agent that the launcher started; without it `listener`,
-    to which agents connect. `hosts`: the hosts file, if it is managed. `revoked`: with an owner, the file of revoked
-    keys. `blocked`: the record of blocked addresses, if it could be opened."""
-    revoked: frozenset[bytes]  # the public keys in that file
+    """The inherited file descriptors by name:
+
+    routing, changes   rtnetlink sockets, for requests and for notifications
+    wireguard          a generic netlink socket, or the connection to wireguard-go
+    agent or listener  the connection to the agent that the launcher started, or the socket that agents connect to
+    hosts              the hosts file, if it is managed
+    revoked            the file of revoked keys, in a mesh with an owner
+    blocked            the record of blocked addresses, if it could be opened
+    """
+    revoked: frozenset[bytes]  # the public keys in the file of revoked keys
     agent_uid: int
-    linger: float  # seconds for which all tunnels stay active without an agent
-    has_next: bool  # the service manager starts the next helper when this one ends
-    children: int  # the number of child processes, without the log process
+    linger: float  # seconds for which the tunnels stay up without an agent
+    has_successor: bool  # the service manager starts another helper after this one
+    children: int  # the number of child processes, not counting the log process
     log_level: str
     log_format: str
     sandbox: Sandbox
-    remark: str | None  # what the sandbox lacks, for the log
+    remark: str | None  # a warning about layers that the sandbox lacks
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
@@ -45,9 +50,12 @@ class Configuration:
         pinned = values["pinned"]
         pinned["overlay_net"] = ip_network(pinned["overlay_net"])
         pinned["address"] = None if pinned["address"] is None else ip_address(pinned["address"])
-        pinned["owners"], pinned["unsigned"] = tuple(map(bytes.fromhex, pinned["owners"])), tuple(pinned["unsigned"])
-        accepted = [AcceptedNetwork(ip_network(network), names) for network, names in pinned["accept_routes"]]
-        pinned["accept_routes"], pinned["peers"] = tuple(accepted), tuple(pinned["peers"])
+        pinned["owners"] = tuple(map(bytes.fromhex, pinned["owners"]))
+        pinned["unsigned"] = tuple(pinned["unsigned"])
+        pinned["accept_routes"] = tuple(
+            AcceptedSubnet(ip_network(subnet), gateways) for subnet, gateways in pinned["accept_routes"]
+        )
+        pinned["peers"] = tuple(pinned["peers"])
         values["pinned"] = Pinned(**pinned)
         values["revoked"] = frozenset(map(bytes.fromhex, values["revoked"]))
         values["public_key"] = bytes.fromhex(values["public_key"])

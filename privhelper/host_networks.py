@@ -1,55 +1,57 @@
-"""Read the networks of this host that concern the overlay (rtnetlink(7)), and again only after a change that matters.
+"""Read this host's networks as far as they concern the overlay (rtnetlink(7)), and reread them after relevant changes.
 
-A router may have a million routes. So `relevant_route` decides by a route's bytes whether it matters.
+A router may have a million routes, so `relevant_route` decides from the raw bytes whether a route matters.
 """
 
 import socket
 import struct
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from functools import cache
-from ipaddress import IPv4Address, IPv6Address, ip_network
-from typing import Any, Final
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from ipaddress import ip_address, ip_network
+from typing import Final
 
-from privhelper.addressing import Address, Network, fnv1a_128
-from privhelper.netlink import LARGEST, Netlink, attributes, messages, number_in
-from privhelper.policy import Surroundings, believed_lans
+from privhelper import routes
+from privhelper.addressing import Address, Network
+from privhelper.netlink import FAMILY, MAX_DATAGRAM, Netlink, NetlinkMessage, attributes, messages, unpack_int
+from privhelper.policy import Surroundings, select_plausible_lans
 
-ALIAS: Final = "wesher"  # the alias of all our links (IFLA_IFALIAS), by which other instances recognise them
+ALIAS: Final = "wesher"  # the alias of all our links (IFLA_IFALIAS), by which instances recognise each other's
 
-GET_LINK, GET_ADDRESS, GET_ROUTE = 18, 22, 26
-NEW_ROUTE, DELETE_ROUTE = 24, 25
-GROUPS: Final = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 0x4_0000
-"""The notifications that `Changes` reads: RTMGRP_LINK, and the groups IFADDR, ROUTE and RULE of IPv4 and of IPv6."""
+# Message types, RTM_…
+GET_LINK: Final = 18
+GET_ADDRESS: Final = 22
 
-LINK: Final = struct.Struct("=BxHiII")  # family, type, index, flags, mask of flags to change
-ADDRESS: Final = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, index
-ROUTE: Final = struct.Struct("=8BI")  # family, prefix length, source's, TOS, table, protocol, scope, type, flags
+GROUPS: Final = (
+    0x1  # RTMGRP_LINK
+    | 0x10  # RTMGRP_IPV4_IFADDR
+    | 0x40  # RTMGRP_IPV4_ROUTE
+    | 0x80  # RTMGRP_IPV4_RULE
+    | 0x100  # RTMGRP_IPV6_IFADDR
+    | 0x400  # RTMGRP_IPV6_ROUTE
+    | 0x4_0000  # RTNLGRP_IPV6_RULE, as a bit
+)
+"""The notifications that `Changes` reads."""
 
-IFLA_NAME, IFLA_MTU, IFLA_LINKINFO, IFLA_ALIAS, IFLA_INFO_KIND = 3, 4, 18, 20, 1
-IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS = 1, 2, 8
-RTA_DST, RTA_OIF, RTA_GATEWAY, RTA_PRIORITY, RTA_METRICS, RTA_MULTIPATH, RTA_TABLE, RTA_VIA = 1, 4, 5, 6, 8, 9, 15, 18
-RTA_PREFSRC: Final = 7
-SSTHRESH: Final = 6  # RTAX_SSTHRESH, among a route's metrics
+LINK: Final = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, mask of flags to change
+IFLA_NAME: Final = 3
+IFLA_MTU: Final = 4
+IFLA_LINKINFO: Final = 18
+IFLA_ALIAS: Final = 20
+IFLA_INFO_KIND: Final = 1  # inside IFLA_LINKINFO
+IFF_UP: Final = 0x1
 
-MAIN, _LOCAL = 254, 255  # routing tables
-UNICAST, UNREACHABLE = 1, 7  # route types
-TO_ATTACHED: Final = 4240  # the metric of a direct route to an accepted network (link.py)
-OF_THIS_HOST: Final = (2, 3, 4)  # local, broadcast, anycast
-PROTOCOL_KERNEL, PROTOCOL_STATIC = 2, 4
-_PERMANENT: Final = 0x80  # IFA_F_PERMANENT
-_IFF_UP: Final = 0x1
-FAMILY: Final = {4: int(socket.AF_INET), 6: int(socket.AF_INET6)}  # the address family of an IP version
-_VERSIONS: Final = {family: version for version, family in FAMILY.items()}
-_NEXT_HOP: Final = struct.Struct("=HBBi")  # length, flags, hops, link
+ADDRESS: Final = struct.Struct("=BBBBI")  # struct ifaddrmsg: family, prefix length, flags, scope, index
+IFA_ADDRESS: Final = 1
+IFA_LOCAL: Final = 2
+IFA_FLAGS: Final = 8
+_IFA_F_PERMANENT: Final = 0x80
 
-_INSTANCES: Final = 0x7765_0000  # "we", then 16 bits of a hash of the interface's name
-_MOST_AT_ONCE: Final = 4096  # notifications that are read before other work has its turn
+_MAX_NOTIFICATIONS: Final = 4096  # read in one go, before other work has its turn
 
 
 @dataclass(frozen=True, slots=True)
 class HostLink:
-    """A link, as the kernel describes it."""
+    """A network link, as the kernel describes it."""
 
     index: int
     name: str
@@ -61,7 +63,7 @@ class HostLink:
 
 @dataclass(frozen=True, slots=True)
 class HostAddress:
-    """An address of the link `index`. `other_end` is the same address, except on a point-to-point link."""
+    """An address of the link `index`. `other_end` is the same as `local`, except on a point-to-point link."""
 
     index: int
     local: Address
@@ -69,189 +71,232 @@ class HostAddress:
     prefix: int
     is_permanent: bool  # an address with a lifetime came from the network, for example by DHCP
 
+    @property
+    def network(self) -> Network:
+        """The network that this address attaches the host to."""
+        return ip_network((self.other_end, self.prefix), strict=False)
+
 
 @dataclass(frozen=True, slots=True)
 class HostRoute:
-    """A route. The default route's destination has prefix length 0."""
+    """A route in the main or the local table."""
 
     destination: Network
     kind: int
     protocol: int
     links: frozenset[int]
     gateways: tuple[Address, ...]
-    closed_by: int  # not 0: it is a closing or direct route (link.py) of the instance with this number
+    instance: int  # for a blocking or direct route (routes.py), the instance that made it; otherwise 0
     metric: int = 0
 
     @property
-    def is_to_host(self) -> bool:
-        """Whether it leads to a single address."""
+    def is_host_route(self) -> bool:
+        """Whether the destination is a single address."""
         return self.destination.prefixlen == self.destination.max_prefixlen
 
 
 @dataclass(frozen=True, slots=True)
 class HostNetworks:
-    """This host's links, addresses and relevant routes at one moment."""
+    """A snapshot of this host's links, addresses and relevant routes."""
 
     links: tuple[HostLink, ...] = ()
     addresses: tuple[HostAddress, ...] = ()
     routes: tuple[HostRoute, ...] = ()
 
 
-@cache
-def instance_number(interface: str) -> int:
-    """Return the number that closing routes (link.py) have, if the instance with `interface` made them."""
-    return _INSTANCES | fnv1a_128(interface.encode("ascii")) & 0xFFFF
-
-
 def read_links(routing: Netlink) -> list[HostLink]:
-    return routing.read(GET_LINK, LINK.pack(0, 0, 0, 0, 0), link_in)
+    return routing.dump(GET_LINK, bytes(LINK.size), unpack_link)
 
 
 def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> HostNetworks:
     """Return this host's networks that may concern `overlay`, and all routes of `own_link`. Raises OSError."""
-    addresses = routing.read(GET_ADDRESS, ADDRESS.pack(0, 0, 0, 0, 0), _address_in)
-    request = ROUTE.pack(*bytes(8), 0)
-    routes = routing.read(GET_ROUTE, request, lambda body: relevant_route(body, overlay, own_link))
-    return HostNetworks(tuple(read_links(routing)), tuple(addresses), tuple(routes))
+    addresses = routing.dump(GET_ADDRESS, bytes(ADDRESS.size), _unpack_address)
+    relevant = routing.dump(routes.GET_ROUTE, routes.EVERYTHING, lambda body: relevant_route(body, overlay, own_link))
+    return HostNetworks(tuple(read_links(routing)), tuple(addresses), tuple(relevant))
 
 
-def link_in(body: bytes) -> HostLink:
+def unpack_link(body: bytes) -> HostLink:
     _, _, index, flags, _ = LINK.unpack_from(body)
     found = attributes(body, LINK.size)
     info = attributes(found.get(IFLA_LINKINFO, b""))
-    name, alias, kind = (
-        text.rstrip(b"\0").decode("utf-8", "replace")
-        for text in (found.get(IFLA_NAME, b""), found.get(IFLA_ALIAS, b""), info.get(IFLA_INFO_KIND, b""))
+    return HostLink(
+        index=index,
+        name=_unpack_string(found.get(IFLA_NAME, b"")),
+        kind=_unpack_string(info.get(IFLA_INFO_KIND, b"")),
+        alias=_unpack_string(found.get(IFLA_ALIAS, b"")),
+        mtu=unpack_int(found.get(IFLA_MTU, b"")),
+        is_up=bool(flags & IFF_UP),
     )
-    return HostLink(index, name, kind, alias, number_in(found.get(IFLA_MTU, b"")), bool(flags & _IFF_UP))
 
 
-def _address_in(body: bytes) -> HostAddress | None:
+def _unpack_string(value: bytes) -> str:
+    return value.rstrip(b"\0").decode("utf-8", "replace")
+
+
+def _unpack_address(body: bytes) -> HostAddress | None:
+    """Return None for an address that is neither IPv4 nor IPv6."""
     family, prefix, _, _, index = ADDRESS.unpack_from(body)
-    if family not in _VERSIONS:
+    if family not in FAMILY.values():
         return None
     found = attributes(body, ADDRESS.size)
     other_end = found.get(IFA_ADDRESS) or found[IFA_LOCAL]
-    is_permanent = bool(number_in(found[IFA_FLAGS]) & _PERMANENT)
-    return HostAddress(index, ip_in(found.get(IFA_LOCAL) or other_end), ip_in(other_end), prefix, is_permanent)
+    local = found.get(IFA_LOCAL) or other_end
+    is_permanent = bool(unpack_int(found[IFA_FLAGS]) & _IFA_F_PERMANENT)
+    return HostAddress(index, ip_address(local), ip_address(other_end), prefix, is_permanent)
 
 
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
     """Return the route in a message, or None if it concerns neither `overlay`, `own_link` nor this host's addresses."""
-    family, length, _, _, _, protocol, _, kind, _ = ROUTE.unpack_from(body)
-    found = attributes(body, ROUTE.size)
-    if family not in _VERSIONS or number_in(found[RTA_TABLE]) not in (MAIN, _LOCAL):  # MPLS has routes, too
+    family, length, _, _, _, protocol, _, kind, _ = routes.ROUTE.unpack_from(body)
+    if family not in FAMILY.values():  # MPLS has routes too
         return None
-    destination = found.get(RTA_DST, bytes(4 if _VERSIONS[family] == 4 else 16))
-    links, gateways = ways(found)
-    metric = number_in(found.get(RTA_PRIORITY, b""))
-    is_ours = own_link in links or metric == TO_ATTACHED
-    matters = _is_inside(destination, length, overlay) or kind in OF_THIS_HOST or is_ours
-    if not matters and not any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways):
+    found = attributes(body, routes.ROUTE.size)
+    if unpack_int(found[routes.RTA_TABLE]) not in (routes.MAIN_TABLE, routes.LOCAL_TABLE):
         return None
-    instance = number_in(attributes(found.get(RTA_METRICS, b"")).get(SSTHRESH, b""))
-    instance = instance if instance & ~0xFFFF == _INSTANCES else 0
-    network = ip_network((ip_in(destination), length))
-    return HostRoute(network, kind, protocol, frozenset(links), tuple(map(ip_in, gateways)), instance, metric)
+    destination = routes.packed_destination(family, found)
+    links, gateways = routes.next_hops(found)
+    metric = unpack_int(found.get(routes.RTA_PRIORITY, b""))
+    matters = (
+        own_link in links
+        or metric == routes.DIRECT_METRIC
+        or kind in routes.OF_THIS_HOST
+        or _is_inside(destination, length, overlay)
+        or any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways)
+    )
+    if not matters:
+        return None
+    return HostRoute(
+        destination=ip_network((ip_address(destination), length)),
+        kind=kind,
+        protocol=protocol,
+        links=frozenset(links),
+        gateways=tuple(map(ip_address, gateways)),
+        instance=routes.unpack_instance(found),
+        metric=metric,
+    )
 
 
 def _is_inside(address: bytes, length: int, overlay: Network) -> bool:
-    """Return whether the network with `address` and prefix `length` lies inside `overlay`."""
+    """Return whether the network with this packed address and prefix length lies inside `overlay`."""
     if length < overlay.prefixlen or 8 * len(address) != overlay.max_prefixlen:
         return False
-    beyond = overlay.max_prefixlen - overlay.prefixlen
-    return int.from_bytes(address, "big") >> beyond == int(overlay.network_address) >> beyond
-
-
-def ways(route: dict[int, bytes]) -> tuple[list[int], list[bytes]]:
-    """Return the links and the gateways of a route. The gateway of an IPv4 route may have an IPv6 address."""
-    links = [number_in(route[RTA_OIF])] if RTA_OIF in route else []
-    hops = [route]
-    data, at = route.get(RTA_MULTIPATH, b""), 0
-    while at + _NEXT_HOP.size <= len(data):
-        length, _, _, link = _NEXT_HOP.unpack_from(data, at)
-        links.append(link)
-        hops.append(attributes(data[at : at + length], _NEXT_HOP.size))
-        at += max(_NEXT_HOP.size, length + 3 & ~3)
-    gateways = [hop[RTA_GATEWAY] for hop in hops if RTA_GATEWAY in hop]
-    return links, gateways + [hop[RTA_VIA][2:] for hop in hops if RTA_VIA in hop and len(hop[RTA_VIA]) in (6, 18)]
-
-
-def ip_in(packed: bytes) -> Address:
-    """Return the address whose bytes are `packed`."""
-    return IPv4Address(packed) if len(packed) == 4 else IPv6Address(packed)
+    host_bits = overlay.max_prefixlen - overlay.prefixlen
+    return int.from_bytes(address, "big") >> host_bits == int(overlay.network_address) >> host_bits
 
 
 # --- what it means for the overlay -----------------------------------------------------------------------------------
 
 
+@dataclass(slots=True)
+class _InUse:
+    """What this host uses, sorted into the fields of `Surroundings`. A single address is a /32 or /128 here."""
+
+    networks: set[Network] = field(default_factory=set)
+    taken: set[Network] = field(default_factory=set)
+    needed: set[Network] = field(default_factory=set)
+    lans: set[Network] = field(default_factory=set)
+
+
 def surroundings(
-    host: HostNetworks, overlay: Network, resolvers: Iterable[Address] = (), link: int = 0, given: Iterable[Any] = ()
+    host: HostNetworks,
+    overlay: Network,
+    resolvers: Iterable[Address] = (),
+    own_link: int = 0,
+    ours: Iterable[Address] = (),
 ) -> Surroundings:
-    """Return the networks and addresses of `host` that concern `overlay`. This instance's own `link` does not count,
-    and neither do the addresses `given`, which are the link's own and those of its routes."""
-    found: dict[str, set[Network]] = {"networks": set(), "taken": set(), "needed": set(), "lans": set()}
-    for field, network in (*_in_use(host, overlay, link), *(("needed", ip_network(ip)) for ip in resolvers)):
-        if network.version == overlay.version and network.prefixlen >= overlay.prefixlen and network.overlaps(overlay):
-            found[field].add(network)
-    near = believed_lans(found["lans"], overlay)
-    own = {address.local for address in host.addresses}
-    own |= {r.destination.network_address for r in host.routes if r.is_to_host and r.kind in OF_THIS_HOST}
+    """Return the networks and addresses of `host` that concern `overlay`.
+
+    This instance's `own_link` doesn't count, and neither do the addresses in `ours`: the link's own, and its peers'.
+    """
+    in_use = _classify(host, overlay, own_link)
+    in_use.needed.update(ip_network(resolver) for resolver in resolvers)
+    lans = _select_within(in_use.lans, overlay)
+    plausible = select_plausible_lans(lans, overlay)
+
+    addresses = {address.local for address in host.addresses}
+    for route in host.routes:
+        if route.is_host_route and route.kind in routes.OF_THIS_HOST:
+            addresses.add(route.destination.network_address)
+
     return Surroundings(
-        networks=tuple(sorted(found["networks"], key=str)),
-        taken=frozenset(network.network_address for network in found["taken"] if network.num_addresses == 1),
-        needed=frozenset(network.network_address for network in found["needed"] if network.num_addresses == 1),
-        lans=tuple(sorted(near, key=str)),
-        doubtful=tuple(sorted(found["lans"].difference(near), key=str)),
-        addresses=frozenset(own.difference(given)),
+        networks=tuple(sorted(_select_within(in_use.networks, overlay), key=str)),
+        taken=_select_single_addresses(_select_within(in_use.taken, overlay)),
+        needed=_select_single_addresses(_select_within(in_use.needed, overlay)),
+        lans=tuple(sorted(plausible, key=str)),
+        doubtful=tuple(sorted(lans.difference(plausible), key=str)),
+        addresses=frozenset(addresses.difference(ours)),
     )
 
 
-def attachments(host: HostNetworks, networks: Iterable[Network]) -> dict[tuple[Network, int], Address]:
-    """Return which of `networks` are part of a wider subnet that this host is attached to. Each comes with the index of
-    the link, and maps to this host's address there. Tunnels of wesher do not count."""
-    links = {link.index for link in host.links if link.is_up and link.alias != ALIAS}
-    return {
-        (network, address.index): address.local
-        for network in networks
-        for address in host.addresses
-        if address.index in links and address.prefix < network.prefixlen
-        if network.overlaps(ip_network((address.other_end, address.prefix), strict=False))
-    }
-
-
-def _in_use(host: HostNetworks, overlay: Network, own_link: int) -> Iterator[tuple[str, Network]]:
-    """Yield each address, network and gateway that this host uses, with the name of its field in Surroundings.
+def _classify(host: HostNetworks, overlay: Network, own_link: int) -> _InUse:
+    """Sort the host's addresses, networks and gateways by who put them there.
 
     A route counts as configured if its protocol is "static", or if the kernel made it for a permanent address. The
-    protocol "boot", the default of `ip route add`, does not count, because DHCP clients write it, too.
+    protocol "boot", the default of `ip route add`, doesn't count, because DHCP clients use it too.
     """
-    others = {link.index for link in host.links if link.alias == ALIAS} - {own_link}
-    addresses = [address for address in host.addresses if address.index != own_link]
-    for address in addresses:
-        field = "taken" if address.index in others else "networks" if address.is_permanent else "needed"
-        yield from ((field, ip_network(end)) for end in (address.local, address.other_end))
-    permanent = [address for address in addresses if address.is_permanent]
-    connected = {(frozenset((a.index,)), ip_network((a.other_end, a.prefix), strict=False)) for a in permanent}
-    for route in host.routes:
-        if route.closed_by or route.links == {own_link} or not _is_respected(route, overlay):
+    in_use = _InUse()
+    other_instances = {link.index for link in host.links if link.alias == ALIAS} - {own_link}
+    connected = set()  # the links and destination of each route that the kernel makes for a permanent address
+
+    for address in host.addresses:
+        if address.index == own_link:
             continue
-        is_connected = route.protocol == PROTOCOL_KERNEL and (route.links, route.destination) in connected
-        is_configured = is_connected or route.protocol == PROTOCOL_STATIC or route.kind in OF_THIS_HOST
-        field = "taken" if route.links and route.links <= others else "networks" if is_configured else "needed"
-        yield from ((field, ip_network(gateway)) for gateway in route.gateways)
-        yield "lans" if field == "needed" else field, route.destination
+        ends = {ip_network(address.local), ip_network(address.other_end)}
+        if address.index in other_instances:
+            in_use.taken |= ends
+        elif address.is_permanent:
+            in_use.networks |= ends
+        else:
+            in_use.needed |= ends
+        if address.is_permanent:
+            connected.add((frozenset([address.index]), address.network))
+
+    for route in host.routes:
+        if route.instance or route.links == {own_link} or not _counts_as_network(route, overlay):
+            continue
+        gateways = {ip_network(gateway) for gateway in route.gateways}
+        is_connected = route.protocol == routes.PROTOCOL_KERNEL and (route.links, route.destination) in connected
+        if route.links and route.links <= other_instances:
+            in_use.taken |= {route.destination, *gateways}
+        elif is_connected or route.protocol == routes.PROTOCOL_STATIC or route.kind in routes.OF_THIS_HOST:
+            in_use.networks |= {route.destination, *gateways}
+        else:
+            in_use.lans.add(route.destination)
+            in_use.needed |= gateways
+    return in_use
 
 
-def _is_respected(route: HostRoute, overlay: Network) -> bool:
+def _counts_as_network(route: HostRoute, overlay: Network) -> bool:
     """Return whether the route's destination counts as a network of this host.
 
-    A blackhole or unreachable route as wide as the overlay does not count, because routers use such routes to keep
-    private traffic inside. A single address of this host is counted as an address, not as a route.
+    A blackhole or unreachable route as wide as the overlay doesn't, because routers use those to keep private traffic
+    from leaking. A single address of this host counts as an address, not as a network.
     """
-    if route.kind in OF_THIS_HOST:
-        return not route.is_to_host
-    return route.kind == UNICAST or route.destination.prefixlen > overlay.prefixlen
+    if route.kind in routes.OF_THIS_HOST:
+        return not route.is_host_route
+    return route.kind == routes.UNICAST or route.destination.prefixlen > overlay.prefixlen
+
+
+def _select_within(networks: Iterable[Network], overlay: Network) -> set[Network]:
+    return {net for net in networks if _is_inside(net.network_address.packed, net.prefixlen, overlay)}
+
+
+def _select_single_addresses(networks: Iterable[Network]) -> frozenset[Address]:
+    return frozenset(network.network_address for network in networks if network.num_addresses == 1)
+
+
+def find_attachments(host: HostNetworks, subnets: Iterable[Network]) -> dict[tuple[Network, int], Address]:
+    """Find the `subnets` that are part of a wider network to which this host is attached, other than through wesher.
+
+    The result maps each such subnet and the index of the link to this host's address there.
+    """
+    links = {link.index for link in host.links if link.is_up and link.alias != ALIAS}
+    attachments = {}
+    for subnet in subnets:
+        for address in host.addresses:
+            if address.index in links and address.prefix < subnet.prefixlen and subnet.overlaps(address.network):
+                attachments[subnet, address.index] = address.local
+    return attachments
 
 
 # --- changes ---------------------------------------------------------------------------------------------------------
@@ -259,44 +304,49 @@ def _is_respected(route: HostRoute, overlay: Network) -> bool:
 
 @dataclass(eq=False, slots=True)
 class Changes:
-    """Notice when other programs change this host's networks. `notifications` is a netlink socket that listens to
-    GROUPS. Own changes of routes do not count. Other notifications do not show which socket made the change, so they
-    always count. So does a lost one (ENOBUFS)."""
+    """Detects when other programs change this host's networks. `notifications` is a netlink socket bound to GROUPS.
+
+    Our own changes to routes don't count. Other notifications don't tell who made the change, so they always count, and
+    so does a lost one (ENOBUFS).
+    """
 
     notifications: socket.socket
     routing: Netlink
     overlay: Network
     own_link: int
     _count: int = 0
-    _seen: int = -1
     _networks: HostNetworks = HostNetworks()
+    _read_at: int | None = None  # the count when `_networks` was read
 
     def fileno(self) -> int:
-        """Return the socket's descriptor. It is readable when there is a notification."""
+        """Return a file descriptor that is readable while a notification is waiting."""
         return self.notifications.fileno()
 
     def networks(self, *, fresh: bool = False) -> HostNetworks:
-        """Return this host's networks: the same object until others change something. With `fresh`, read them in any
-        case."""
-        before, self._seen = self._seen, self.count()
-        if fresh or self._seen != before:
+        """Return this host's networks. Unless `fresh` is set, it is the same object until others change something."""
+        count = self.count()
+        if fresh or count != self._read_at:
+            self._read_at = count
             self._networks = read_networks(self.routing, self.overlay, self.own_link)
         return self._networks
 
     def count(self) -> int:
-        """Read the new notifications, and return how many changes by others have mattered so far."""
-        for _ in range(_MOST_AT_ONCE):
+        """Read the waiting notifications, and return how many relevant changes others have made so far."""
+        for _ in range(_MAX_NOTIFICATIONS):
             try:
-                data = self.notifications.recv(LARGEST, socket.MSG_DONTWAIT)
+                data = self.notifications.recv(MAX_DATAGRAM, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 break
             except OSError:
                 self._count += 1
             else:
-                self._count += any(self._matters(kind, port, body) for kind, _, _, port, body in messages(data))
+                if any(self._matters(message) for message in messages(data)):
+                    self._count += 1
         return self._count
 
-    def _matters(self, kind: int, port: int, body: bytes) -> bool:
-        if kind not in (NEW_ROUTE, DELETE_ROUTE):
+    def _matters(self, message: NetlinkMessage) -> bool:
+        if message.kind not in (routes.NEW_ROUTE, routes.DELETE_ROUTE):
             return True
-        return port != self.routing.port and relevant_route(body, self.overlay, self.own_link) is not None
+        if message.port == self.routing.port:
+            return False
+        return relevant_route(message.body, self.overlay, self.own_link) is not None

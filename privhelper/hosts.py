@@ -1,15 +1,16 @@
-"""Peers' names in the hosts file, through one descriptor that was opened before the agent started.
+"""The peers' names in the hosts file, written through one file descriptor that was opened before the agent started.
 
 A managed line ends with a banner that names the interface. The Go wesher writes the same lines:
 
     <overlay address> TAB <name> TAB # ! managed automatically by wesher interface <iface> LF
 
-The first byte of each line is its switch: `#` turns the line off. One byte cannot be written half way, and it needs no
-lock and no disk space. New lines are appended as comments, and then turned on. Lines that are off are cut out.
+The first byte of a line serves as its switch: overwriting it with `#` disables the line. A single byte can't be half
+written, and needs neither a lock nor disk space. New lines are appended as comments and then enabled, and disabled
+lines are cut out afterwards.
 
-The file is written in place. A rename does not work for a bind-mounted file. It would also need write access to the
-directory, and the helper's user could then replace any file there. The operator's lines are not written until wesher
-stops. Then those behind our lines move to their old place.
+The file is written in place, because a rename doesn't work on a bind mount. It would also need write access to the
+directory, which would let the helper's user replace any file there. The operator's lines are never written while wesher
+runs. When it stops, those that follow our lines move back to where they were.
 """
 
 import errno
@@ -32,144 +33,179 @@ _OLD_BANNER: Final = b"# ! MANAGED AUTOMATICALLY !"
 """The banner of Go wesher 0.2.x. It names no interface, so such a line may belong to any instance."""
 
 _MANAGED: Final = rb".*(?:%s[^\0- ]+|%s)[^\S\n]*$" % (BANNER, _OLD_BANNER)
+"""The pattern for a line of any instance: it ends with either banner, and possibly white space."""
 _OPERATORS_LINE: Final = re.compile(rb"(?m)^(?!%s)(?:.*\n|.+)" % _MANAGED)
-"""A line that no instance manages. Only LF ends a line, as for resolvers, and a single CR is white space."""
+"""A line that no instance manages. As for resolvers, only LF ends a line, and a lone CR is white space."""
 
 _GAP: Final = b"\n# wesher added the line end above, and removes it when it stops\n"
-"""This text follows the operator's last line if that has no line end. So a later process can also restore the file."""
+"""Follows the operator's last line if that has no line end, so that even a later process can restore the file."""
 
 MAX_FILE: Final = 8 * 1024 * 1024
-"""The most bytes of a hosts file. Resolvers read the whole file for every name, so real ones are much smaller."""
+"""Bytes. Resolvers read the whole file for every lookup, so real hosts files are much smaller."""
 
-LOCK_WITHIN: Final = 1.0
-"""Seconds to wait for the file's lock. Every local user can lock a readable file, but must not stop the helper."""
+LOCK_TIMEOUT_S: Final = 1.0
+"""Any local user can lock a readable file, and must not be able to stall the helper that way."""
 
-# struct flock of 64-bit Linux: type, whence, start, length, pid (0 for a lock of the open file description)
+# struct flock on 64-bit Linux: type, whence, start, length, pid (0 for an open file description lock)
 _FLOCK: Final = struct.Struct("@hhqqi4x")
 
 
-@lru_cache(maxsize=2)  # every set of peers is compared with the file's names, which rarely change
-def names_in(content: bytes) -> frozenset[str]:
-    """Return the names in the operator's lines, in lower case, without comments."""
+@lru_cache(maxsize=2)  # every set of peers is checked against these names, which rarely change
+def parse_names(content: bytes) -> frozenset[str]:
+    """Return the names in the operator's lines of a hosts file, in lower case."""
     names: set[str] = set()
     for line in _OPERATORS_LINE.findall(content):
-        fields = line.replace(b"\0", b" ").split(b"#", 1)[0].split()  # C programs stop at a NUL, others do not
+        entry, _, _ = line.partition(b"#")
+        fields = entry.replace(b"\0", b" ").split()  # C programs stop at a NUL and others don't, so count both sides
         names.update(field.decode("ascii", "replace").lower() for field in fields[1:])
     return frozenset(names)
 
 
 class HostsFile:
-    """The open hosts file `fd`. If another file has replaced it at its path, neither file is changed. `alone` is true
-    if this host has no other instance of wesher, so lines with the old banner are ours."""
+    """The open hosts file `fd`. Once another file has taken its path, neither is changed. Methods raise OSError.
+
+    `alone` means that this host runs no other instance of wesher, so lines with the old banner are ours. `host_name`
+    may differ from the node's name, and counts as taken even if none of the operator's lines has it.
+    """
 
     def __init__(self, fd: int, pinned: Pinned, *, alone: bool = True, host_name: str = "") -> None:
-        self._fd, self._path = fd, pinned.hosts_file
-        self._banner = BANNER + pinned.interface.encode("ascii") + b"\n"
-        banners = re.escape(self._banner[:-1]) + (b"|" + _OLD_BANNER if alone else b"")
-        ours = rb".*(?:%s)[^\S\n]*$\n?" % banners
-        self._on, self._off = re.compile(rb"(?m)^(?!#)" + ours), re.compile(rb"(?m)^(?=#)" + ours)
-        # This host's own name, which may differ from the node's. It is taken even if no line of the operator's has it.
-        self._own = frozenset({host_name.lower(), host_name.lower().partition(".")[0]} - {""})
+        self._fd = fd
+        self._path = pinned.hosts_file
+        banner = BANNER + pinned.interface.encode("ascii")
+        self._line_end = banner + b"\n"
+
+        our_banners = re.escape(banner)
+        if alone:
+            our_banners += b"|" + _OLD_BANNER
+        our_line = rb".*(?:%s)[^\S\n]*$\n?" % our_banners
+        self._enabled_line = re.compile(rb"(?m)^(?!#)" + our_line)
+        self._disabled_line = re.compile(rb"(?m)^(?=#)" + our_line)
+
+        short_name, _, _ = host_name.partition(".")
+        self._host_names = frozenset(name.lower() for name in (host_name, short_name) if name)
 
     def taken_names(self) -> frozenset[str]:
-        """Return the names in the operator's lines and this host's own, in lower case. Raises OSError."""
-        return names_in(self._read()) | self._own
+        """Return the names in the operator's lines and this host's own, in lower case."""
+        return parse_names(self._read()) | self._host_names
 
-    def keep(self, lines: Collection[tuple[Address, str]]) -> None:
-        """Remove our lines that are not in `lines`. Raises OSError."""
-        there = set(self._on.findall(self._read()))
-        if not there <= self._encode(lines):
-            self.write([line for line in lines if self._encode([line]) <= there])
+    def keep_only(self, lines: Collection[tuple[Address, str]]) -> None:
+        """Remove our lines that aren't in `lines`, without adding any."""
+        present = self._read_our_lines()
+        if present - self._encode_all(lines):
+            self.write([(address, name) for address, name in lines if self._encode(address, name) in present])
 
     def lacks(self, lines: Collection[tuple[Address, str]]) -> bool:
-        """Return whether the file lacks one of `lines`; False if another file has replaced it. Raises OSError. A
-        container engine rewrites a pod's hosts file, without our lines, when it starts one of the containers."""
-        return not self.is_replaced() and not self._encode(lines) <= set(self._on.findall(self._read()))
+        """Return whether one of `lines` is missing, unless the file has been replaced. A container engine rewrites a
+        pod's hosts file without our lines whenever it starts one of the containers."""
+        if self.is_replaced():
+            return False
+        return bool(self._encode_all(lines) - self._read_our_lines())
 
-    def write(self, lines: Collection[tuple[Address, str]], *, is_end: bool = False) -> HostsResult:
-        """Make `lines` our only lines. Raises OSError, but our other lines are off even then. The operator's lines are
-        only moved if `is_end`."""
+    def write(self, lines: Collection[tuple[Address, str]], *, at_exit: bool = False) -> HostsResult:
+        """Make `lines` our only lines. Our other lines are disabled first, so they are gone even if this fails later.
+        Only `at_exit` may the operator's lines be moved, or the file be rewritten without the lock."""
         if self.is_replaced():
             return HostsResult.REPLACED
-        missing, is_locked = self._encode(lines), self._lock()
+        missing = self._encode_all(lines)
+        is_locked = self._lock()
         try:
-            for line in self._on.finditer(self._read()):
+            for line in self._enabled_line.finditer(self._read()):
                 if line.group() in missing:
                     missing.remove(line.group())
                 else:
                     self._pwrite(b"#", line.start())
-            if not is_locked and not is_end:
+            if not is_locked and not at_exit:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
-            self._cut_out(is_end=is_end)
+            self._cut_out_disabled(at_exit=at_exit)
             if missing:
                 self._append(b"".join(sorted(missing)), sync=False)
         finally:
-            fcntl.fcntl(self._fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
-            if is_end:
+            self._set_lock(fcntl.F_UNLCK)
+            if at_exit:
                 os.fsync(self._fd)
         return HostsResult.WRITTEN
 
     def clear(self) -> None:
-        """Remove our lines, after LOCK_WITHIN even without the lock. Otherwise a name could outlive its tunnel and send
-        traffic in clear, which is worse than a collision with another write. Raises OSError."""
-        if self.write((), is_end=True) is HostsResult.REPLACED:
-            # The new file may have a copy of our lines, but we never write to it.
+        """Remove our lines, after LOCK_TIMEOUT_S even without the lock. A name that outlived its tunnel would send
+        traffic unencrypted, which is worse than a collision with another writer."""
+        if self.write((), at_exit=True) is HostsResult.REPLACED:
+            # The new file may hold a copy of our lines, but we never write to it.
             raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
 
-    def _encode(self, lines: Collection[tuple[Address, str]]) -> set[bytes]:
-        return {b"%s\t%s\t%s" % (str(ip).encode("ascii"), name.encode("ascii"), self._banner) for ip, name in lines}
+    def is_replaced(self) -> bool:
+        """Return whether our file is no longer the one at the path, whether or not there is another."""
+        try:
+            ours = os.fstat(self._fd)
+            return ours.st_nlink == 0 or not os.path.samestat(ours, os.stat(self._path))
+        except OSError:
+            return True
 
-    def _cut_out(self, *, is_end: bool) -> None:
-        """Remove our lines that are off: until the end, only those behind the operator's last line."""
+    def has_replacement(self) -> bool:
+        """Return whether there is another file at the path, which the next helper could open."""
+        try:
+            return not os.path.samestat(os.fstat(self._fd), os.stat(self._path))
+        except OSError:
+            return False
+
+    def _encode(self, address: Address, name: str) -> bytes:
+        return f"{address}\t{name}\t".encode("ascii") + self._line_end
+
+    def _encode_all(self, lines: Collection[tuple[Address, str]]) -> set[bytes]:
+        return {self._encode(address, name) for address, name in lines}
+
+    def _read_our_lines(self) -> set[bytes]:
+        return set(self._enabled_line.findall(self._read()))
+
+    def _cut_out_disabled(self, *, at_exit: bool) -> None:
+        """Remove our disabled lines. Until `at_exit`, those before the operator's last line have to stay."""
         old = self._read()
-        start = 0 if is_end else max((line.end() for line in _OPERATORS_LINE.finditer(old)), default=0)
-        new = old[:start] + self._off.sub(b"", old[start:])
-        if is_end:
-            new = re.sub(rb"(?m)%s(?!%s)" % (_GAP, _MANAGED), b"\n", new.removesuffix(_GAP))
-        end = len(old)
-        if not old.startswith(new):  # some lines move, and have a copy at the end of the file meanwhile
-            start = old.rfind(b"\n", 0, len(os.path.commonprefix([old, new]))) + 1  # noqa: RUF071 - byte by byte
-            copy = self._banner + new[start:]
-            end = self._append(copy, sync=is_end)
-            self._pwrite(b"#" * (end - len(copy) - start), start)  # with the banner, this is one comment of ours
-            self._put(new[start:], start, sync=is_end)
-        if old != new:
-            late = os.pread(self._fd, MAX_FILE, end)  # what others have appended meanwhile
-            self._put(late, len(new), sync=False)
-            os.ftruncate(self._fd, len(new) + len(late))
+        if at_exit:
+            new = self._disabled_line.sub(b"", old).removesuffix(_GAP)
+            new = re.sub(rb"(?m)%s(?!%s)" % (_GAP, _MANAGED), b"\n", new)  # unless another instance's line follows it
+        else:
+            start = max((line.end() for line in _OPERATORS_LINE.finditer(old)), default=0)
+            new = old[:start] + self._disabled_line.sub(b"", old[start:])
+        if new == old:
+            return
+        end = len(old) if old.startswith(new) else self._move_lines(old, new, sync=at_exit)
+        appended_meanwhile = os.pread(self._fd, MAX_FILE, end)
+        self._write_lines(appended_meanwhile, len(new), sync=False)
+        os.ftruncate(self._fd, len(new) + len(appended_meanwhile))
+
+    def _move_lines(self, old: bytes, new: bytes, *, sync: bool) -> int:
+        """Make the file begin with `new`, so that no line is missing or torn at any moment. Return the offset up to
+        which the rest is then left over."""
+        same_bytes = len(os.path.commonprefix([old, new]))  # noqa: RUF071 - byte by byte
+        start = old.rfind(b"\n", 0, same_bytes) + 1  # of the first line that differs
+        moving = new[start:]
+        # First, a copy of the moving lines goes to the end of the file, behind a banner.
+        copy = self._line_end + moving
+        end = self._append(copy, sync=sync)
+        # Then everything up to that banner becomes one long disabled line of ours, which is safe to overwrite.
+        copy_start = end - len(copy)
+        self._pwrite(b"#" * (copy_start - start), start)
+        self._write_lines(moving, start, sync=sync)
+        return end
 
     def _append(self, lines: bytes, *, sync: bool) -> int:
-        """Append `lines`, all or none if the disk is full. Return the offset of their end."""
+        """Append all of `lines`, or none if the disk is full. Return the offset of their end."""
         old = self._read()
-        gap = b"" if old[-1:] in b"\n" else _GAP
+        gap = _GAP if old and not old.endswith(b"\n") else b""
         try:
             self._pwrite(gap, len(old))
-            self._put(lines, len(old) + len(gap), sync=sync)
+            self._write_lines(lines, len(old) + len(gap), sync=sync)
         except OSError:
             os.ftruncate(self._fd, len(old))
             raise
         return len(old) + len(gap) + len(lines)
 
-    def _put(self, lines: bytes, offset: int, *, sync: bool) -> None:
-        """Write `lines` as comments, and then turn them on. With `sync`, wait until they are on the disk."""
+    def _write_lines(self, lines: bytes, offset: int, *, sync: bool) -> None:
+        """Write `lines` as comments, and then enable each one. With `sync`, wait until they are on disk."""
         self._pwrite(re.sub(rb"(?m)^.", b"#", lines), offset)
-        for first in re.finditer(rb"(?m)^[^\n#]", lines):
-            self._pwrite(first.group(), offset + first.start())
+        for first_byte in re.finditer(rb"(?m)^[^\n#]", lines):
+            self._pwrite(first_byte.group(), offset + first_byte.start())
         if sync:
             os.fsync(self._fd)
-
-    def has_next(self) -> bool:
-        """Return whether there is another file at the path, which the next helper will open."""
-        with suppress(OSError):
-            return not os.path.samestat(os.fstat(self._fd), os.stat(self._path))
-        return False
-
-    def is_replaced(self) -> bool:
-        """Return whether this file is no longer the one at the path."""
-        with suppress(OSError):
-            ours = os.fstat(self._fd)
-            return ours.st_nlink == 0 or not os.path.samestat(ours, os.stat(self._path))
-        return True
 
     def _read(self) -> bytes:
         content = os.pread(self._fd, MAX_FILE + 1, 0)
@@ -180,14 +216,18 @@ class HostsFile:
     def _pwrite(self, data: bytes, offset: int) -> None:
         while data:
             written = os.pwrite(self._fd, data, offset)
-            data, offset = data[written:], offset + written
+            data = data[written:]
+            offset += written
 
     def _lock(self) -> bool:
-        """Lock the file for writing. Return False if another process still has the lock after LOCK_WITHIN."""
-        deadline = time.monotonic() + LOCK_WITHIN
+        """Lock the file for writing. Return False if another process still holds the lock after LOCK_TIMEOUT_S."""
+        deadline = time.monotonic() + LOCK_TIMEOUT_S
         while time.monotonic() < deadline:
             with suppress(OSError):
-                fcntl.fcntl(self._fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+                self._set_lock(fcntl.F_WRLCK)
                 return True
-            time.sleep(0.02)  # the kernel cannot wait for a lock with a time limit
+            time.sleep(0.02)  # the kernel can't wait for a lock with a timeout
         return False
+
+    def _set_lock(self, kind: int) -> None:
+        fcntl.fcntl(self._fd, fcntl.F_OFD_SETLK, _FLOCK.pack(kind, os.SEEK_SET, 0, 0, 0))

@@ -1,11 +1,11 @@
-"""The log of agent and helper: one line for each record, on standard error, as text or as JSON.
+"""Logging for the agent and the helper: one line per record, on standard error, as text or as JSON.
 
     text    2026-01-31 12:00:00,123 WARNING agent: message              (local time)
     json    {"time": "2026-01-31T12:00:00.123Z", "level": "warn", "logger": "agent", "message": "..."}
 
-A traceback is on the lines after its record, and in JSON in the field "exception". Everything but printable ASCII is
-escaped, because the log may go directly to a terminal. Lines for systemd's journal have no time, and begin with their
-priority (sd-daemon(3)).
+A traceback follows its record on separate lines, or goes into the JSON field "exception". Everything but printable
+ASCII is escaped, because the log may go straight to a terminal. Lines for systemd's journal have no time, and begin
+with their priority instead (sd-daemon(3)).
 """
 
 import json
@@ -17,82 +17,118 @@ import traceback
 from contextlib import suppress
 from typing import Final
 
+JOURNAL: Final = "JOURNAL_STREAM"  # systemd.exec(5): the device and inode of a standard error that is the journal
+
 _STANDARD_ERROR: Final = 2
-JOURNAL: Final = "JOURNAL_STREAM"  # systemd.exec(5): device and inode of the standard error that leads to the journal
-_LEVELS: Final = {logging.DEBUG: (7, "debug"), logging.INFO: (6, "info"), logging.WARNING: (4, "warn")}
-"""Each level's priority in syslog(3), and its name in `--log-level`. All others are errors."""
-_ERROR: Final = (3, "error")
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
+
+# Each level's syslog(3) priority, and its name in `--log-level`. Any other level counts as an error.
+_LEVELS: Final = {
+    logging.DEBUG: (7, "debug"),
+    logging.INFO: (6, "info"),
+    logging.WARNING: (4, "warn"),
+}
+_ERROR: Final = (3, "error")
 
 
 def configure(level: str, form: str, *, among_others: bool = False) -> None:
-    """Log all records of at least `level`, in `form`. The values are those of --log-level and --log-format.
-    `among_others` is true if processes that may be hostile write into the same pipe."""
+    """Set up logging with the values of --log-level and --log-format. Pass `among_others` if processes that may be
+    hostile write to the same pipe."""
     logging.basicConfig(level=level.upper(), handlers=[StandardError(form, among_others=among_others)], force=True)
-    logging.raiseExceptions = False  # a record that cannot be formatted is lost, and does no other harm
+    logging.raiseExceptions = False  # a record that can't be formatted is lost, and does no further harm
 
 
 def is_journal() -> bool:
-    """Return whether standard error leads to systemd's journal."""
-    return os.environ.get(JOURNAL) == identity(_STANDARD_ERROR)
+    """Return whether standard error is connected to systemd's journal."""
+    return os.environ.get(JOURNAL) == file_identity(_STANDARD_ERROR)
 
 
-def identity(fd: int) -> str:
-    """Return device and inode of an open file, in the form of JOURNAL_STREAM; an empty text if `fd` is closed."""
-    with suppress(OSError):
+def file_identity(fd: int) -> str:
+    """Return the device and inode of an open file in the format of JOURNAL_STREAM, or "" if `fd` is closed."""
+    try:
         info = os.fstat(fd)
-        return f"{info.st_dev}:{info.st_ino}"
-    return ""
+    except OSError:
+        return ""
+    return f"{info.st_dev}:{info.st_ino}"
 
 
-def priority(level: int) -> str:
-    """Return the prefix that gives a line in the journal its priority, such as `<6>`. It is empty for other logs."""
-    return f"<{_LEVELS.get(level, _ERROR)[0]}>" if is_journal() else ""
+def journal_prefix(level: int) -> str:
+    """Return the prefix that sets a line's priority in the journal, such as `<6>`, or "" for any other log."""
+    priority, _ = _LEVELS.get(level, _ERROR)
+    return f"<{priority}>" if is_journal() else ""
 
 
 class StandardError(logging.Handler):
-    """A log handler for standard error. If a pipe that does not block is full, the record is lost.
+    """A log handler for standard error that drops a record if a non-blocking pipe is full.
 
     With logging's StreamHandler, the second half of a line could follow much later. A pipe takes up to 4096 bytes whole
-    or not at all. If the rest of a longer line is lost, a line break is written before the next record. With
-    `among_others`, this is done before every error, because a hostile process may have left half a line.
+    or not at all. If the rest of a longer line is lost, the next record starts with a line break. With `among_others`,
+    so does every error, because a hostile process may have left half a line.
     """
 
     def __init__(self, form: str = "text", *, among_others: bool = False) -> None:
         super().__init__()
         self._is_json = form == "json"
         self._among_others = among_others
-        self._torn = False  # the last record was written only in part
+        self._is_torn = False  # the last record was written only in part
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            begin = priority(record.levelno)
-            rest = "".join(f"{begin}{line}\n" for line in self.format(record).split("\n")).encode("ascii")
-            if self._torn or (self._among_others and record.levelno >= logging.ERROR):
-                rest = b"\n" + rest
-            with suppress(OSError):  # the pipe is full, or nobody reads it any more
-                while rest:
-                    rest = rest[os.write(_STANDARD_ERROR, rest) :]
-                    self._torn = bool(rest)
-        except Exception:  # such as a record whose arguments do not fit its format
+            prefix = journal_prefix(record.levelno)
+            text = "".join(f"{prefix}{line}\n" for line in self.format(record).split("\n"))
+            if self._is_torn or (self._among_others and record.levelno >= logging.ERROR):
+                text = "\n" + text
+            self._write(text.encode("ascii"))
+        except Exception:  # such as arguments that don't fit the record's format
             self.handleError(record)
 
+    def _write(self, data: bytes) -> None:
+        with suppress(OSError):  # the pipe is full, or nobody reads it any more
+            while data:
+                written = os.write(_STANDARD_ERROR, data)
+                data = data[written:]
+                self._is_torn = bool(data)
+
     def format(self, record: logging.LogRecord) -> str:
-        """Return the record as one line. In the text format, the lines of a traceback follow."""
-        seconds, milliseconds = divmod(int(record.created * 1000), 1000)
-        trace = "\n" + "".join(traceback.format_exception(*record.exc_info)).rstrip("\n") if record.exc_info else ""
-        if not self._is_json:
-            at = time.strftime(f"%Y-%m-%d %H:%M:%S,{milliseconds:03d} ", time.localtime(seconds))
-            first = printable(f"{'' if is_journal() else at}{record.levelname} {record.name}: {record.getMessage()}")
-            return first + "\n".join(map(printable, trace.split("\n")))
-        at = "" if is_journal() else time.strftime(f"%Y-%m-%dT%H:%M:%S.{milliseconds:03d}Z", time.gmtime(seconds))
-        level = _LEVELS.get(record.levelno, _ERROR)[1]
-        entry = {"time": at, "level": level, "logger": record.name, "message": record.getMessage()}
-        entry["exception"] = trace[1:]
-        # json.dumps does not escape DEL. The log process (`cat -v`) would change it to ^?, which means something else.
-        return json.dumps({name: text for name, text in entry.items() if text}).replace("\x7f", "\\u007f")
+        return _format_json(record) if self._is_json else _format_text(record)
+
+
+def _format_text(record: logging.LogRecord) -> str:
+    line = f"{record.levelname} {record.name}: {record.getMessage()}"
+    if not is_journal():
+        seconds, milliseconds = _split_time(record)
+        line = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds)) + f",{milliseconds:03d} {line}"
+    lines = [line]
+    if record.exc_info:
+        lines += _format_traceback(record).split("\n")
+    return "\n".join(map(printable, lines))
+
+
+def _format_json(record: logging.LogRecord) -> str:
+    entry = {}
+    if not is_journal():
+        seconds, milliseconds = _split_time(record)
+        entry["time"] = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{milliseconds:03d}Z"
+    _, entry["level"] = _LEVELS.get(record.levelno, _ERROR)
+    entry["logger"] = record.name
+    entry["message"] = record.getMessage()
+    entry["exception"] = _format_traceback(record)
+    text = json.dumps({name: value for name, value in entry.items() if value})
+    # json.dumps doesn't escape DEL, and the log process (`cat -v`) would turn it into ^?, which means something else.
+    return text.replace("\x7f", "\\u007f")
+
+
+def _split_time(record: logging.LogRecord) -> tuple[int, int]:
+    """Return the record's time as seconds and milliseconds."""
+    return divmod(int(record.created * 1000), 1000)
+
+
+def _format_traceback(record: logging.LogRecord) -> str:
+    if not record.exc_info:
+        return ""
+    return "".join(traceback.format_exception(*record.exc_info)).rstrip("\n")
 
 
 def printable(text: str) -> str:
-    """Return `text` with everything but printable ASCII escaped, also line breaks."""
+    """Escape everything in `text` that isn't printable ASCII, including line breaks."""
     return _UNPRINTABLE.sub(lambda match: match.group().encode("unicode_escape").decode("ascii"), text)

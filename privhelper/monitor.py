@@ -1,164 +1,200 @@
 """Carry out the agent's requests: the bytes of a request go in, and the bytes of its reply come out.
 
-Each request passes the same steps, as in OpenSSH's monitor. `protocol` decodes it. PERMITTED shows whether it may come
-now. `policy` decides which peers are accepted, and `tunnels` changes this host. After a `Violation`, the process
-removes all tunnels and ends. If the kernel refuses a change, the reply is FAILED and the helper goes on.
+As in OpenSSH's monitor, every request takes the same steps. `protocol` decodes it, PERMITTED says whether it may come
+now, `policy` decides which peers are accepted, and `tunnels` changes the host. After a `Violation`, the helper removes
+all tunnels and exits. If the kernel merely refuses a change, the reply is marked FAILED and the helper carries on.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from enum import Enum
+from enum import Enum, auto
 from typing import Final
 
 from privhelper import protocol
-from privhelper.policy import AcceptedNetwork, is_named
+from privhelper.policy import AcceptedSubnet, matches_name
 from privhelper.protocol import FIXED_ADDRESS, Flag, Op, Peer, Request, Violation, ViolationCode
 from privhelper.tunnels import Tunnels
 
-Phase = Enum("Phase", "NEW GREETED ADDRESSED STAGING CONFIGURED ENDED")
-"""The agent's last step: none, HELLO, SET_ADDR, a part of SET_PEERS, all parts of it, or BYE."""
 
-_TALKING: Final = (Phase.GREETED, Phase.ADDRESSED, Phase.CONFIGURED)
+class Phase(Enum):
+    """How far the agent has come."""
+
+    NEW = auto()  # it has connected
+    GREETED = auto()  # it has sent HELLO
+    ADDRESSED = auto()  # its SET_ADDR has succeeded
+    STAGING = auto()  # it has sent a part of SET_PEERS, and only the next part may follow
+    CONFIGURED = auto()  # it has sent the last part of SET_PEERS
+    ENDED = auto()  # it has sent BYE
+
+
+_IDLE: Final = (Phase.GREETED, Phase.ADDRESSED, Phase.CONFIGURED)
 
 PERMITTED: Final[Mapping[Op, Sequence[Phase]]] = {
     Op.HELLO: (Phase.NEW,),
-    Op.IN_FORCE: _TALKING,
-    Op.SET_ADDR: _TALKING,
+    Op.ACTIVE_PEERS: _IDLE,
+    Op.SET_ADDR: _IDLE,
     Op.SET_PEERS: (Phase.ADDRESSED, Phase.STAGING, Phase.CONFIGURED),
     Op.WRITE_HOSTS: (Phase.CONFIGURED,),
-    Op.STATUS: _TALKING,
-    Op.BYE: _TALKING,
-    Op.OPEN_BOX: _TALKING,
-    Op.REVOKE: _TALKING,
+    Op.STATUS: _IDLE,
+    Op.BYE: _IDLE,
+    Op.OPEN_BOX: _IDLE,
+    Op.REVOKE: _IDLE,
 }
-"""The phases in which each request may come. In another phase, it is a Violation."""
+"""The phases in which each request may come. In any other phase it is a Violation."""
 
 _UNIQUE: Final[Mapping[ViolationCode, Callable[[Peer], object]]] = {
     ViolationCode.DUPLICATE_KEY: lambda peer: peer.public_key,
     ViolationCode.DUPLICATE_ADDRESS: lambda peer: peer.overlay_addr,
     ViolationCode.DUPLICATE_NAME: lambda peer: peer.name.lower(),
 }
-"""The values that must be different for all peers of a set. An honest agent removes duplicates before it sends."""
+"""The values that no two peers of a set may share. An honest agent removes duplicates before it sends the set."""
 
-MAX_OVERLAPS: Final = 8  # the most networks in a reply to STATUS, because a stranger can announce thousands
+MAX_OVERLAPS: Final = 8  # networks in a reply to STATUS; a stranger on the LAN can advertise thousands
 
 Records = Sequence[bytes]
 
 
 class Monitor:
-    """One agent's requests, from HELLO until it disconnects. The next agent gets a new Monitor with the same
-    `tunnels`."""
+    """One agent's session, from HELLO until it disconnects. The next agent gets a new Monitor for the same tunnels."""
 
     def __init__(self, tunnels: Tunnels) -> None:
         self.phase = Phase.NEW
         self._tunnels = tunnels
+        self._has_owner = bool(tunnels.pinned.owners)
         self._sequence = 0
-        self._staged: list[Peer] = []  # the peers in the parts of SET_PEERS so far
-        self._reading: Records = ()  # the records of all parts of STATUS
+        self._staged: list[Peer] = []  # the peers from the parts of SET_PEERS received so far
+        self._status: Records = ()  # all parts of the reply to STATUS, as read for part 0
 
     def receive(self, data: bytes) -> bytes:
         """Carry out one request and return the reply. Raises Violation."""
-        has_owner = bool(self._tunnels.pinned.owners)
-        request = protocol.decode_request(data, has_owner=has_owner)
+        request = protocol.decode_request(data, has_owner=self._has_owner)
         if request.sequence != (self._sequence + 1) & 0xFFFFFFFF:
             raise Violation(ViolationCode.SEQUENCE)
         self._sequence = request.sequence
         if self.phase not in PERMITTED[request.op]:
             raise Violation(ViolationCode.ORDER)
         try:
-            records, flags = self._perform(request), Flag.REPLY
+            return self._perform(request)
         except OSError as error:
-            records, flags = [protocol.ERRNO.pack(error.errno or 0)], Flag.REPLY | Flag.FAILED
-        if request.op in (Op.IN_FORCE, Op.STATUS):  # an error comes only with part 0, as its only record
-            length = protocol.MAX_SIGNED_PART if has_owner else protocol.MAX_PART
-            start = request.argument * length
-            flags |= Flag.MORE * (start + length < len(records))
-            records = records[start : start + length]
-        return protocol.message(request.op, flags | request.more, request.sequence, records)
+            return _encode_reply(request, [protocol.ERRNO.pack(error.errno or 0)], Flag.FAILED)
 
-    def _perform(self, request: Request) -> Records:
-        """Carry out a request. Return the reply's records, for IN_FORCE and STATUS those of all parts. Raises
-        OSError."""
+    def _perform(self, request: Request) -> bytes:
+        """Carry out a permitted request and return the reply. Raises OSError and Violation."""
         match request.op:
             case Op.HELLO:
-                self.phase = Phase.GREETED
-                return self._policy()
-            case Op.IN_FORCE:
-                return [protocol.pack_peer(peer) for peer in self._tunnels.in_force]
+                return self._hello(request)
+            case Op.ACTIVE_PEERS:
+                return self._encode_part(request, [protocol.pack_peer(peer) for peer in self._tunnels.active_peers])
             case Op.SET_ADDR:
-                return [self._set_address(request.argument)]
+                return self._set_address(request)
             case Op.SET_PEERS:
                 return self._set_peers(request)
             case Op.WRITE_HOSTS:
-                return [protocol.ATTEMPT.pack(self._tunnels.write_hosts())]
+                return _encode_reply(request, [protocol.CODE.pack(self._tunnels.write_hosts())])
             case Op.STATUS:
-                if request.argument == 0:
-                    readings = (*self._tunnels.status(), *self._tunnels.overlaps()[:MAX_OVERLAPS])
-                    self._reading = [protocol.pack_status(reading) for reading in readings]
-                return self._reading
+                return self._read_status(request)
             case Op.OPEN_BOX:
-                from privhelper.signatures import open_box  # noqa: PLC0415 - a mesh without an owner does not need it
-
-                return [open_box(self._tunnels.public_key, self._tunnels.device.read_private_key(), *request.argument)]
+                return self._open_box(request)
             case Op.REVOKE:
-                self._tunnels.revoke(*request.argument)
-                return ()
-            case _:
-                self.phase = Phase.ENDED
-                self._tunnels.take_down(opens=False)  # no request opens an address
-                if self._tunnels.failures:
-                    raise self._tunnels.failures[0]
-                return ()
+                self._tunnels.revoke(request.public_key, request.signature)
+                return _encode_reply(request)
+            case _:  # BYE, the only other operation in PERMITTED
+                return self._bye(request)
+
+    def _hello(self, request: Request) -> bytes:
+        self.phase = Phase.GREETED
+        return _encode_reply(request, self._policy())
 
     def _policy(self) -> Records:
         pinned, tunnels, net = self._tunnels.pinned, self._tunnels, self._tunnels.pinned.overlay_net
-        name, interface, suffix = map(protocol.text_field, (pinned.node_name, pinned.interface, pinned.hosts_suffix))
+        name, interface, suffix = map(protocol.pack_text, (pinned.node_name, pinned.interface, pinned.hosts_suffix))
         switches = protocol.ETC_HOSTS * pinned.etc_hosts | protocol.STATIC_ADDRESSES * pinned.static_addresses
         switches |= protocol.ADDRESS_PINNED * (pinned.address is not None) | protocol.CHOOSES_PEERS * bool(pinned.peers)
         numbers = pinned.wireguard_port, pinned.mtu, pinned.max_peers, pinned.keepalive, switches
         address = net.version, net.network_address.packed, net.prefixlen
-        device = tunnels.device.backend, tunnels.public_key, len(tunnels.in_force), *suffix, b""
+        device = tunnels.device.backend, tunnels.public_key, len(tunnels.active_peers), *suffix, b""
         rules = [protocol.RULE.pack(1, len(owner), owner, b"") for owner in pinned.owners]
-        rules += [protocol.RULE.pack(2, *protocol.text_field(name), b"") for name in pinned.unsigned]
+        rules += [protocol.RULE.pack(2, *protocol.pack_text(name), b"") for name in pinned.unsigned]
         for network, gateways in pinned.accept_routes:
             packed = bytes((network.prefixlen,)) + network.network_address.packed
             rules.append(protocol.RULE.pack(3, len(packed), packed, b""))
-            rules += [protocol.RULE.pack(4, *protocol.text_field(name), b"") for name in gateways]
+            rules += [protocol.RULE.pack(4, *protocol.pack_text(name), b"") for name in gateways]
         return [protocol.POLICY.pack(*name, *interface, *address, *numbers), protocol.DEVICE.pack(*device), *rules]
 
-    def _set_address(self, attempt: int) -> bytes:
-        if (attempt == FIXED_ADDRESS) is (self._tunnels.pinned.address is None):
-            raise Violation(ViolationCode.ATTEMPT)  # the reply to HELLO says which of the two the agent must send
-        address = self._tunnels.set_address(attempt)
+    def _set_address(self, request: Request) -> bytes:
+        asks_for_fixed = request.attempt == FIXED_ADDRESS
+        is_fixed = self._tunnels.pinned.address is not None
+        if asks_for_fixed != is_fixed:  # the reply to HELLO has told the agent which kind to ask for
+            raise Violation(ViolationCode.ATTEMPT)
+        address = self._tunnels.set_address(request.attempt)
         if self.phase is Phase.GREETED:
             self.phase = Phase.ADDRESSED
-        return protocol.ADDRESS.pack(address.version, address.packed)
+        return _encode_reply(request, [protocol.ADDRESS.pack(*protocol.pack_address(address))])
 
-    def _set_peers(self, request: Request) -> Records:
+    def _set_peers(self, request: Request) -> bytes:
+        """Collect the parts of a set. Nothing on the host changes until the last one has arrived."""
         self._staged += request.peers
         if len(self._staged) > 2 * self._tunnels.pinned.max_peers:
             raise Violation(ViolationCode.COUNT)
         if request.more:
             self.phase = Phase.STAGING
-            return ()
-        wanted, self._staged = self._staged, []
+            return _encode_reply(request, flags=Flag.MORE)
+        wanted = self._staged
+        self._staged = []
         self.phase = Phase.CONFIGURED
         check_unique(wanted)
-        check_networks(self._tunnels.pinned.accept_routes, wanted)
-        return [protocol.VERDICT.pack(*verdict) for verdict in self._tunnels.set_peers(wanted)]
+        check_subnets(self._tunnels.pinned.accept_routes, wanted)
+        verdicts = self._tunnels.set_peers(wanted)
+        return _encode_reply(request, [protocol.VERDICT.pack(*pair) for pair in verdicts])
+
+    def _read_status(self, request: Request) -> bytes:
+        if request.part == 0:
+            peers = [protocol.pack_status(status) for status in self._tunnels.status()]
+            overlaps = [protocol.pack_overlap(network) for network in self._tunnels.overlaps()[:MAX_OVERLAPS]]
+            self._status = peers + overlaps
+        return self._encode_part(request, self._status)
+
+    def _open_box(self, request: Request) -> bytes:
+        from privhelper.signatures import open_box  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+
+        content = open_box(self._tunnels.public_key, self._tunnels.device.read_private_key(), request.box)
+        return _encode_reply(request, [content])
+
+    def _bye(self, request: Request) -> bytes:
+        self.phase = Phase.ENDED
+        self._tunnels.take_down(unblock=False)  # no request ever unblocks an address
+        if self._tunnels.failures:
+            raise self._tunnels.failures[0]
+        return _encode_reply(request)
+
+    def _encode_part(self, request: Request, records: Records) -> bytes:
+        """Return a reply with the requested part of `records`, marked MORE unless it is the last."""
+        part_size = protocol.MAX_SIGNED_PART if self._has_owner else protocol.MAX_PART
+        start = request.part * part_size
+        end = start + part_size
+        return _encode_reply(request, records[start:end], Flag.MORE if end < len(records) else Flag.NONE)
+
+
+def _encode_reply(request: Request, records: Records = (), flags: Flag = Flag.NONE) -> bytes:
+    return protocol.encode_message(request.op, Flag.REPLY | flags, request.sequence, records)
 
 
 def check_unique(peers: Sequence[Peer]) -> None:
     """Raise Violation if two peers have the same key, address or name."""
-    for code, column in _UNIQUE.items():
-        if len({column(peer) for peer in peers}) != len(peers):
+    for code, get_value in _UNIQUE.items():
+        if len({get_value(peer) for peer in peers}) != len(peers):
             raise Violation(code)
 
 
-def check_networks(accepted: Sequence[AcceptedNetwork], peers: Sequence[Peer]) -> None:
-    """Raise Violation if a peer leads to a network that is not accepted from it, or two peers to the same one."""
-    led = 0
-    for peer in [peer for peer in peers if peer.networks]:
-        allowed = sum(1 << bit for bit, one in enumerate(accepted) if is_named(one.gateways, peer.name))
-        if peer.networks & (led | ~allowed):
-            raise Violation(ViolationCode.NETWORKS)
-        led |= peer.networks
+def check_subnets(accepted: Sequence[AcceptedSubnet], peers: Sequence[Peer]) -> None:
+    """Raise Violation if a peer routes to a subnet that isn't accepted from it, or two peers route to the same one."""
+    taken = 0  # a bit mask, like `Peer.subnets`
+    for peer in peers:
+        if not peer.subnets:
+            continue
+        allowed = 0
+        for bit, subnet in enumerate(accepted):
+            if matches_name(subnet.gateways, peer.name):
+                allowed |= 1 << bit
+        if peer.subnets & ~allowed or peer.subnets & taken:
+            raise Violation(ViolationCode.SUBNETS)
+        taken |= peer.subnets

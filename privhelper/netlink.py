@@ -1,105 +1,136 @@
 """Netlink: requests to the kernel and its answers, as bytes over one socket (netlink(7)).
 
-A message is a header, a struct of its own kind, and attributes. An attribute's value may be attributes again.
+A message consists of a header, a struct that depends on its type, and attributes, which may be nested.
 
     header       length u32 | type u16 | flags u16 | sequence u32 | port u32
     attribute    length u16 | type u16 | value, padded to 4 bytes
 
-Requests are sent many at a time. Nothing here knows what a message means.
+Requests are sent in batches. Nothing here knows what a message means.
 """
 
 import os
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
-CREATE: Final = 0x400  # NLM_F_CREATE: make what is not there
-REPLACE: Final = 0x100  # NLM_F_REPLACE: change what is there
-APPEND: Final = 0x800  # NLM_F_APPEND: put a route behind the others to the same address
+FAMILY: Final = {4: int(socket.AF_INET), 6: int(socket.AF_INET6)}  # the address family of each IP version
 
-_REQUEST, _ACKNOWLEDGE, _DUMP, _INTERRUPTED = 0x1, 0x4, 0x300, 0x10
-_ERROR, _DONE = 2, 3
+# Flags of a message, NLM_F_…
+_REQUEST: Final = 0x1
+_ACK: Final = 0x4
+_DUMP_INTERRUPTED: Final = 0x10
+_DUMP: Final = 0x300
+REPLACE: Final = 0x100  # change what is there
+CREATE: Final = 0x400  # create what isn't
+APPEND: Final = 0x800  # put a route behind the others to the same destination
+
+# Message types, NLMSG_…
+_ERROR: Final = 2  # also the acknowledgement, with errno 0
+_DONE: Final = 3
+
 _HEADER: Final = struct.Struct("=IHHII")
 _ATTRIBUTE: Final = struct.Struct("=HH")
-_ERRNO: Final = struct.Struct("=i")
+_ERRNO: Final = struct.Struct("=i")  # negative
 _U32: Final = struct.Struct("=I")
-_NESTED: Final = 0x8000  # NLA_F_NESTED
-_KIND: Final = 0x3FFF  # mask: a type without the flags NLA_F_NESTED and NLA_F_NET_BYTEORDER
+_NLA_F_NESTED: Final = 0x8000
+_NLA_TYPE_MASK: Final = 0x3FFF
+_IS_LITTLE_ENDIAN: Final = _U32.pack(1) == b"\1\0\0\0"
 
-BATCH: Final = 64
-"""The most requests that are sent at once. Their answers fit into the smallest receive buffer of a Linux socket."""
+BATCH_SIZE: Final = 64
+"""Requests sent at once. Their answers fit into the smallest receive buffer that a Linux socket can have."""
 
-READINGS: Final = 5
-"""Attempts to read a list that changes while the kernel sends it. The last attempt counts, even if it is incomplete."""
+DUMP_ATTEMPTS: Final = 5
+"""Attempts to dump a list that keeps changing while the kernel sends it. The last one counts, even if incomplete."""
 
-LARGEST: Final = 1 << 16  # bytes of the receive buffer; the kernel sends lists in parts of 32 KiB at most
+MAX_DATAGRAM: Final = 1 << 16  # bytes; the kernel sends a dump in parts of at most 32 KiB
 
 T = TypeVar("T")
 
 
+class NetlinkMessage(NamedTuple):
+    kind: int
+    flags: int
+    sequence: int
+    port: int  # in a notification, the socket that made the change
+    body: bytes
+
+
+def aligned(length: int) -> int:
+    """Round `length` up to a multiple of 4."""
+    return (length + 3) & ~3
+
+
+def _pad(data: bytes) -> bytes:
+    return data.ljust(aligned(len(data)), b"\0")
+
+
 def attribute(kind: int, value: bytes) -> bytes:
-    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + value + bytes(-len(value) % 4)
+    """Encode one attribute, with its padding."""
+    return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), kind) + _pad(value)
 
 
 def nested(kind: int, *inner: bytes) -> bytes:
-    """Return an attribute whose value consists of the attributes `inner`."""
-    return attribute(kind | _NESTED, b"".join(inner))
+    """Encode an attribute whose value consists of the attributes `inner`."""
+    return attribute(kind | _NLA_F_NESTED, b"".join(inner))
 
 
 def u32(number: int) -> bytes:
-    """Return a number as an attribute's value."""
+    """Encode a number as an attribute's value."""
     return _U32.pack(number)
 
 
-def number_in(value: bytes) -> int:
-    """Return the number in an attribute's value, which has the host's byte order and any width."""
-    return int.from_bytes(value, "little" if _U32.pack(1)[0] else "big")
+def unpack_int(value: bytes) -> int:
+    """Decode an attribute's value as an unsigned number of any width, in host byte order. An empty value gives 0."""
+    return int.from_bytes(value, "little" if _IS_LITTLE_ENDIAN else "big")
 
 
-def each_attribute(data: bytes, at: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Yield type and value of each attribute that `data` holds from `at` on."""
-    end = len(data)
-    while at + _ATTRIBUTE.size <= end:
-        length, kind = _ATTRIBUTE.unpack_from(data, at)
-        yield kind & _KIND, data[at + _ATTRIBUTE.size : at + length]
-        at += max(_ATTRIBUTE.size, length + 3 & ~3)
+def each_attribute(data: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and value of each attribute in `data`, starting at `offset`."""
+    while offset + _ATTRIBUTE.size <= len(data):
+        length, kind = _ATTRIBUTE.unpack_from(data, offset)
+        yield kind & _NLA_TYPE_MASK, data[offset + _ATTRIBUTE.size : offset + length]
+        offset += max(_ATTRIBUTE.size, aligned(length))
 
 
-def attributes(data: bytes, at: int = 0) -> dict[int, bytes]:
-    """Return the attributes that `data` holds from `at` on, by their type."""
-    return dict(each_attribute(data, at))
+def attributes(data: bytes, offset: int = 0) -> dict[int, bytes]:
+    """Decode the attributes in `data`, starting at `offset`, into their values by type."""
+    return dict(each_attribute(data, offset))
 
 
 def elements(data: bytes) -> list[dict[int, bytes]]:
-    """Return the elements of a netlink list. Each element is an attribute whose value consists of attributes."""
+    """Decode a netlink array, in which each element is a nested attribute."""
     return [attributes(element) for _, element in each_attribute(data)]
 
 
-def messages(data: bytes) -> Iterator[tuple[int, int, int, int, bytes]]:
-    """Yield type, flags, sequence, port and body of each message in a datagram."""
-    at = 0
-    while at + _HEADER.size <= len(data):
-        length, kind, flags, sequence, port = _HEADER.unpack_from(data, at)
-        yield kind, flags, sequence, port, data[at + _HEADER.size : at + length]
-        at += max(_HEADER.size, length + 3 & ~3)
+def messages(datagram: bytes) -> Iterator[NetlinkMessage]:
+    offset = 0
+    while offset + _HEADER.size <= len(datagram):
+        length, kind, flags, sequence, port = _HEADER.unpack_from(datagram, offset)
+        yield NetlinkMessage(kind, flags, sequence, port, datagram[offset + _HEADER.size : offset + length])
+        offset += max(_HEADER.size, aligned(length))
 
 
 def connect(protocol: int, groups: int = 0) -> socket.socket:
-    """Return a netlink socket for `protocol`, such as NETLINK_ROUTE. It also receives the notifications of `groups`."""
+    """Open a netlink socket for `protocol`, such as NETLINK_ROUTE, that also receives the notifications of `groups`."""
     opened = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
     opened.bind((0, groups))
     return opened
 
 
-def complain(code: int) -> None:
-    """Raise OSError for an error number; do nothing for 0."""
+def raise_for_errno(code: int) -> None:
+    """Raise the OSError for `code`, unless it is 0."""
     if code:
         raise OSError(code, os.strerror(code))
 
 
+def _unpack_errno(message: NetlinkMessage) -> int:
+    (negative,) = _ERRNO.unpack_from(message.body)
+    return -int(negative)
+
+
 class Netlink:
-    """Requests over a socket that `connect` made. Methods raise OSError if the kernel refuses a request."""
+    """Sends requests over a socket from `connect`, and waits for the answers."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
@@ -109,59 +140,77 @@ class Netlink:
     def close(self) -> None:
         self.socket.close()
 
+    def change(self, kind: int, body: bytes, flags: int = 0) -> None:
+        """Request one change. Raises OSError if the kernel refuses it."""
+        (code,) = self.attempt(kind, [body], flags)
+        raise_for_errno(code)
+
     def attempt(self, kind: int, bodies: Sequence[bytes], flags: int = 0) -> list[int]:
-        """Request one change for each of `bodies`. Return an error number for each, 0 for success."""
+        """Request one change for each of `bodies`, and return the errno of each, or 0 for success."""
         return [code for code, _ in self._exchange(kind, bodies, flags)]
 
-    def change(self, kind: int, body: bytes, flags: int = 0) -> None:
-        complain(*self.attempt(kind, [body], flags))
-
     def ask(self, kind: int, bodies: Sequence[bytes]) -> list[bytes | None]:
-        """Return the one answer to each of `bodies`; None where the kernel answers with an error."""
+        """Return the single answer to each of `bodies`, or None where the kernel answers with an error."""
         return [answer for _, answer in self._exchange(kind, bodies, 0)]
 
+    def dump(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> list[T]:
+        """Request a list, such as all routes, and return what `parse` makes of each message. Raises OSError.
+
+        Where `parse` returns None nothing is kept, so a list of millions needs little memory.
+        """
+        for _ in range(DUMP_ATTEMPTS):
+            items, was_interrupted = self._dump_once(kind, body, parse)
+            if not was_interrupted:
+                break
+        return items
+
+    def _dump_once(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> tuple[list[T], bool]:
+        (sequence,) = self._send(kind, [body], _DUMP)
+        items = []
+        was_interrupted = False
+        code = None
+        while code is None:
+            for message in self._receive():
+                if message.flags & _DUMP_INTERRUPTED:
+                    was_interrupted = True
+                if message.sequence != sequence:
+                    continue
+                if message.kind in (_ERROR, _DONE):
+                    code = _unpack_errno(message)
+                    continue
+                item = parse(message.body)
+                if item is not None:
+                    items.append(item)
+        raise_for_errno(code)
+        return items, was_interrupted
+
     def _exchange(self, kind: int, bodies: Sequence[bytes], flags: int) -> list[tuple[int, bytes | None]]:
-        """Return the error number and the answer, if there is one, for each of `bodies`."""
-        found: list[tuple[int, bytes | None]] = []
-        for start in range(0, len(bodies), BATCH):
-            part = bodies[start : start + BATCH]
-            first = self._send(kind, part, flags | _ACKNOWLEDGE)
+        """Return the errno and the answer, if there is one, for each of `bodies`."""
+        results: list[tuple[int, bytes | None]] = []
+        for start in range(0, len(bodies), BATCH_SIZE):
+            sequences = self._send(kind, bodies[start : start + BATCH_SIZE], flags | _ACK)
             answers: dict[int, bytes] = {}
             codes: dict[int, int] = {}
-            while len(codes) < len(part):
-                for answer, _, sequence, _, body in messages(self.socket.recv(LARGEST)):
-                    if answer != _ERROR:
-                        answers[sequence] = body
-                    elif first <= sequence < first + len(part):
-                        codes[sequence] = -_ERRNO.unpack_from(body)[0]
-            found += [(codes[number], answers.get(number)) for number in range(first, first + len(part))]
-        return found
+            while len(codes) < len(sequences):
+                for message in self._receive():
+                    if message.kind != _ERROR:
+                        answers[message.sequence] = message.body
+                    elif message.sequence in sequences:
+                        codes[message.sequence] = _unpack_errno(message)
+            results += [(codes[sequence], answers.get(sequence)) for sequence in sequences]
+        return results
 
-    def read(self, kind: int, body: bytes, take: Callable[[bytes], T | None]) -> list[T]:
-        """Request a list, such as all routes. Return what `take` makes of each of its messages, without None. So a list
-        of millions needs little memory."""
-        found: list[T] = []
-        for _ in range(READINGS):
-            own, found, seen, code = self._send(kind, [body], _DUMP), [], 0, None
-            while code is None:
-                for answer, flags, sequence, _, part in messages(self.socket.recv(LARGEST)):
-                    seen |= flags
-                    if sequence == own and answer in (_ERROR, _DONE):
-                        code = -_ERRNO.unpack_from(part)[0]
-                    elif sequence == own and (taken := take(part)) is not None:
-                        found.append(taken)
-            complain(code)
-            if not seen & _INTERRUPTED:
-                break
-        return found
+    def _send(self, kind: int, bodies: Sequence[bytes], flags: int) -> range:
+        """Send a request for each of `bodies` in one datagram, and return their sequence numbers."""
+        if self._sequence + len(bodies) >= 1 << 32:
+            self._sequence = 0
+        sequences = range(self._sequence + 1, self._sequence + 1 + len(bodies))
+        self._sequence += len(bodies)
+        datagram = b""
+        for sequence, body in zip(sequences, bodies, strict=True):
+            datagram += _HEADER.pack(_HEADER.size + len(body), kind, flags | _REQUEST, sequence, 0) + _pad(body)
+        self.socket.send(datagram)
+        return sequences
 
-    def _send(self, kind: int, bodies: Sequence[bytes], flags: int) -> int:
-        """Send a request for each of `bodies`. Return the sequence number of the first."""
-        first = self._sequence + 1 if self._sequence + len(bodies) < 1 << 32 else 1
-        self._sequence = first + len(bodies) - 1
-        requests = [
-            _HEADER.pack(_HEADER.size + len(body), kind, flags | _REQUEST, first + i, 0) + body + bytes(-len(body) % 4)
-            for i, body in enumerate(bodies)
-        ]
-        self.socket.send(b"".join(requests))
-        return first
+    def _receive(self) -> Iterator[NetlinkMessage]:
+        return messages(self.socket.recv(MAX_DATAGRAM))

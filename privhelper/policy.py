@@ -1,9 +1,10 @@
-"""Decide which of the agent's wanted peers are accepted, by the pinned options. All functions are pure.
+"""Decide, by the pinned options, which of the peers that the agent wants are accepted. Everything here is pure.
 
-Each peer gets two verdicts. The *peer verdict* decides on the tunnel and its route, the *hosts verdict* only on the
-line in the hosts file. A refusal is not a `Violation`, because a hostile member can cause one through an honest agent.
-The allowed IPs of a peer are its overlay address, and those networks of --accept-routes to which it leads. The
-endpoint's port is the pinned one, except at the overlay address of a relay.
+Each peer gets two verdicts: the *peer verdict* decides on its tunnel and route, the *hosts verdict* only on its line in
+the hosts file. A refusal is not a `Violation`, because a hostile node can provoke one through an honest agent.
+
+The agent has no say in a peer's allowed IPs, which are its overlay address and those subnets of --accept-routes for
+which it is the gateway. The endpoint's port is the pinned one, except at the overlay address of a relay.
 """
 
 import re
@@ -16,54 +17,96 @@ from typing import Final, NamedTuple, TypeAlias
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
 from privhelper.protocol import LEARNED, Peer
 
-PeerVerdict = IntEnum(
-    "PeerVerdict",
-    "ACCEPTED OUTSIDE_NET OWN_ADDRESS NOT_DERIVED LOCAL_NETWORK ENDPOINT_CLASS ENDPOINT_LOCAL ENDPOINT_OVERLAY OWN_KEY "
-    "WEAK_KEY TOO_MANY ENDPOINT_TUNNELLED NOT_SIGNED REVOKED NOT_IN_PEERS",
-    start=0,
-)
-"""Whether a wanted peer gets its tunnel and route, or the reason why not."""
 
-HostsVerdict = IntEnum(
-    "HostsVerdict",
-    "ACCEPTED NO_PEER NOT_A_HOST_NAME ADDRESS_LITERAL RESERVED OWN_NAME TAKEN DISABLED UNREADABLE OTHER_DOMAIN DOUBLE",
-    start=0,
-)
-"""Whether a wanted peer gets its line in the hosts file, or the reason why not."""
+class PeerVerdict(IntEnum):
+    """Whether a wanted peer gets its tunnel and route, or why not. The numbers are part of the helper protocol."""
 
-_LABEL: Final = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
-"""A label as glibc takes it from the hosts file. RFC 952 knows no underscore, and many hosts have one."""
-_MAX_HOST_NAME: Final = 253
+    ACCEPTED = 0
+    OUTSIDE_NET = 1  # its overlay address is outside the overlay net
+    OWN_ADDRESS = 2  # its overlay address is this node's
+    NOT_DERIVED = 3  # its overlay address isn't derived from its name
+    LOCAL_NETWORK = 4  # its overlay address is in use on this host, or in one of the host's networks
+    ENDPOINT_CLASS = 5  # its endpoint isn't a unicast address of another host
+    ENDPOINT_LOCAL = 6  # its endpoint is an address of this host
+    ENDPOINT_OVERLAY = 7  # its endpoint is a node's overlay address, or its relay can't be one
+    OWN_KEY = 8  # its public key is this node's
+    WEAK_KEY = 9  # its public key has a low order, or isn't in canonical form
+    TOO_MANY = 10  # it would exceed --max-peers or MAX_BLOCKED
+    ENDPOINT_TUNNELLED = 11  # the route to its endpoint goes through the mesh's own interface
+    NOT_SIGNED = 12  # no owner has approved it
+    REVOKED = 13  # an owner has revoked its key
+    NOT_IN_PEERS = 14  # its name doesn't match --peers
 
-_RESERVED: Final = re.compile(
-    r"localhost[46]?|localdomain|broadcasthost|wpad|isatap|loopback|(ip[46]-|_).*"
-    r"|.*\.(localhost|localdomain[46]?|onion|invalid|(?<!\.home\.)arpa)"
-)
-"""Names that no member may have. systemd resolves `_gateway`, `_outbound` and similar names itself, but the hosts file
-has priority. `home.arpa` is allowed: it is a home network's own domain (RFC 8375)."""
 
-MAX_CLOSED: Final = 1 << 16
-"""The most closed addresses (link.py). After that, only peers at closed addresses are accepted. An honest mesh does not
-use so many addresses within three days. Each one needs about 500 bytes."""
+class HostsVerdict(IntEnum):
+    """Whether a wanted peer gets its line in the hosts file, or why not. The numbers are part of the protocol too."""
+
+    ACCEPTED = 0
+    NO_PEER = 1  # it has no tunnel
+    NOT_A_HOST_NAME = 2  # its name is not a valid host name
+    ADDRESS_LITERAL = 3  # its name could be read as an IP address
+    RESERVED = 4  # its name has a special meaning, like `localhost`
+    OWN_NAME = 5  # its name is this node's
+    TAKEN = 6  # its name is in one of the operator's lines, or is this host's
+    DISABLED = 7  # the hosts file isn't managed
+    UNREADABLE = 8  # the hosts file can't be read, so the name may be taken
+    OTHER_DOMAIN = 9  # its name is in another domain
+    DOUBLE = 10  # with the suffix appended, its name is another peer's
+
+
+Verdicts: TypeAlias = tuple[PeerVerdict, HostsVerdict]
+AllowedIps: TypeAlias = frozenset[tuple[Address, int]]  # networks, each as its first address and prefix length
+
+MAX_BLOCKED: Final = 1 << 16
+"""The limit on blocked addresses (routes.py), which take about 500 bytes each. Once it is reached, only peers whose
+address is already blocked are accepted. An honest mesh doesn't go through that many addresses in three days."""
 
 LAN_PART: Final = 8
-"""Networks that appeared by themselves, by DHCP or a router, exclude new peers only while they fill at most 1/8 of the
-overlay net. Cloud networks in 10.0.0.0/8 have a prefix length of 16 or more: each fills 1/256."""
+"""Networks that came from DHCP or a router keep new peers out only as long as they fill at most 1/8 of the overlay net.
+Cloud networks in 10.0.0.0/8 have a prefix length of 16 or more, so each of them fills 1/256 or less."""
 
-AllowedIps: TypeAlias = "frozenset[tuple[Address, int]]"  # networks, each with its first address and prefix length
+NOT_HOSTS: Final[dict[int, tuple[Network, ...]]] = {
+    4: (
+        IPv4Network("0.0.0.0/8"),  # "this network"
+        IPv4Network("127.0.0.0/8"),  # loopback
+        IPv4Network("224.0.0.0/3"),  # multicast and reserved
+    ),
+    6: (
+        IPv6Network("::/96"),  # unspecified, loopback and IPv4-compatible
+        IPv6Network("::ffff:0:0/96"),  # IPv4-mapped
+        IPv6Network("fe80::/10"),  # link-local
+        IPv6Network("ff00::/8"),  # multicast
+    ),
+}
+"""The ranges that can't hold an endpoint, by IP version. 169.254.0.0/16 can: two hosts joined by a cable use it."""
 
 _PRIME: Final = 2**255 - 19
 _LOW_ORDER: Final = (
-    *(0, 1, _PRIME - 1, _PRIME, _PRIME + 1),
+    0,
+    1,
+    _PRIME - 1,
+    _PRIME,
+    _PRIME + 1,
     0x00B8495F16056286FDB1329CEB8D09DA6AC49FF1FAE35616AEB8413B7C7AEBE0,
     0x57119FD0DD4E22D8868E1C58C45C44045BEF839C55B1D0B1248C50A3BC959C5F,
 )
 """Public keys whose shared secret is the same for every private key (RFC 7748 section 6.1; the seven encodings below
 2**255 that Curve25519's small subgroup has). Anybody could read the traffic to a peer with such a key."""
 
+_LABEL: Final = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
+"""A label as glibc accepts it in the hosts file. RFC 952 doesn't allow the underscore, but many hosts have one."""
+_MAX_HOST_NAME: Final = 253
 
-class AcceptedNetwork(NamedTuple):
-    """A network of --accept-routes. Only the members whose names fit `gateways` may lead there (`is_named`)."""
+_RESERVED: Final = re.compile(
+    r"localhost[46]?|localdomain|broadcasthost|wpad|isatap|loopback|(ip[46]-|_).*"
+    r"|.*\.(localhost|localdomain[46]?|onion|invalid|(?<!\.home\.)arpa)"
+)
+"""Names that no peer gets a line for. systemd resolves `_gateway`, `_outbound` and the like itself, but the hosts file
+would take priority. `home.arpa` is allowed, because it is the domain for home networks (RFC 8375)."""
+
+
+class AcceptedSubnet(NamedTuple):
+    """A subnet of --accept-routes. Only nodes whose names match `gateways` may route to it (see `matches_name`)."""
 
     network: Network
     gateways: Sequence[str] = ()
@@ -71,7 +114,7 @@ class AcceptedNetwork(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Pinned:
-    """The options that the administrator fixed before the agent started. No message changes any of them."""
+    """The options that the administrator fixed before the agent started. No message can change any of them."""
 
     node_name: str
     overlay_net: Network
@@ -79,29 +122,31 @@ class Pinned:
     wireguard_port: int
     mtu: int
     max_peers: int
-    keepalive: int  # seconds between packets to each peer that has no traffic; 0: none
+    keepalive: int  # seconds between keepalive packets to an idle peer; 0 for none
     etc_hosts: bool
     hosts_file: str = ""
     hosts_suffix: str = ""
-    static_addresses: bool = False  # members may have addresses that do not follow from their names
+    static_addresses: bool = False  # nodes may have addresses that aren't derived from their names
     address: Address | None = None
-    """This node's overlay address, if `--address` is given. It needs `static_addresses`, and is not the net's first or
-    last."""
+    """This node's overlay address if `--address` is set. It requires `static_addresses`, and is never the net's first
+    or last address."""
     owners: tuple[bytes, ...] = ()  # their public Ed25519 keys; without an owner, no peer needs a certificate
-    unsigned: tuple[str, ...] = ()  # the peers that need no certificate, by name; an empty name stands for all peers
-    accept_routes: tuple[AcceptedNetwork, ...] = ()  # the networks that this host reaches through members
-    peers: tuple[str, ...] = ()  # patterns of names (`is_named`); all others get no tunnel
+    unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
+    accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways
+    peers: tuple[str, ...] = ()  # patterns for `matches_name`; other nodes get no tunnel
 
     @property
-    def accepted_networks(self) -> list[Network]:
-        """The networks of --accept-routes, without the names of gateways."""
-        return [one.network for one in self.accept_routes]
+    def accepted_subnets(self) -> list[Network]:
+        """The subnets of --accept-routes, without the names of their gateways."""
+        return [subnet.network for subnet in self.accept_routes]
 
     def allowed_ips(self, peer: Peer) -> AllowedIps:
         """Return the addresses that WireGuard may send to `peer`, and accept from it."""
-        led = [network for bit, network in enumerate(self.accepted_networks) if peer.networks >> bit & 1]
-        own = peer.overlay_addr, peer.overlay_addr.max_prefixlen
-        return frozenset((own, *((network.network_address, network.prefixlen) for network in led)))
+        allowed: set[tuple[Address, int]] = {(peer.overlay_addr, peer.overlay_addr.max_prefixlen)}
+        for bit, subnet in enumerate(self.accepted_subnets):
+            if peer.subnets & (1 << bit):
+                allowed.add((subnet.network_address, subnet.prefixlen))
+        return frozenset(allowed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,134 +155,94 @@ class Surroundings:
 
     networks: tuple[Network, ...] = ()  # configured by the administrator: routes, their gateways, and addresses
     taken: frozenset[Address] = frozenset()  # routed or used by other instances of wesher
-    needed: frozenset[Address] = frozenset()  # not configured: single addresses of this host, gateways and resolvers
-    lans: tuple[Network, ...] = ()  # appeared by themselves: by DHCP or a router, not by the administrator
-    doubtful: tuple[Network, ...] = ()  # the same, but too wide to be believed (see `believed_lans`)
-    addresses: frozenset[Address] = frozenset()  # this host's own, in any net, except its overlay address
+    needed: frozenset[Address] = frozenset()  # not configured, but in use: own addresses, gateways and resolvers
+    lans: tuple[Network, ...] = ()  # learned from DHCP or a router, not configured by the administrator
+    doubtful: tuple[Network, ...] = ()  # the same, but too wide to be trusted (see `select_plausible_lans`)
+    addresses: frozenset[Address] = frozenset()  # this host's own, in any network, except its overlay address
 
-    def keeps(self, address: Address) -> bool:
+    def uses(self, address: Address) -> bool:
         """Return whether this host uses `address`, so that no peer may have it as its overlay address."""
-        is_single = address in self.taken or address in self.needed or address in self.addresses
-        return is_single or covers(self.networks, address)
-
-
-def own_address(pinned: Pinned, attempt: int) -> Address:
-    """Return this node's overlay address: the pinned one, else the `attempt`-th that follows from its name."""
-    if pinned.address is not None:
-        return pinned.address
-    return derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
-
-
-def possible_addresses(pinned: Pinned, around: Surroundings) -> Collection[Address]:
-    """Return this node's possible overlay addresses. Those in `around.lans` count only if there are no others."""
-    own = {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)} - around.needed
-    free = {ip for ip in own if not (is_edge(pinned.overlay_net, ip) or covers(around.networks, ip))}
-    return {address for address in free if not covers(around.lans, address)} or free
-
-
-def certificate(net: Network, peer: Peer) -> bytes:
-    """Return the statement with which an owner admits `peer`. It has the overlay address only if that does not follow
-    from the name."""
-    name, address = peer.name.encode("ascii"), peer.overlay_addr
-    return bytes((1, len(name))) + name + peer.public_key + (b"" if is_derived(net, name, address) else address.packed)
-
-
-def revocation(public_key: bytes) -> bytes:
-    """Return the statement with which an owner excludes `public_key` for ever."""
-    return b"\x02" + public_key
-
-
-def is_signed(pinned: Pinned, statement: bytes, signature: bytes) -> bool:
-    """Return whether an owner has signed `statement` for this mesh."""
-    from privhelper import signatures  # noqa: PLC0415 - a mesh without an owner does not need PyNaCl
-
-    return signatures.is_signed(pinned.owners, pinned.overlay_net, statement, signature)
-
-
-def needs_certificate(pinned: Pinned, name: str) -> bool:
-    """Return whether a node with this name is admitted only if an owner has signed it."""
-    return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
-
-
-def is_named(patterns: Collection[str], name: str) -> bool:
-    """Return whether one of `patterns` fits `name`, in upper or lower case. `*` stands for any text. Without patterns,
-    every name fits."""
-    expressions = (".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns)
-    return not patterns or any(re.fullmatch(expression, name, re.IGNORECASE) for expression in expressions)
-
-
-def owner_verdict(pinned: Pinned, revoked: Collection[bytes], peer: Peer) -> PeerVerdict:
-    """Return REVOKED or NOT_SIGNED if the mesh has an owner who does not admit `peer`, NOT_IN_PEERS if this host does
-    not, or ACCEPTED. `revoked` has the public keys that an owner has revoked."""
-    if not is_named(pinned.peers, peer.name):
-        return PeerVerdict.NOT_IN_PEERS
-    if peer.public_key in revoked:
-        return PeerVerdict.REVOKED
-    if not needs_certificate(pinned, peer.name):
-        return PeerVerdict.ACCEPTED
-    is_admitted = is_signed(pinned, certificate(pinned.overlay_net, peer), peer.certificate)
-    return PeerVerdict.ACCEPTED if is_admitted else PeerVerdict.NOT_SIGNED
-
-
-Verdicts: TypeAlias = "tuple[PeerVerdict, HostsVerdict]"
+        if address in self.taken or address in self.needed or address in self.addresses:
+            return True
+        return covers(self.networks, address)
 
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """Everything that a verdict depends on, except the wanted set."""
+    """Everything that a verdict depends on, apart from the wanted set itself."""
 
     pinned: Pinned
     own_address: Address | None
     own_key: bytes
     surroundings: Surroundings = Surroundings()
-    closed: Collection[Address] = field(default=frozenset(), compare=False)
-    """The closed addresses (link.py). They stay usable for peers if a network that appears by itself covers them."""
+    blocked: Collection[Address] = field(default=frozenset(), compare=False)
+    """The blocked addresses (routes.py). Peers may keep using them even if a LAN appears that covers them."""
     refused_endpoints: Mapping[Address, PeerVerdict] = field(default_factory=dict)
-    """Endpoints that no peer may have, with the verdict on their peers (`Link.refused_endpoints`)."""
+    """Endpoints that no peer may have, each with the resulting verdict (`Link.refused_endpoints`)."""
     taken_names: Collection[str] | None = frozenset()
-    """The names in the operator's lines of the hosts file, in lower case; None if the file could not be read."""
+    """The names in the operator's lines of the hosts file, in lower case, or None if the file couldn't be read."""
     revoked: Collection[bytes] = frozenset()  # the public keys that an owner has revoked
 
     def judge(
-        self, wanted: Sequence[Peer], in_force: Collection[bytes], known: dict[Peer, Verdicts] | None = None
+        self, wanted: Sequence[Peer], active: Collection[bytes], cache: dict[Peer, Verdicts] | None = None
     ) -> list[Verdicts]:
-        """Return both verdicts on each wanted peer, in order. The monitor has checked that keys, addresses and names in
-        `wanted` are unique. `in_force` has the public keys of the active peers. `known` stores this policy's verdicts
-        on single peers, because mostly only one of a thousand peers has changed."""
-        known = {} if known is None else known
+        """Return both verdicts for each wanted peer, in order.
+
+        The monitor has checked that the keys, addresses and names in `wanted` are unique. `active` holds the public
+        keys of the peers that have a tunnel now. This policy's verdicts on individual peers are kept in `cache`,
+        because usually just one of a thousand peers has changed.
+        """
+        if cache is None:
+            cache = {}
+        tunnels: dict[Peer, PeerVerdict] = {}
+        names: dict[Peer, HostsVerdict] = {}
         for peer in wanted:
-            if peer not in known:
-                known[peer] = self.peer_verdict(peer), self.hosts_verdict(peer, PeerVerdict.ACCEPTED)
-        peers = self._capped(wanted, [known[peer][0] or self._lan_verdict(peer) for peer in wanted], in_force)
-        judged = zip(wanted, peers, strict=True)
-        lines = [self.hosts_verdict(peer, verdict) if verdict else known[peer][1] for peer, verdict in judged]
-        return list(zip(peers, self._without_doubles(wanted, lines), strict=True))
+            if peer not in cache:
+                cache[peer] = self.peer_verdict(peer), self.hosts_verdict(peer, PeerVerdict.ACCEPTED)
+            tunnels[peer], names[peer] = cache[peer]
+
+        # Each rule sees only the peers that have passed the earlier ones. The limits come before the endpoints, so that
+        # a fake node beyond the limit can't disqualify another node's endpoint.
+        for peer in self._find_new_on_lans(_select_accepted(tunnels)):
+            tunnels[peer] = PeerVerdict.LOCAL_NETWORK
+        for peer in self._find_excess(_select_accepted(tunnels), active):
+            tunnels[peer] = PeerVerdict.TOO_MANY
+        for peer in _find_bad_overlay_endpoints(_select_accepted(tunnels)):
+            tunnels[peer] = PeerVerdict.ENDPOINT_OVERLAY
+
+        for peer, verdict in tunnels.items():
+            if verdict is not PeerVerdict.ACCEPTED:
+                names[peer] = self.hosts_verdict(peer, verdict)
+        for peer in self._find_double_names(names):
+            names[peer] = HostsVerdict.DOUBLE
+        return [(tunnels[peer], names[peer]) for peer in wanted]
 
     def peer_verdict(self, peer: Peer) -> PeerVerdict:
-        """Return the first reason to refuse `peer` that does not depend on other peers, or ACCEPTED."""
-        pinned, address, endpoint = self.pinned, peer.overlay_addr, peer.endpoint
-        is_derivable = pinned.static_addresses or is_derived(pinned.overlay_net, peer.name.encode("ascii"), address)
-        refused = self.refused_endpoints.get(endpoint)
-        reasons = (
+        """Return the first reason to refuse `peer` that doesn't depend on other peers, or ACCEPTED."""
+        pinned = self.pinned
+        admission = admission_verdict(pinned, self.revoked, peer)
+        if admission is not PeerVerdict.ACCEPTED:
+            return admission
+        address = peer.overlay_addr
+        endpoint = peer.endpoint
+        fits_name = pinned.static_addresses or is_derived(pinned.overlay_net, peer.name.encode("ascii"), address)
+        route_verdict = self.refused_endpoints.get(endpoint)
+        refusals = (
             (PeerVerdict.ENDPOINT_CLASS, endpoint != LEARNED and not is_foreign_unicast(endpoint)),
             (PeerVerdict.OUTSIDE_NET, address not in pinned.overlay_net),
             (PeerVerdict.OWN_ADDRESS, address == self.own_address),
-            (PeerVerdict.NOT_DERIVED, not is_derivable),
-            (PeerVerdict.LOCAL_NETWORK, self.surroundings.keeps(address)),
+            (PeerVerdict.NOT_DERIVED, not fits_name),
+            (PeerVerdict.LOCAL_NETWORK, self.surroundings.uses(address)),
             (PeerVerdict.ENDPOINT_OVERLAY, endpoint == self.own_address),
-            (PeerVerdict.ENDPOINT_LOCAL, refused is PeerVerdict.ENDPOINT_LOCAL),
-            (PeerVerdict.ENDPOINT_TUNNELLED, refused is PeerVerdict.ENDPOINT_TUNNELLED),
+            (PeerVerdict.ENDPOINT_LOCAL, route_verdict is PeerVerdict.ENDPOINT_LOCAL),
+            (PeerVerdict.ENDPOINT_TUNNELLED, route_verdict is PeerVerdict.ENDPOINT_TUNNELLED),
             (PeerVerdict.OWN_KEY, peer.public_key == self.own_key),
-            # X25519 ignores the top bit. No real key has it, but with it, one key would have two forms.
-            (PeerVerdict.WEAK_KEY, peer.public_key[31] & 0x80 or is_low_order(peer.public_key)),
+            (PeerVerdict.WEAK_KEY, _has_top_bit(peer.public_key) or is_low_order(peer.public_key)),
         )
-        found = next((verdict for verdict, applies in reasons if applies), PeerVerdict.ACCEPTED)
-        return owner_verdict(pinned, self.revoked, peer) or found
-
-    def _lan_verdict(self, peer: Peer) -> PeerVerdict:
-        """Return LOCAL_NETWORK if the peer's address lies in a network that appeared by itself, and is not closed."""
-        is_free = peer.overlay_addr in self.closed or not covers(self.surroundings.lans, peer.overlay_addr)
-        return PeerVerdict.ACCEPTED if is_free else PeerVerdict.LOCAL_NETWORK
+        for verdict, applies in refusals:
+            if applies:
+                return verdict
+        return PeerVerdict.ACCEPTED
 
     def hosts_verdict(self, peer: Peer, verdict: PeerVerdict) -> HostsVerdict:
         """Return the verdict on one peer's hosts line, given its peer verdict."""
@@ -248,62 +253,152 @@ class Policy:
         if self.taken_names is None:
             return HostsVerdict.UNREADABLE
         node_name = self.pinned.node_name
-        line = line_name(peer.name, self.pinned)
-        own = line_name(node_name, self.pinned) or node_name  # as the other members write it
-        if line is not None and line.lower() == own.lower():
+        name = hosts_name(peer.name, self.pinned)
+        own_name = hosts_name(node_name, self.pinned) or node_name  # as the other nodes write it
+        if name is not None and name.lower() == own_name.lower():
             return HostsVerdict.OWN_NAME
-        found = name_verdict(line or peer.name, node_name, self.taken_names)
-        return HostsVerdict.OTHER_DOMAIN if found is HostsVerdict.ACCEPTED and line is None else found
+        found = name_verdict(name or peer.name, node_name, self.taken_names)
+        if found is HostsVerdict.ACCEPTED and name is None:
+            return HostsVerdict.OTHER_DOMAIN
+        return found
 
-    def _without_doubles(self, wanted: Sequence[Peer], verdicts: list[HostsVerdict]) -> list[HostsVerdict]:
-        """Refuse the line of `a` if the suffix makes it `a.suffix`, and another member has this whole name."""
-        if not self.pinned.hosts_suffix:
-            return verdicts
-        accepted = HostsVerdict.ACCEPTED
-        whole = {peer.name.lower() for peer, verdict in zip(wanted, verdicts, strict=True) if verdict is accepted}
-        for i, peer in enumerate(wanted):
-            line = line_name(peer.name, self.pinned)
-            if verdicts[i] is HostsVerdict.ACCEPTED and line != peer.name and str(line).lower() in whole:
-                verdicts[i] = HostsVerdict.DOUBLE
-        return verdicts
+    def _find_new_on_lans(self, peers: Sequence[Peer]) -> list[Peer]:
+        """Return the peers whose address lies in a network from DHCP or a router, unless it is blocked already."""
+        on_lans = [peer for peer in peers if covers(self.surroundings.lans, peer.overlay_addr)]
+        return [peer for peer in on_lans if peer.overlay_addr not in self.blocked]
 
-    def _capped(
-        self, wanted: Sequence[Peer], verdicts: list[PeerVerdict], in_force: Collection[bytes]
-    ) -> list[PeerVerdict]:
-        """Accept at most `max_peers`, active ones first. A relay must be an accepted peer with an endpoint of its own
-        outside the overlay. So no relay is behind a relay, and there is no loop. No other endpoint may be an accepted
-        peer's overlay address. The number is limited first, so a fake member beyond the limit cannot block another
-        member's endpoint."""
-        accepted = [i for i, verdict in enumerate(verdicts) if verdict is PeerVerdict.ACCEPTED]
-        accepted.sort(key=lambda i: wanted[i].public_key not in in_force)  # stable: the agent's order among equals
-        new = [i for i in accepted if wanted[i].overlay_addr not in self.closed]
-        for i in (*accepted[self.pinned.max_peers :], *new[max(0, MAX_CLOSED - len(self.closed)) :]):
-            verdicts[i] = PeerVerdict.TOO_MANY
-        accepted = [i for i in accepted if verdicts[i] is PeerVerdict.ACCEPTED]
-        overlay = {wanted[i].overlay_addr for i in accepted}
-        direct = [wanted[i] for i in accepted if not wanted[i].relay_port and wanted[i].endpoint != LEARNED]
-        relays = {peer.overlay_addr for peer in direct if peer.endpoint not in overlay}
-        for i in accepted:
-            endpoint = wanted[i].endpoint
-            if endpoint not in relays if wanted[i].relay_port else endpoint in overlay:
-                verdicts[i] = PeerVerdict.ENDPOINT_OVERLAY
-        return verdicts
+    def _find_excess(self, peers: Sequence[Peer], active: Collection[bytes]) -> list[Peer]:
+        """Return the peers beyond --max-peers or MAX_BLOCKED. Active peers count first, then the agent's order."""
+        ranked = [peer for peer in peers if peer.public_key in active]
+        ranked += [peer for peer in peers if peer.public_key not in active]
+        to_block = [peer for peer in ranked if peer.overlay_addr not in self.blocked]
+        room_to_block = max(0, MAX_BLOCKED - len(self.blocked))
+        return ranked[self.pinned.max_peers :] + to_block[room_to_block:]
+
+    def _find_double_names(self, verdicts: Mapping[Peer, HostsVerdict]) -> list[Peer]:
+        """Return each peer `a` that the suffix would turn into `a.suffix`, if that is another peer's full name."""
+        suffix = self.pinned.hosts_suffix
+        if not suffix:
+            return []
+        named = [peer for peer, verdict in verdicts.items() if verdict is HostsVerdict.ACCEPTED]
+        full_names = {peer.name.lower() for peer in named}
+        return [peer for peer in named if "." not in peer.name and f"{peer.name}.{suffix}".lower() in full_names]
 
 
-def believed_lans(networks: Iterable[Network], overlay_net: Network) -> list[Network]:
-    """Return those of `networks` in which no new peer may have its address. All of them appeared by themselves.
+def _select_accepted(verdicts: Mapping[Peer, PeerVerdict]) -> list[Peer]:
+    return [peer for peer, verdict in verdicts.items() if verdict is PeerVerdict.ACCEPTED]
 
-    A new peer must not take the address of a host nearby. But a stranger nearby can announce any network, and no peer
-    could join if all were believed. So the narrowest are believed first, up to 1/LAN_PART of `overlay_net`.
+
+def _find_bad_overlay_endpoints(peers: Sequence[Peer]) -> list[Peer]:
+    """Return the peers whose endpoint could make a loop of tunnels.
+
+    A relayed peer's endpoint must be the overlay address of one of `peers` that has its own endpoint outside the
+    overlay, so a relay is never behind another relay. No other endpoint may be the overlay address of one of `peers`.
+    """
+    overlay = {peer.overlay_addr for peer in peers}
+    direct = [peer for peer in peers if not peer.relay_port and peer.endpoint != LEARNED]
+    relays = {peer.overlay_addr for peer in direct if peer.endpoint not in overlay}
+    without_relay = [peer for peer in peers if peer.relay_port and peer.endpoint not in relays]
+    into_overlay = [peer for peer in peers if not peer.relay_port and peer.endpoint in overlay]
+    return without_relay + into_overlay
+
+
+# --- who is admitted -------------------------------------------------------------------------------------------------
+
+
+def admission_verdict(pinned: Pinned, revoked: Collection[bytes], peer: Peer) -> PeerVerdict:
+    """Return whether this host's --peers and the mesh's owners admit `peer`: ACCEPTED, NOT_IN_PEERS, REVOKED or
+    NOT_SIGNED. `revoked` holds the public keys that an owner has revoked."""
+    if not matches_name(pinned.peers, peer.name):
+        return PeerVerdict.NOT_IN_PEERS
+    if peer.public_key in revoked:
+        return PeerVerdict.REVOKED
+    if not needs_certificate(pinned, peer.name):
+        return PeerVerdict.ACCEPTED
+    if is_signed(pinned, approval_statement(pinned.overlay_net, peer), peer.certificate):
+        return PeerVerdict.ACCEPTED
+    return PeerVerdict.NOT_SIGNED
+
+
+def needs_certificate(pinned: Pinned, name: str) -> bool:
+    """Return whether a node with this name is admitted only after an owner has approved it."""
+    return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
+
+
+def approval_statement(net: Network, peer: Peer) -> bytes:
+    """Return what an owner signs to approve `peer`. The overlay address is included unless it derives from the name."""
+    name = peer.name.encode("ascii")
+    statement = b"\x01" + bytes([len(name)]) + name + peer.public_key
+    if not is_derived(net, name, peer.overlay_addr):
+        statement += peer.overlay_addr.packed
+    return statement
+
+
+def revocation_statement(public_key: bytes) -> bytes:
+    """Return what an owner signs to exclude `public_key` for good."""
+    return b"\x02" + public_key
+
+
+def is_signed(pinned: Pinned, statement: bytes, signature: bytes) -> bool:
+    """Return whether an owner has signed `statement` for this mesh."""
+    from privhelper import signatures  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+
+    return signatures.is_signed(pinned.owners, pinned.overlay_net, statement, signature)
+
+
+def matches_name(patterns: Collection[str], name: str) -> bool:
+    """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and `*` matches any text."""
+    if not patterns:
+        return True
+    for pattern in patterns:
+        expression = ".*".join(re.escape(literal) for literal in pattern.split("*"))
+        if re.fullmatch(expression, name, re.IGNORECASE):
+            return True
+    return False
+
+
+def is_low_order(public_key: bytes) -> bool:
+    """Return whether everybody knows the shared secret for `public_key`. Like X25519, this ignores the top bit."""
+    return int.from_bytes(public_key, "little") % 2**255 in _LOW_ORDER
+
+
+def _has_top_bit(public_key: bytes) -> bool:
+    """No real key has this bit. X25519 ignores it, so allowing it would give every key a second form."""
+    return bool(public_key[31] & 0x80)
+
+
+# --- addresses -------------------------------------------------------------------------------------------------------
+
+
+def own_address(pinned: Pinned, attempt: int) -> Address:
+    """Return this node's overlay address: the pinned one if there is one, or else the one derived for `attempt`."""
+    if pinned.address is not None:
+        return pinned.address
+    return derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
+
+
+def possible_addresses(pinned: Pinned, around: Surroundings) -> Collection[Address]:
+    """Return the overlay addresses that this node may take. Those in `around.lans` are only a last resort."""
+    candidates = {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)} - around.needed
+    free = {ip for ip in candidates if not is_edge(pinned.overlay_net, ip) and not covers(around.networks, ip)}
+    outside_lans = {ip for ip in free if not covers(around.lans, ip)}
+    return outside_lans or free
+
+
+def select_plausible_lans(networks: Iterable[Network], overlay_net: Network) -> list[Network]:
+    """Of the `networks` that came from DHCP or a router, return those that new peers must stay out of.
+
+    A new peer must not take the address of a neighbour on the LAN. But a stranger on the LAN can advertise any network,
+    and no peer could join if we believed them all. So we believe the narrowest, up to 1/LAN_PART of `overlay_net`.
     """
     room = overlay_net.num_addresses // LAN_PART
-    found = []
+    plausible = []
     for network in sorted(networks, key=lambda network: (-network.prefixlen, network.network_address)):
         room -= network.num_addresses
         if room < 0:
             break
-        found.append(network)
-    return found
+        plausible.append(network)
+    return plausible
 
 
 def covers(networks: Iterable[Network], address: Address) -> bool:
@@ -312,42 +407,44 @@ def covers(networks: Iterable[Network], address: Address) -> bool:
 
 
 def covering(networks: Collection[Network], addresses: Collection[Address]) -> list[Network]:
-    """Return those of `networks`, maybe thousands, that cover one of `addresses`. All must have one IP version."""
-    lengths = {network.prefixlen for network in networks}
-    around = {ip_network((address, length), strict=False) for address in addresses for length in lengths}
-    return [network for network in networks if network in around]
+    """Return the `networks` that contain one of `addresses`. All must have the same IP version.
+
+    There may be thousands of each, so this looks up every address once per prefix length, not once per network.
+    """
+    occupied: set[Network] = set()
+    for length in {network.prefixlen for network in networks}:
+        occupied.update(ip_network((address, length), strict=False) for address in addresses)
+    return [network for network in networks if network in occupied]
 
 
 def is_foreign_unicast(address: Address) -> bool:
-    """Return whether others may use `address`. Two machines with only a cable between them have 169.254.0.0/16."""
+    """Return whether `address` is of a kind at which another host can be reached."""
     return not covers(NOT_HOSTS[address.version], address)
 
 
-NOT_HOSTS: Final[dict[int, tuple[Network, ...]]] = {
-    # this network, loopback, multicast and reserved
-    4: tuple(map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3"))),
-    # no address, loopback and IPv4-compatible; IPv4-mapped, link-local, multicast
-    6: tuple(map(IPv6Network, ("::/96", "::ffff:0:0/96", "fe80::/10", "ff00::/8"))),
-}
+# --- names -----------------------------------------------------------------------------------------------------------
 
 
-def is_low_order(public_key: bytes) -> bool:
-    """Return whether everybody knows the shared secret with `public_key`. X25519 ignores the key's top bit."""
-    return int.from_bytes(public_key, "little") % 2**255 in _LOW_ORDER
+def hosts_name(name: str, pinned: Pinned) -> str | None:
+    """Return the name that the node `name` has in the hosts file. With a suffix, `a` becomes `a.suffix`.
 
-
-def line_name(name: str, pinned: Pinned) -> str | None:
-    """Return the name in a member's hosts line, or None if the member has no line, because its name is in another
-    domain. Otherwise it could have the name of a server that this host uses. With a suffix, `a` becomes `a.suffix`."""
-    suffix, domain, own = pinned.hosts_suffix, name.partition(".")[2], pinned.node_name.partition(".")[2]
+    A name in another domain gives None, because such a node could impersonate a server that this host uses.
+    """
+    suffix = pinned.hosts_suffix
     if "." not in name:
         return f"{name}.{suffix}" if suffix else name
-    is_ours = name.lower().endswith(f".{suffix.lower()}") if suffix else domain.lower() == own.lower()
-    return name if is_ours else None
+    if suffix:
+        return name if name.lower().endswith(f".{suffix.lower()}") else None
+    return name if _domain(name) == _domain(pinned.node_name) else None
+
+
+def _domain(name: str) -> str:
+    _, _, domain = name.partition(".")
+    return domain.lower()
 
 
 def name_verdict(name: str, node_name: str, taken_names: Collection[str]) -> HostsVerdict:
-    """Return the verdict on a hosts line for `name`. `taken_names` are those of unmanaged lines, in lower case."""
+    """Return the verdict on a hosts line for `name`. `taken_names` are those of the operator's lines, in lower case."""
     folded = name.lower()
     labels = folded.split(".")
     if not name.isascii() or len(folded) > _MAX_HOST_NAME or not all(_LABEL.fullmatch(label) for label in labels):
@@ -359,9 +456,11 @@ def name_verdict(name: str, node_name: str, taken_names: Collection[str]) -> Hos
     own = node_name.lower()
     if folded in (own, own.split(".")[0]):
         return HostsVerdict.OWN_NAME
-    return HostsVerdict.TAKEN if folded in taken_names else HostsVerdict.ACCEPTED
+    if folded in taken_names:
+        return HostsVerdict.TAKEN
+    return HostsVerdict.ACCEPTED
 
 
 def _looks_like_an_address(labels: Sequence[str]) -> bool:
-    """Return whether inet_aton could read the name: 1 to 4 decimal, octal or 0x parts, such as `0x7f.1` or `10`."""
+    """Return whether inet_aton could parse the name: 1 to 4 decimal, octal or hex parts, such as `0x7f.1` or `10`."""
     return len(labels) <= 4 and all(re.fullmatch(r"[0-9]+|0x[0-9a-f]*", label) for label in labels)

@@ -1,41 +1,38 @@
-"""The messages between agent and helper, and their bytes.
+"""The helper protocol: the messages between agent and helper, and their encoding.
 
-One SOCK_SEQPACKET message is one request or one reply: a header, then `count` records of one fixed size.
+Each SOCK_SEQPACKET message is one request or one reply: a header, followed by `count` records of one fixed size.
 
     header   version u8 | op u8 | flags u16 | count u16 | sequence u32      10 bytes, big-endian
 
-    request       records                       answer
+    request       records                       reply
     HELLO         the agent's version           POLICY: the pinned options (policy.py); DEVICE: the WireGuard device
-    IN_FORCE      number of a part              up to 512 active peers
-    SET_ADDR      attempt (addressing.py)       this node's overlay address
-    SET_PEERS     up to 512 peers               none; after the last part two verdicts (policy.py) on each peer
+    ACTIVE_PEERS  a part number                 up to 512 active peers
+    SET_ADDR      an attempt (addressing.py)    this node's overlay address
+    SET_PEERS     up to 512 peers               empty; after the last part, two verdicts (policy.py) for each peer
     WRITE_HOSTS   none                          a HostsResult
-    STATUS        number of a part              the status of up to 512 peers; part 0 reads it from WireGuard
-    BYE           none                          none; everything is down, and the agent may only disconnect
-    OPEN_BOX      a sealed box                  its content: a cluster key (signatures.py)
-    REVOKE        a public key, and a signature none; the key never gets a tunnel again
+    STATUS        a part number                 the status of up to 512 peers; part 0 reads it afresh from WireGuard
+    BYE           none                          empty; everything is down, and all the agent may do is disconnect
+    OPEN_BOX      a sealed box                  its content, a cluster key (signatures.py)
+    REVOKE        a public key and a signature  empty; the key never gets a tunnel again
 
-The last two exist only in a mesh with an owner. There, the answer to HELLO has a record more for each owner and each
-name in --unsigned, and the record of a peer ends with its certificate. So a message has at most 348 peers. The answer
-to HELLO also has a record for each network of --accept-routes. The record of a peer has a bit for each of them.
+The last two exist only in a mesh with an owner. There, a peer's record ends with its certificate, which limits a
+message to 348 peers. The reply to HELLO has an extra RULE record for each owner, each name in --unsigned and each
+subnet in --accept-routes.
 
-A peer's record in SET_PEERS can order a reset: the helper removes the peer and adds it again, which ends its session.
+The flag MORE announces another part. Every reply has the flag REPLY. If it also has FAILED, its only record is an
+errno: the kernel, WireGuard or the hosts file refused a change, and the request may have been carried out in part. The
+agent numbers its requests 1, 2, 3 … (mod 2**32). A reply repeats that number, and an event has the number 0.
 
-The flag MORE means that another part follows. A reply has the flag REPLY. If it also has FAILED, its record is an
-errno: the kernel, WireGuard or the hosts file refused a change. The request may then be carried out in part.
-
-A request names no path, interface, prefix or capability, and a port only at the overlay address of a relay. The longest
-value that the sender chooses is a name of 64 bytes. Decoding is strict: each meaning has one form, padding is zero, and
-every length is exact. Only a broken or hostile agent sends anything else. That is a `Violation`, and the helper stops.
-
-The agent numbers its requests 1, 2, 3 … (mod 2**32). A reply has the number of its request, and an event has 0.
+A request can't name a path, an interface, a prefix or a capability, and it can name a port only at the overlay address
+of a relay. The longest value that the sender chooses is a name of 64 bytes. Decoding is strict: each meaning has one
+encoding, padding is zero, and every length is exact. Only a broken or hostile agent sends anything else, so the helper
+treats it as a `Violation` and exits.
 """
 
-import dataclasses
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass
-from enum import IntEnum, IntFlag, StrEnum
+from dataclasses import dataclass, field
+from enum import IntEnum, IntFlag, StrEnum, auto
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any, Final
@@ -44,22 +41,22 @@ from privhelper.addressing import MAX_ATTEMPT, Address, Network
 
 VERSION: Final = 2
 
-MAX_NAME: Final = 64  # bytes in a node name: Linux' HOST_NAME_MAX
-MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ less its NUL
+MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
+MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
 MAX_PART: Final = 512
-"""The most records in one message: 70 KB. Above 80 KiB, the kernel would need one contiguous block of memory."""
+"""Records per message, which makes 70 KB. Above 80 KiB, the kernel would need one contiguous block of memory."""
 MAX_PEERS_LIMIT: Final = 4000
-"""The highest `--max-peers`. The agent may send twice as many records, because some members have no tunnel."""
-FIXED_ADDRESS: Final = 255  # the attempt in SET_ADDR that means the address of `--address`
+"""The highest `--max-peers`. The agent may send twice as many records, because some members won't get a tunnel."""
+FIXED_ADDRESS: Final = 255  # the attempt in SET_ADDR that asks for the address set by `--address`
 LEARNED: Final = IPv6Address(0)
-"""The endpoint in the record of a hidden peer. The peer opens the tunnel itself, and WireGuard learns its endpoint."""
+"""The endpoint of a peer behind NAT. That peer initiates the handshake, and WireGuard learns the real endpoint."""
 
 
 class Op(IntEnum):
-    """The operation of a message. Only EVENT comes from the helper without a request."""
+    """The operation of a message. EVENT is the only one that the helper sends unasked."""
 
     HELLO = 1
-    IN_FORCE = 2
+    ACTIVE_PEERS = 2
     SET_ADDR = 3
     SET_PEERS = 4
     WRITE_HOSTS = 5
@@ -71,7 +68,7 @@ class Op(IntEnum):
 
 
 class Flag(IntFlag):
-    """Flags of the header. A request has none, except that SET_PEERS may have MORE."""
+    """The flags in the header. A request has none, except that SET_PEERS may have MORE."""
 
     NONE = 0
     MORE = 1
@@ -79,23 +76,51 @@ class Flag(IntFlag):
     FAILED = 4
 
 
-Event = IntEnum("Event", "TERMINATE RELOAD REPAIRED")  # the helper must stop; got SIGHUP; repaired changes by others
+class Event(IntEnum):
+    """What the helper tells the agent unasked."""
 
-Backend = IntEnum("Backend", "KERNEL USERSPACE")  # the kernel's WireGuard, or wireguard-go
+    TERMINATE = 1  # the helper has been told to stop
+    RELOAD = 2  # the helper has received SIGHUP
+    REPAIRED = 3  # the helper has undone another program's changes
 
-HostsResult = IntEnum("HostsResult", "WRITTEN DISABLED REPLACED", start=0)
-"""The result of WRITE_HOSTS. DISABLED: there is no file to write. REPLACED: another file has taken its path."""
 
-ViolationCode = StrEnum(
-    "ViolationCode",
-    "LENGTH VERSION OPERATION FLAGS COUNT SEQUENCE ORDER PADDING TEXT ADDRESS ATTEMPT "
-    "DUPLICATE_KEY DUPLICATE_ADDRESS DUPLICATE_NAME NETWORKS",
-)
-"""The reasons why a message cannot come from an honest agent."""
+class Backend(IntEnum):
+    """Which implementation of WireGuard carries the tunnels."""
+
+    KERNEL = 1
+    USERSPACE = 2  # wireguard-go
+
+
+class HostsResult(IntEnum):
+    """The outcome of WRITE_HOSTS."""
+
+    WRITTEN = 0
+    DISABLED = 1  # there is no hosts file to write
+    REPLACED = 2  # another file has taken its path
+
+
+class ViolationCode(StrEnum):
+    """Why a message can't have come from an honest agent. The value, which is the name in lower case, is logged."""
+
+    LENGTH = auto()  # the message is too short or too long for its records
+    VERSION = auto()  # it has another protocol version
+    OPERATION = auto()  # the operation is unknown, isn't a request, or needs an owner
+    FLAGS = auto()  # a flag is unknown, or not allowed for the operation
+    COUNT = auto()  # there are too many or too few records
+    SEQUENCE = auto()  # the sequence number isn't the next one
+    ORDER = auto()  # the request isn't permitted in this phase (monitor.py)
+    PADDING = auto()  # unused bytes or bits aren't zero
+    TEXT = auto()  # a text is empty, or contains spaces or unprintable characters
+    ADDRESS = auto()  # an IP version is neither 4 nor 6
+    ATTEMPT = auto()  # SET_ADDR asks for an address that this node can't have
+    DUPLICATE_KEY = auto()  # two peers have the same public key
+    DUPLICATE_ADDRESS = auto()  # two peers have the same overlay address
+    DUPLICATE_NAME = auto()  # two peers have the same name, ignoring case
+    SUBNETS = auto()  # a subnet isn't accepted from the peer that routes to it, or two peers route to it
 
 
 class Violation(Exception):
-    """The other process sent bytes, or messages in an order, that only a broken or hostile process sends."""
+    """The other process sent a message that only a broken or hostile process would send at this point."""
 
     def __init__(self, code: ViolationCode) -> None:
         super().__init__(code.value)
@@ -110,117 +135,144 @@ class Peer:
     endpoint: Address
     overlay_addr: Address
     name: str
-    certificate: bytes = b""  # 64 bytes in a mesh with an owner, zeros if the peer has none; empty in other meshes
-    relay_port: int = 0  # not 0: the endpoint is the overlay address of a relay, which forwards packets at this port
-    networks: int = 0  # bit n: the peer leads to network n of --accept-routes
-    is_reset: bool = dataclasses.field(default=False, compare=False)
-    """Whether WireGuard must drop its session and whatever endpoint it has learned. This is an order, and no state."""
+    certificate: bytes = b""  # in a mesh with an owner 64 bytes, all zero if the peer has none; otherwise empty
+    relay_port: int = 0  # if not 0, the endpoint is the overlay address of a relay that forwards from this port
+    subnets: int = 0  # a bit mask: bit n is set if the peer is the gateway for subnet n of --accept-routes
+    is_reset: bool = field(default=False, compare=False)
+    """Makes WireGuard drop the session and any endpoint it has learned. This is a one-time order, not state."""
 
     def __hash__(self) -> int:
-        """Return the hash of the public key only, because hashing the addresses takes long."""
+        """Hash only the public key, because hashing addresses is slow."""
         return hash(self.public_key)
 
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """WireGuard's data about a peer. `last_handshake` is in seconds since 1970, 0 for never. The bytes are totals."""
+    """What WireGuard reports about a peer."""
 
     public_key: bytes
-    endpoint: Address | None  # None: not known yet
-    last_handshake: int
-    rx_bytes: int
+    endpoint: Address | None  # None until WireGuard has learned it
+    last_handshake: int  # seconds since 1970, or 0 for never
+    rx_bytes: int  # totals since the peer was added
     tx_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A decoded request. `argument`: the agent's version (HELLO), number of a part, attempt (SET_ADDR), or the fields
-    of the record (OPEN_BOX, REVOKE)."""
+    """A decoded request. Each operation fills only the fields that are marked with its name."""
 
     sequence: int
     op: Op
-    argument: Any = 0
-    peers: tuple[Peer, ...] = ()
-    more: bool = False
+    agent_version: str = ""  # HELLO
+    part: int = 0  # ACTIVE_PEERS, STATUS
+    attempt: int = 0  # SET_ADDR
+    peers: tuple[Peer, ...] = ()  # SET_PEERS
+    more: bool = False  # SET_PEERS
+    box: bytes = b""  # OPEN_BOX
+    public_key: bytes = b""  # REVOKE
+    signature: bytes = b""  # REVOKE
 
 
 HEADER: Final = struct.Struct("!BBHHI")
-BUILD: Final = struct.Struct("!B31s")
+
+# The records. A text is a length byte and a zero-padded field; an address is an IP version and 16 zero-padded bytes.
+BUILD: Final = struct.Struct("!B31s")  # the agent's version, a text
 PART: Final = struct.Struct("!H")
 ATTEMPT: Final = struct.Struct("!B")
+CODE: Final = struct.Struct("!B")  # an Event or a HostsResult
 ERRNO: Final = struct.Struct("!H")
-VERDICT: Final = struct.Struct("!BB")
-# public key | endpoint family, bytes | overlay family, bytes | name length, bytes | relay port | networks | reset |
-# certificate
-PEER: Final = struct.Struct("!32sB16sB16sB64sHHB0s")
-SIGNED_PEER: Final = struct.Struct("!32sB16sB16sB64sHHB64s")  # in a mesh with an owner
+VERDICT: Final = struct.Struct("!BB")  # PeerVerdict | HostsVerdict
+ADDRESS: Final = struct.Struct("!B16s")
+# public key | endpoint | overlay address | name | relay port | subnets | reset | certificate
+PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 0s")
+SIGNED_PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 64s")  # in a mesh with an owner
 BOX: Final = struct.Struct("!80s")
 CLUSTER_KEY: Final = struct.Struct("!32s")
-REVOCATION: Final = struct.Struct("!32s64s")  # public key | the owner's signature
-# public key | endpoint family (0: none yet), bytes | zero | last handshake, s | rx, bytes | tx, bytes
-# The same record can report a network that came from DHCP or a router, and covers overlay addresses of members:
-# zero | family, bytes of its address | zero | prefix length | zero
-STATUS: Final = struct.Struct("!32sB16s7sQQQ")
-ADDRESS: Final = struct.Struct("!B16s")
-# HELLO's answer has two records of one size, because a single one would be longer than any other record.
-# name | interface | net: family, address, prefix length | port | mtu | max peers | keepalive, s | switches
-POLICY: Final = struct.Struct("!B64sB15sB16sBHHHHB")
-# backend | public key | number of active peers | hosts suffix (empty: none) | zero
-DEVICE: Final = struct.Struct("!B32sHB64s8s")
-# More records: kind | length, bytes | zero
-# Kind 1: an owner. 2: a name in --unsigned; an empty one means all. 3: a network of --accept-routes, with its prefix
-# length and its address. 4: the name of a gateway that may lead to the network before it
-RULE: Final = struct.Struct("!BB64s42s")
-ETC_HOSTS, STATIC_ADDRESSES, ADDRESS_PINNED, CHOOSES_PEERS = 1, 2, 4, 8  # POLICY's switches
+REVOCATION: Final = struct.Struct("!32s 64s")  # public key | the owner's signature
+# public key | endpoint (IP version 0 if there is none yet) | zero | last handshake, s | rx, bytes | tx, bytes
+# The same record also reports a network that came from DHCP or a router and covers overlay addresses of nodes:
+# zero | its first address | zero | prefix length | zero | zero
+STATUS: Final = struct.Struct("!32s B16s 7s Q Q Q")
+# The reply to HELLO has two records of one size, because a single one would be longer than any other record.
+# name | interface | net: address, prefix length | port | mtu | max peers | keepalive, s | switches
+POLICY: Final = struct.Struct("!B64s B15s B16sB H H H H B")
+# backend | public key | number of active peers | hosts suffix (may be empty) | zero
+DEVICE: Final = struct.Struct("!B 32s H B64s 8s")
+# kind | length, bytes | zero
+# Kind 1: an owner. 2: a name in --unsigned; an empty one means all. 3: a subnet of --accept-routes, as its prefix
+# length and its address. 4: the name of a gateway that may route to the subnet before it
+RULE: Final = struct.Struct("!B B64s 42s")
+# POLICY's switches
+ETC_HOSTS: Final = 1
+STATIC_ADDRESSES: Final = 2
+ADDRESS_PINNED: Final = 4
+CHOOSES_PEERS: Final = 8
 
 MAX_MESSAGE: Final = HEADER.size + MAX_PART * PEER.size
-"""Bytes of the longest valid message. The receive buffer has one byte more, so a message that fills it is too long."""
-MAX_SIGNED_PART: Final = MAX_MESSAGE // SIGNED_PEER.size  # the most records of a part in a mesh with an owner
+"""Bytes in the longest valid message. The receive buffer is one byte larger, so a message that fills it is too long."""
+MAX_SIGNED_PART: Final = MAX_MESSAGE // SIGNED_PEER.size  # records per message in a mesh with an owner
+
+
+# --- requests --------------------------------------------------------------------------------------------------------
 
 
 def decode_request(data: bytes, *, has_owner: bool = False) -> Request:
-    """Return the request in `data`. `has_owner`: the mesh has an owner. Raises Violation."""
-    op, flags, count, sequence, body = open_message(data)
-    if flags & ~(Flag.MORE if op is Op.SET_PEERS else Flag.NONE):
+    """Decode a request from the agent. `has_owner` tells whether the mesh has an owner. Raises Violation."""
+    op, flags, count, sequence, body = decode_message(data)
+    more = op is Op.SET_PEERS and flags == Flag.MORE
+    if flags and not more:
         raise Violation(ViolationCode.FLAGS)
     match op:
         case Op.HELLO:
-            (build,) = records(body, BUILD, count, exactly=1)
-            return Request(sequence, op, text_in(*build))
-        case Op.IN_FORCE | Op.STATUS | Op.SET_ADDR:
-            ((number,),) = records(body, ATTEMPT if op is Op.SET_ADDR else PART, count, exactly=1)
-            if op is Op.SET_ADDR and number > MAX_ATTEMPT and number != FIXED_ADDRESS:
+            length, text = _unpack_only_record(body, BUILD, count)
+            return Request(sequence, op, agent_version=unpack_text(length, text))
+        case Op.ACTIVE_PEERS | Op.STATUS:
+            (part,) = _unpack_only_record(body, PART, count)
+            return Request(sequence, op, part=part)
+        case Op.SET_ADDR:
+            (attempt,) = _unpack_only_record(body, ATTEMPT, count)
+            if attempt > MAX_ATTEMPT and attempt != FIXED_ADDRESS:
                 raise Violation(ViolationCode.ATTEMPT)
-            return Request(sequence, op, number)
+            return Request(sequence, op, attempt=attempt)
         case Op.SET_PEERS:
-            peers = tuple(map(peer_in, records(body, SIGNED_PEER if has_owner else PEER, count)))
-            if flags and not peers:
+            records = unpack_records(body, SIGNED_PEER if has_owner else PEER, count)
+            if more and not records:
                 raise Violation(ViolationCode.COUNT)
-            return Request(sequence, op, peers=peers, more=bool(flags))
+            return Request(sequence, op, peers=tuple(map(unpack_peer, records)), more=more)
         case Op.WRITE_HOSTS | Op.BYE:
-            records(body, PART, count, exactly=0)
+            if count:
+                raise Violation(ViolationCode.COUNT)
+            if body:
+                raise Violation(ViolationCode.LENGTH)
             return Request(sequence, op)
-        case Op.OPEN_BOX | Op.REVOKE if has_owner:
-            (fields,) = records(body, BOX if op is Op.OPEN_BOX else REVOCATION, count, exactly=1)
-            return Request(sequence, op, fields)
+        case Op.OPEN_BOX if has_owner:
+            (box,) = _unpack_only_record(body, BOX, count)
+            return Request(sequence, op, box=box)
+        case Op.REVOKE if has_owner:
+            public_key, signature = _unpack_only_record(body, REVOCATION, count)
+            return Request(sequence, op, public_key=public_key, signature=signature)
         case _:
             raise Violation(ViolationCode.OPERATION)
 
 
+def _unpack_only_record(body: memoryview, layout: struct.Struct, count: int) -> tuple[Any, ...]:
+    (record,) = unpack_records(body, layout, count, exactly=1)
+    return record
+
+
+# --- messages and records, in either direction -----------------------------------------------------------------------
+
+
+def encode_message(op: Op, flags: int, sequence: int, records: Sequence[bytes]) -> bytes:
+    return HEADER.pack(VERSION, op, flags, len(records), sequence) + b"".join(records)
+
+
 def encode_event(event: Event) -> bytes:
-    return message(Op.EVENT, Flag.NONE, 0, [ATTEMPT.pack(event)])
+    return encode_message(Op.EVENT, Flag.NONE, 0, [CODE.pack(event)])
 
 
-# --- messages and records, either way --------------------------------------------------------------------------------
-
-
-def message(op: Op, flags: int, sequence: int, bodies: Sequence[bytes]) -> bytes:
-    """Return the bytes of a message, whose records are `bodies`."""
-    return HEADER.pack(VERSION, op, flags, len(bodies), sequence) + b"".join(bodies)
-
-
-def open_message(data: bytes) -> tuple[Op, Flag, int, int, memoryview]:
-    """Return operation, flags, number of records, sequence number, and the records' bytes. Raises Violation."""
+def decode_message(data: bytes) -> tuple[Op, Flag, int, int, memoryview]:
+    """Check the header, and return operation, flags, record count, sequence number and body. Raises Violation."""
     if not HEADER.size <= len(data) <= MAX_MESSAGE:
         raise Violation(ViolationCode.LENGTH)
     version, op, flags, count, sequence = HEADER.unpack_from(data)
@@ -228,70 +280,104 @@ def open_message(data: bytes) -> tuple[Op, Flag, int, int, memoryview]:
         raise Violation(ViolationCode.VERSION)
     if op not in list(Op):
         raise Violation(ViolationCode.OPERATION)
-    if flags & ~sum(Flag):  # an int, because the complement of an IntFlag has no unknown bits
+    known_flags = int(Flag.MORE | Flag.REPLY | Flag.FAILED)  # the complement of an IntFlag would lack the unknown bits
+    if flags & ~known_flags:
         raise Violation(ViolationCode.FLAGS)
     return Op(op), Flag(flags), count, sequence, memoryview(data)[HEADER.size :]
 
 
-def records(
-    body: memoryview, shape: struct.Struct, count: int, *, exactly: int | None = None, at_most: int = MAX_PART
+def unpack_records(
+    body: memoryview, layout: struct.Struct, count: int, *, exactly: int | None = None, at_most: int = MAX_PART
 ) -> list[tuple[Any, ...]]:
-    """Return the fields of each record in `body`. Raises Violation if the records' number or length is wrong."""
-    if (count > at_most) if exactly is None else (count != exactly):
+    """Return the fields of each record in `body`. Raises Violation if their number or total length is wrong."""
+    if count > at_most or (exactly is not None and count != exactly):
         raise Violation(ViolationCode.COUNT)
-    if len(body) != count * shape.size:
+    if len(body) != count * layout.size:
         raise Violation(ViolationCode.LENGTH)
-    return list(shape.iter_unpack(body)) if count else []
+    return list(layout.iter_unpack(body))
 
 
-def text_field(text: str) -> tuple[int, bytes]:
-    """Return length and bytes of `text` for a record. It must be ASCII, and fit into the field."""
+def pack_text(text: str) -> tuple[int, bytes]:
+    """Return the two fields for `text`, which must be ASCII and fit into its record."""
     return len(text), text.encode("ascii")
 
 
-def text_in(length: int, field: bytes) -> str:
-    """Return the text in a field. Raises Violation if it is empty, or has spaces or unprintable characters."""
-    raw, rest = field[:length], field[length:]
-    if length > len(field) or any(rest):
+def unpack_text(length: int, padded: bytes) -> str:
+    """Raises Violation unless the text is printable ASCII without spaces, not empty, and padded with zeros."""
+    text, padding = padded[:length], padded[length:]
+    if length > len(padded) or any(padding):
         raise Violation(ViolationCode.PADDING)
-    if not raw or not all(0x21 <= byte <= 0x7E for byte in raw):
+    if not text or not all(0x21 <= byte <= 0x7E for byte in text):
         raise Violation(ViolationCode.TEXT)
-    return raw.decode("ascii")
+    return text.decode("ascii")
 
 
-def address_in(family: int, field: bytes) -> Address:
-    if family not in (4, 6):
+def pack_address(address: Address) -> tuple[int, bytes]:
+    """Return the two fields for `address`."""
+    return address.version, address.packed
+
+
+def unpack_address(version: int, padded: bytes) -> Address:
+    """Raises Violation for an unknown IP version, or if the rest of an IPv4 address's field isn't zero."""
+    if version == 6:
+        return IPv6Address(padded)
+    if version != 4:
         raise Violation(ViolationCode.ADDRESS)
-    if family == 6:
-        return IPv6Address(field)
-    if any(field[4:]):
+    if any(padded[4:]):
         raise Violation(ViolationCode.PADDING)
-    return IPv4Address(field[:4])
+    return IPv4Address(padded[:4])
 
 
 def pack_peer(peer: Peer) -> bytes:
-    endpoint, overlay, name = peer.endpoint, peer.overlay_addr, text_field(peer.name)
-    addresses = endpoint.version, endpoint.packed, overlay.version, overlay.packed
-    return (
-        PEER.pack(peer.public_key, *addresses, *name, peer.relay_port, peer.networks, peer.is_reset, b"")
-        + peer.certificate
+    """Return a PEER record, or a SIGNED_PEER record if the peer has a certificate."""
+    record = PEER.pack(
+        peer.public_key,
+        *pack_address(peer.endpoint),
+        *pack_address(peer.overlay_addr),
+        *pack_text(peer.name),
+        peer.relay_port,
+        peer.subnets,
+        peer.is_reset,
+        b"",
+    )
+    return record + peer.certificate
+
+
+@lru_cache(maxsize=2 * MAX_PEERS_LIMIT)  # the agent always sends every peer, though usually just one has changed
+def unpack_peer(record: tuple[Any, ...]) -> Peer:
+    """Make a peer from the fields of a PEER or SIGNED_PEER record. Raises Violation."""
+    (
+        public_key,
+        endpoint_version,
+        endpoint,
+        overlay_version,
+        overlay_addr,
+        name_length,
+        name,
+        relay_port,
+        subnets,
+        reset,
+        certificate,
+    ) = record
+    if reset > 1:
+        raise Violation(ViolationCode.PADDING)
+    return Peer(
+        public_key=public_key,
+        endpoint=unpack_address(endpoint_version, endpoint),
+        overlay_addr=unpack_address(overlay_version, overlay_addr),
+        name=unpack_text(name_length, name),
+        certificate=certificate,
+        relay_port=relay_port,
+        subnets=subnets,
+        is_reset=bool(reset),
     )
 
 
-@lru_cache(maxsize=2 * MAX_PEERS_LIMIT)  # the agent always sends all peers, and mostly only one has changed
-def peer_in(record: tuple[Any, ...]) -> Peer:
-    key, family, endpoint, overlay_family, overlay, length, name, relay_port, networks, reset, certificate = record
-    if reset > 1:
-        raise Violation(ViolationCode.PADDING)
-    addresses = address_in(family, endpoint), address_in(overlay_family, overlay)
-    return Peer(key, *addresses, text_in(length, name), certificate, relay_port, networks, bool(reset))
+def pack_status(status: PeerStatus) -> bytes:
+    endpoint = (0, b"") if status.endpoint is None else pack_address(status.endpoint)
+    return STATUS.pack(status.public_key, *endpoint, b"", status.last_handshake, status.rx_bytes, status.tx_bytes)
 
 
-def pack_status(reading: PeerStatus | Network) -> bytes:
-    """Return the record of a peer's status, or of a network that covers overlay addresses of members."""
-    if not isinstance(reading, PeerStatus):
-        address = reading.network_address
-        return STATUS.pack(b"", address.version, address.packed, b"", reading.prefixlen, 0, 0)
-    family, packed = (reading.endpoint.version, reading.endpoint.packed) if reading.endpoint else (0, b"")
-    counters = reading.last_handshake, reading.rx_bytes, reading.tx_bytes
-    return STATUS.pack(reading.public_key, family, packed, b"", *counters)
+def pack_overlap(network: Network) -> bytes:
+    """Return the STATUS record that reports a local network which covers overlay addresses of nodes."""
+    return STATUS.pack(b"", *pack_address(network.network_address), b"", network.prefixlen, 0, 0)

@@ -1,6 +1,6 @@
-"""Messages to a service manager (sd_notify(3)), over a datagram socket that is connected before the sandbox is entered.
+"""Notifications to a service manager (sd_notify(3)), over a socket that is connected before entering the sandbox.
 
-Without NOTIFY_SOCKET in the environment nothing is sent.
+Without NOTIFY_SOCKET in the environment, nothing is sent.
 """
 
 import os
@@ -18,37 +18,49 @@ class ServiceManager:
     """The environment variables that a service manager sets."""
 
     def __init__(self, environment: Mapping[str, str]) -> None:
-        address = environment.get("NOTIFY_SOCKET", "")
-        usec, pid = environment.get("WATCHDOG_USEC", ""), environment.get("WATCHDOG_PID", str(os.getpid()))
+        self.interval = 0.0
+        """The watchdog's timeout in seconds, within which `alive` must be called, or 0 if there is no watchdog."""
         self._socket: socket.socket | None = None
-        self._readiness: str | None = None
-        self.interval = int(usec) / 1e6 if address and usec.isdigit() and pid == str(os.getpid()) else 0.0
-        """Seconds within which `alive` must be called, or the service manager restarts the service. 0: no limit."""
-        if address:
-            self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
-            with suppress(OSError):  # nothing may listen there; messages are then lost
-                self._socket.connect("\0" + address[1:] if address.startswith("@") else address)
+        self._ready_message: str | None = None
+        address = environment.get("NOTIFY_SOCKET", "")
+        if not address:
+            return
+        self.interval = _read_watchdog_timeout(environment)
+        if address.startswith("@"):  # the abstract namespace
+            address = "\0" + address[1:]
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+        with suppress(OSError):  # if nothing listens there, the messages are lost
+            self._socket.connect(address)
 
-    def ready(self, text: str) -> None:
-        """Report once that the service works. `text` is the line that `systemctl status` shows."""
-        if self._readiness is None:
-            self._readiness = f"READY=1\nSTATUS={text}"
-            self.say(self._readiness)
+    def ready(self, status: str) -> None:
+        """Report, the first time only, that the service is up. `status` is the line that `systemctl status` shows."""
+        if self._ready_message is None:
+            self._ready_message = f"READY=1\nSTATUS={status}"
+            self.send(self._ready_message)
 
     def reloaded(self) -> None:
-        """Report that a reload is done. Before the first `ready` nothing is sent, because the message also means
-        READY=1. Type=notify-reload compares the time in the first message with that of the signal."""
-        if self._readiness is not None:
-            self.say(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
-            self.say(self._readiness)
+        """Report that a reload is complete. That implies READY=1, so nothing is sent before the first `ready`."""
+        if self._ready_message is not None:
+            # Type=notify-reload compares this time with that of its signal.
+            self.send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+            self.send(self._ready_message)
 
     def alive(self) -> None:
-        """Report that the service still works, if the service manager waits for that (WatchdogSec=)."""
+        """Ping the watchdog (WatchdogSec=), if there is one."""
         if self.interval:
-            self.say("WATCHDOG=1")
+            self.send("WATCHDOG=1")
 
-    def say(self, text: str, descriptors: Sequence[int] = ()) -> None:
-        """Send any message of sd_notify(3), with the file descriptors `descriptors`. Errors are ignored."""
+    def send(self, text: str, fds: Sequence[int] = ()) -> None:
+        """Send any sd_notify(3) message, along with the file descriptors `fds`. Errors are ignored."""
         if self._socket is not None:
-            with suppress(OSError):  # a service manager that does not listen must not disturb the service
-                socket.send_fds(self._socket, [text.encode("ascii", "replace")], descriptors)
+            with suppress(OSError):  # a service manager that isn't listening must not disturb the service
+                socket.send_fds(self._socket, [text.encode("ascii", "replace")], fds)
+
+
+def _read_watchdog_timeout(environment: Mapping[str, str]) -> float:
+    """Return the timeout in seconds, or 0 if there is no watchdog or it watches another process."""
+    microseconds = environment.get("WATCHDOG_USEC", "")
+    own_pid = str(os.getpid())
+    if not microseconds.isdigit() or environment.get("WATCHDOG_PID", own_pid) != own_pid:
+        return 0.0
+    return int(microseconds) / 1e6

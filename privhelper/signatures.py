@@ -1,15 +1,14 @@
 """The owner's signatures, and sealed boxes for this node. Nothing else in this package uses PyNaCl.
 
-The module is imported only if the administrator has pinned an owner, and before the helper enters its sandbox. An owner
+The helper imports this module only if the administrator has pinned an owner, and before it enters the sandbox. An owner
 signs with `ssh-keygen -Y sign`, whose signature covers more than the statement (PROTOCOL.sshsig in OpenSSH):
 
-    "SSHSIG" | namespace | "" | "sha512" | SHA-512 of the statement       each text after its length, u32
+    "SSHSIG" | namespace | "" | "sha512" | SHA-512 of the statement       each string preceded by its length, u32
 
-The namespace has the overlay net. So a member of one mesh does not count in another mesh of the same owner, if that has
-another net.
+The namespace contains the overlay net, so a signature for one mesh isn't valid in another mesh of the same owner, as
+long as their nets differ.
 """
 
-from contextlib import suppress
 from errno import EBADMSG
 from functools import lru_cache
 
@@ -26,19 +25,30 @@ def make_namespace(net: Network) -> str:
 
 @lru_cache(maxsize=8192)  # twice as many as there can be peers
 def is_signed(owners: tuple[bytes, ...], net: Network, statement: bytes, signature: bytes) -> bool:
-    """Return whether one of `owners` has signed `statement` for the mesh with this overlay net. `signature` has 64
-    bytes."""
-    parts = make_namespace(net).encode("ascii"), b"", b"sha512", crypto_hash_sha512(statement)
-    message = signature + b"SSHSIG" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)
+    """Return whether one of `owners` made the 64-byte `signature` of `statement` for the mesh with this net."""
+    message = (
+        b"SSHSIG"
+        + _ssh_string(make_namespace(net).encode("ascii"))
+        + _ssh_string(b"")
+        + _ssh_string(b"sha512")
+        + _ssh_string(crypto_hash_sha512(statement))
+    )
     for owner in owners:
-        with suppress(CryptoError):
-            return bool(crypto_sign_open(message, owner))
+        try:
+            crypto_sign_open(signature + message, owner)
+        except CryptoError:
+            continue
+        return True
     return False
 
 
+def _ssh_string(data: bytes) -> bytes:
+    return len(data).to_bytes(4, "big") + data
+
+
 def open_box(public_key: bytes, private_key: bytes, box: bytes) -> bytes:
-    """Return the content of a sealed box. Raises OSError (EBADMSG) if it is damaged, or not for this key pair, or if
-    there is no private key."""
+    """Return the content of a sealed box. Raises OSError (EBADMSG) if the box is damaged or sealed for another key, or
+    if `private_key` is empty."""
     try:
         return crypto_box_seal_open(box, public_key, private_key)
     except CryptoError:

@@ -9,7 +9,7 @@ import logging
 import os
 import sys
 
-from privhelper.log import JOURNAL, identity, is_journal, priority
+from privhelper.log import JOURNAL, file_identity, is_journal, journal_prefix
 from wesher.faults import qualify_commands
 
 
@@ -30,7 +30,7 @@ def error(text: str) -> None:
 
 
 def _print_message(kind: str, text: str, level: int) -> None:
-    print(f"{priority(level)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
+    print(f"{journal_prefix(level)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
 
 
 def explain_open_error(error: OSError, path: str) -> str:
@@ -41,7 +41,7 @@ def explain_open_error(error: OSError, path: str) -> str:
 def get_journal_environment(fd: int) -> dict[str, str]:
     """Return the variable by which a new process with standard error `fd` knows that it writes to the journal. Return
     an empty dict if this process does not write to the journal."""
-    return {JOURNAL: identity(fd)} if is_journal() else {}
+    return {JOURNAL: file_identity(fd)} if is_journal() else {}
 
 
 def fill_standard_descriptors() -> None:

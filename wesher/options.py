@@ -17,7 +17,7 @@ from itertools import combinations
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network, is_edge
-from privhelper.policy import NOT_HOSTS, AcceptedNetwork, Pinned, is_foreign_unicast, is_named
+from privhelper.policy import NOT_HOSTS, AcceptedSubnet, Pinned, is_foreign_unicast, matches_name
 from privhelper.protocol import MAX_INTERFACE, MAX_NAME, MAX_PEERS_LIMIT
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
@@ -305,7 +305,7 @@ def _describe_part(part: object) -> str:
     match part:
         case bytes():
             return _describe_owner(part)
-        case AcceptedNetwork(network, gateways):
+        case AcceptedSubnet(network, gateways):
             return f"{network}={'+'.join(gateways)}" if gateways else str(network)
         case _:
             return str(part) or "all"
@@ -347,7 +347,7 @@ def _parse_route(text: str) -> Route:
     return Route(route.network, address, port or DISCARD_PORT)
 
 
-def parse_accepted_routes(text: str) -> tuple[AcceptedNetwork, ...]:
+def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
     """Return the accepted networks, and the names of the members that may lead to each, such as
     `192.168.7.0/24=gw1+gw2`. No names: each member may lead there."""
     accepted = []
@@ -356,7 +356,7 @@ def parse_accepted_routes(text: str) -> tuple[AcceptedNetwork, ...]:
         gateways = tuple(map(_parse_name_pattern, names.split("+"))) if equals else ()
         if len(gateways) > MAX_GATEWAYS:
             raise ValueError(f"{network} has {len(gateways)} gateways; give up to {MAX_GATEWAYS}")
-        accepted.append(AcceptedNetwork(parse_network(network), gateways))
+        accepted.append(AcceptedSubnet(parse_network(network), gateways))
     if len(accepted) > MAX_ACCEPTED_ROUTES:
         raise ValueError(f"there are {len(accepted)} networks; give up to {MAX_ACCEPTED_ROUTES}")
     _refuse_overlaps([one.network for one in accepted])
@@ -381,7 +381,7 @@ def _refuse_overlaps(networks: Sequence[Network]) -> None:
 
 
 def _parse_name_pattern(text: str) -> str:
-    """Return the name of a member, in which `*` stands for any characters, or for none (`is_named`)."""
+    """Return the name of a member, in which `*` stands for any characters, or for none (`matches_name`)."""
     if text.count("*") > MAX_WILDCARDS:
         raise ValueError(f"'{text}' has more than {MAX_WILDCARDS} *; give a simpler pattern")
     return parse_node_name(text)
@@ -621,7 +621,7 @@ def _check_names(values: Mapping[str, Any], gateways: Sequence[str]) -> None:
         raise ValueError(
             "--peers protects nothing with --unsigned all, because any node could take such a name; give one"
         )
-    if gateways and any(not name or is_named(gateways, name) for name in unsigned):
+    if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
         raise ValueError(
             "--accept-routes names a gateway that --unsigned names too, so any node could take its place; give only one"
         )

@@ -54,7 +54,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.options": {"addressing", "policy", "protocol"},
     "wesher.host": {"addressing", "netlink", "policy", "sandbox"},
     "wesher.control": {"addressing"},
-    "wesher.gateway": {"addressing", "host_networks", "netlink"},
+    "wesher.gateway": {"addressing", "host_networks", "netlink", "routes"},
     "wesher.agent": {"addressing", "log", "policy", "protocol", "sandbox", "service_manager", "signatures"},
     "wesher.owner": {"addressing", "policy", "protocol", "signatures"},
     "wesher.diagnosis": {"addressing", "sandbox"},

@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 from typing import Protocol
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedNetwork, AllowedIps, Pinned
+from privhelper.policy import AcceptedSubnet, AllowedIps, Pinned
 from privhelper.protocol import LEARNED, Peer, PeerStatus
 from tests.lab.keys import public_key_of
 
@@ -24,7 +24,7 @@ PRIVATE, PUBLIC = b"\x77" * 32, public_key_of(b"\x77" * 32)
 NETWORKS = tuple(map(ip_network, ("192.168.7.0/24", "10.42.0.0/16", "192.168.9.5/32", "fd42::/64")))
 PINNED = Pinned(
     *("self", ip_network("10.0.0.0/8"), "wgcontract", PORT, 1420, 1000, KEEPALIVE, True),
-    accept_routes=tuple(map(AcceptedNetwork, NETWORKS)),
+    accept_routes=tuple(map(AcceptedSubnet, NETWORKS)),
 )
 A = Peer(b"\x0a" * 32, ip_address("192.0.2.1"), ip_address("10.1.2.3"), "node-a")
 B = Peer(b"\x0b" * 32, ip_address("192.0.2.2"), ip_address("10.1.2.4"), "node-b")
@@ -120,7 +120,7 @@ def assert_has(subject: Subject, *peers: Peer) -> None:
 
 def own_ips(peer: Peer) -> frozenset[Network]:
     """Return the allowed IPs that the peer must have."""
-    led = [network for bit, network in enumerate(NETWORKS) if peer.networks & 1 << bit]
+    led = [network for bit, network in enumerate(NETWORKS) if peer.subnets & 1 << bit]
     return frozenset((ip_network(peer.overlay_addr), *led))
 
 
@@ -176,11 +176,11 @@ def allowed_ips_are_exactly_the_overlay_address(subject: Subject) -> None:
 @claim
 def a_peer_has_the_networks_to_which_it_leads(subject: Subject) -> None:
     """One of them can be a single address. They move to another peer in one change, in both orders of the peers."""
-    gateway, other = replace(A, networks=0b0111), replace(B, networks=0b1000)
+    gateway, other = replace(A, subnets=0b0111), replace(B, subnets=0b1000)
     subject.device.apply([], [gateway, other, V6])
     assert_has(subject, gateway, other, V6)
     for first, second in ((0b1000, 0b0111), (0, 0b1111), (0b0100, 0b1001), (0, 0)):
-        changed = [replace(A, networks=first), replace(B, networks=second)]
+        changed = [replace(A, subnets=first), replace(B, subnets=second)]
         subject.device.apply([], changed, [A.public_key, B.public_key])
         assert_has(subject, *changed, V6)
         assert_reported_ips_are_real(subject)

@@ -112,7 +112,7 @@ class FakeDevice:
         self.kernel.step("read", None)
         return self._private_key
 
-    def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], placed: Collection[bytes] = ()) -> None:
+    def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
         """Remove and set peers step by step, so that a failure leaves half of the change."""
         for key in removed:
             self.kernel.step("remove", key)
@@ -124,7 +124,7 @@ class FakeDevice:
             self.take_addresses(key)
         for peer in changed:
             self.kernel.step("set", peer)
-            if peer.public_key not in placed:
+            if peer.public_key not in keep_endpoint:
                 self.peers.setdefault(peer.public_key, None)
                 if peer.endpoint != LEARNED:
                     self.peers[peer.public_key] = peer.endpoint
@@ -133,7 +133,7 @@ class FakeDevice:
                 continue
             self.keepalives[peer.public_key] = self.keepalive
             self.take_addresses(peer.public_key)
-            led = [network for bit, network in enumerate(self.accepted) if peer.networks & 1 << bit]
+            led = [network for bit, network in enumerate(self.accepted) if peer.subnets & 1 << bit]
             self.allowed |= dict.fromkeys((peer.overlay_addr, *led), peer.public_key)
 
     def listen(self) -> None:
@@ -168,7 +168,7 @@ class FakeLink:
     """The networks of this host. A test may change them between requests."""
     refused: dict[Address, PeerVerdict] = field(default_factory=dict)
     """The endpoints to which no packet leaves this host, with their verdicts."""
-    closed_by_kernel: dict[Address, None] = field(default_factory=dict)
+    blocked_in_kernel: dict[Address, None] = field(default_factory=dict)
     """The closed addresses. They stay when the link or the helper is gone."""
     is_there: bool = True
     state: dict[str, bool] = field(default_factory=lambda: dict.fromkeys(("alias", "MTU", "link down"), True))
@@ -176,12 +176,12 @@ class FakeLink:
     _is_compared: bool = False
     _address: Address | None = None
     _routes: set[Address] = field(default_factory=set)
-    _closed: dict[Address, None] = field(default_factory=dict)
+    _blocked: dict[Address, None] = field(default_factory=dict)
 
     @property
-    def closed(self) -> Collection[Address]:
+    def blocked(self) -> Collection[Address]:
         """The closed addresses, in the order in which they were closed."""
-        return self._closed.keys()
+        return self._blocked.keys()
 
     def lose(self) -> None:
         """Delete the link with its address and its routes."""
@@ -202,26 +202,26 @@ class FakeLink:
             self.routes.discard(address)
             self._routes.discard(address)
         for address in sorted(set(wanted) - self._routes):
-            self._close(address)
+            self._block(address)
             self._step("route", address)
             self.routes.add(address)
             self._routes.add(address)
 
-    def _close(self, address: Address) -> None:
-        if address not in self._closed:
+    def _block(self, address: Address) -> None:
+        if address not in self._blocked:
             self.kernel.step("close", address)
-            self._closed[address] = self.closed_by_kernel[address] = None
+            self._blocked[address] = self.blocked_in_kernel[address] = None
 
-    def open(self, addresses: Collection[Address]) -> None:
+    def unblock(self, addresses: Collection[Address]) -> None:
         """Open addresses step by step."""
-        for address in [address for address in addresses if address in self._closed]:
+        for address in [address for address in addresses if address in self._blocked]:
             self.kernel.step("open", address)
-            self.closed_by_kernel.pop(address, None)
-            del self._closed[address]
+            self.blocked_in_kernel.pop(address, None)
+            del self._blocked[address]
 
-    def open_all(self) -> None:
+    def unblock_all(self) -> None:
         """Open all addresses."""
-        self.open(list(self._closed))
+        self.unblock(list(self._blocked))
 
     def check(self) -> list[str] | None:
         """Return the names of what other programs have changed, or None if the link is gone. Settings and closed
@@ -237,15 +237,15 @@ class FakeLink:
         if self._address != self.address:
             self._address = None
             found.append("address")
-        before, self._closed = self._closed, dict(self.closed_by_kernel)
-        if not self.routes >= self._routes or not self._closed.keys() >= before.keys():
+        before, self._blocked = self._blocked, dict(self.blocked_in_kernel)
+        if not self.routes >= self._routes or not self._blocked.keys() >= before.keys():
             found.append("routes")
         self._routes &= self.routes
         try:
             for address in before:
-                self._close(address)
+                self._block(address)
         except OSError:
-            self._closed = before
+            self._blocked = before
             raise
         return found
 
@@ -284,7 +284,7 @@ class FakeHosts:
         """Return whether another file has replaced this one."""
         return self.replaced
 
-    has_next = is_replaced
+    has_replacement = is_replaced
 
     def taken_names(self) -> frozenset[str]:
         """Return the names in the operator's lines."""
@@ -292,7 +292,7 @@ class FakeHosts:
             raise OSError(errno.EIO, "the file cannot be read")
         return self.taken
 
-    def keep(self, lines: Collection[tuple[Address, str]]) -> None:
+    def keep_only(self, lines: Collection[tuple[Address, str]]) -> None:
         """Remove the helper's lines that are not in `lines`. Write only if there are any."""
         if not self.replaced and not set(lines).issuperset(self.lines):
             self.write([line for line in self.lines if line in set(lines)])

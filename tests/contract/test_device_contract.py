@@ -37,7 +37,7 @@ class FakeSubject:
     """The fake device of the unit tests. Its attributes are the second way to read and change it."""
 
     def __init__(self) -> None:
-        self.device = FakeDevice(keepalive=KEEPALIVE, accepted=PINNED.accepted_networks)
+        self.device = FakeDevice(keepalive=KEEPALIVE, accepted=PINNED.accepted_subnets)
         self.device.reset(PRIVATE)
 
     def read(self) -> Reading:

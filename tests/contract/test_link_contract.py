@@ -23,7 +23,7 @@ from privhelper.host_networks import ALIAS, GROUPS, Changes, HostLink, read_netw
 from privhelper.host_networks import surroundings as surroundings_of
 from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
-from privhelper.policy import AcceptedNetwork, PeerVerdict, Pinned, Surroundings
+from privhelper.policy import AcceptedSubnet, PeerVerdict, Pinned, Surroundings
 from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
@@ -85,7 +85,7 @@ def make_link(
 ) -> Link:
     """Return the helper's link on an existing TUN device."""
     known = [ip_address(resolver) for resolver in resolvers]
-    options = replace(pinned(NAME, net, mtu), accept_routes=tuple(AcceptedNetwork(ip_network(one)) for one in accepted))
+    options = replace(pinned(NAME, net, mtu), accept_routes=tuple(AcceptedSubnet(ip_network(one)) for one in accepted))
     return Link(netlink, options, index, listen(netlink, net, index), known, keep=keep)
 
 
@@ -551,7 +551,7 @@ def test_an_existing_route_is_never_replaced(link: Link, netlink: Netlink, index
     assert all(route in ip("route") for route in before)
     assert {"10.66.66.66/32", "10.66.66.67/32"} <= get_blocked_networks(surroundings(netlink, index, NET))
     link.route([])
-    link.open(theirs)
+    link.unblock(theirs)
     assert before == ip("route")
 
 
@@ -581,13 +581,13 @@ def test_an_address_without_its_tunnel_leads_nowhere(
     assert {NAME} == set(map(get_outgoing_link, [*peers, last]))
     link.route(peers)
     assert (NAME, None) == (get_outgoing_link(peers[0]), get_outgoing_link(last))
-    link.open([last])
+    link.unblock([last])
     assert "lan" == get_outgoing_link(last)
     machine.ip(f"link del {NAME}")
     assert {None} == set(map(get_outgoing_link, peers))
     link.delete()
-    assert set(peers) == set(link.closed)
-    link.open(peers)
+    assert set(peers) == set(link.blocked)
+    link.unblock(peers)
     assert {"lan"} == set(map(get_outgoing_link, peers))
 
 
@@ -656,7 +656,7 @@ def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
         assert [100] == [row["priority"] for row in ip(family, "rule") if row["priority"] < 5270 and row["priority"]]
     link.delete()
     assert {None} == set(map(get_outgoing_link, (peer, gone)))
-    link.open_all()
+    link.unblock_all()
     assert {"lan"} == set(map(get_outgoing_link, (peer, gone, other)))
 
 
@@ -668,7 +668,7 @@ def test_each_instance_has_its_own_routing_rule(link: Link, overlay: tuple[Netwo
         instance.check()
     rules = [row for row in ip(f"-{overlay[0].version}", "rule") if row["priority"] == 100]
     assert 2 == len(rules)
-    other.open_all()
+    other.unblock_all()
     assert 1 == len([row for row in ip(f"-{overlay[0].version}", "rule") if row in rules])
 
 
@@ -717,7 +717,7 @@ def test_a_new_start_takes_over_only_the_closed_addresses_of_its_own_instance(
     with IPRoute() as routing:
         empty_link(routing, index)  # as the launcher does
     again = instance(NAME)
-    assert [mine] == list(again.closed)
+    assert [mine] == list(again.blocked)
     again.route([both])
     again.route([])
     again.open([mine, both])
@@ -837,7 +837,7 @@ def test_an_accepted_network_leads_into_the_tunnels_or_nowhere(
     accepting.delete()
     assert expected_routes(networks, with_link=False) == network_routes()
     assert {None} == {get_outgoing_link(host) for host in hosts}
-    accepting.open_all()
+    accepting.unblock_all()
     assert set() == network_routes()
 
 
@@ -873,7 +873,7 @@ def test_an_accepted_network_is_reached_directly_only_while_the_host_is_attached
     machine.ip("link set lan up", f"address replace {address}")
     accepting.check()
     accepting.delete()
-    accepting.open_all()
+    accepting.unblock_all()
     assert set() == network_routes()
 
 
@@ -883,9 +883,9 @@ def test_no_member_gets_an_address_in_an_accepted_network(
     """Otherwise the member would take this address from the network."""
     _, inside, single, _ = map(ip_network, ACCEPTED[overlay[0].version])
     around = accepting.surroundings()
-    assert around.keeps(inside[7])
-    assert around.keeps(single[0])
-    assert not around.keeps(overlay[1][1])
+    assert around.uses(inside[7])
+    assert around.uses(single[0])
+    assert not around.uses(overlay[1][1])
 
 
 def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
@@ -898,7 +898,7 @@ def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
     later = make_link(netlink, index, overlay[0], accepted=[str(peer)])
     later.check()
     assert get_outgoing_link(peer) is None
-    assert [peer] == list(later.closed)
+    assert [peer] == list(later.blocked)
     later.open([peer])  # the tunnels do this, because a configured network covers the address
     assert get_outgoing_link(peer) == NAME
     later.route([])
@@ -914,7 +914,7 @@ def test_a_link_of_the_administrator_loses_its_routes_to_networks(
     repair(link, overlay[1][0], [])
     machine.ip(f"address add 192.0.2.1/32 dev {NAME}")
     link.delete()
-    link.open_all()
+    link.unblock_all()
     assert set() == network_routes()
 
 
@@ -951,7 +951,7 @@ def test_two_instances_can_accept_the_same_network(
         assert first == get_outgoing_link(host)
     ended, running = (other, accepting) if first == "wgother" else (accepting, other)
     ended.delete()
-    ended.open_all()
+    ended.unblock_all()
     running.check()
     assert get_outgoing_link(host) == running.pinned.interface
     running.delete()

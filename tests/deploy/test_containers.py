@@ -47,8 +47,9 @@ TMPFS = [
 # Each line does what `ip` or `wg` would do, and prints "yes" if the kernel allows it.
 TRY_CHANGES = """
 import os, sys
-from privhelper.host_networks import ADDRESS, IFA_LOCAL, IFLA_MTU, LINK, ROUTE, RTA_DST, RTA_OIF
+from privhelper.host_networks import ADDRESS, IFA_LOCAL, IFLA_MTU, LINK
 from privhelper.netlink import CREATE, attribute, u32
+from privhelper.routes import ROUTE, RTA_DST, RTA_OIF
 from wesher.launcher.wireguard import link as wireguard_link
 def tried(act):
     try:
@@ -330,7 +331,7 @@ def test_the_helper_refuses_another_uid_from_another_container(machines: Callabl
     assert "the helper closed the connection, because it stops or expects another uid than 61003" in output
     until(
         lambda: (
-            "connection of uid 61003 refused, because the agent has another uid; see --agent-uid"
+            "refused a connection from uid 61003, which is not the agent's; see --agent-uid"
             in machine.get_output("helper")
         ),
         5,
@@ -508,7 +509,7 @@ def test_one_container_can_run_the_launched_layout(machines: Callable[[int], lis
     (wireguard,) = first.node.run("pgrep", "-x", "wireguard-go").stdout.split()
     first.node.run("kill", wireguard)
     assert first.wait_for_end("wesher", 15)[0] == 1
-    assert "ERROR helper: wireguard-go has ended; the helper ends too" in first.get_output("wesher")
+    assert "ERROR helper: wireguard-go has exited; stopping the helper" in first.get_output("wesher")
 
 
 # --- errors for missing options ---------------------------------------------------------------------------------------

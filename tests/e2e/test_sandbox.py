@@ -64,7 +64,7 @@ def test_a_start_without_access_to_landlock_is_refused_in_one_line(node: Node) -
     assert refused.wait(15) == 1
     (line,) = refused.stderr_text().splitlines()
     assert line.startswith("wesher: error: this kernel has no landlock, or it is switched off here")
-    assert line.endswith("give --sandbox available to run without it")
+    assert line.endswith("pass --sandbox available to run without it")
 
 
 @pytest.mark.needs(landlock.get_abi_version() > 0, "landlock")

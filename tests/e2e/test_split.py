@@ -223,7 +223,7 @@ def test_an_agent_that_returns_in_time_keeps_the_tunnels(make_lab: Callable[[int
     until(lambda: status(node)["node"]["uptime_s"] > linger + 1, 10, "longer than the linger time")
     assert agent.alive()
     assert key == public_key(node)
-    assert "removes all tunnels" not in split.helper.stderr_text()
+    assert "removing all tunnels" not in split.helper.stderr_text()
 
 
 @pytest.fixture
@@ -298,8 +298,7 @@ def test_a_helper_refuses_an_agent_with_another_uid(node: Node) -> None:
     )
     until(
         lambda: (
-            "connection of uid 61003 refused, because the agent has another uid; see --agent-uid"
-            in helper.stderr_text()
+            "refused a connection from uid 61003, which is not the agent's; see --agent-uid" in helper.stderr_text()
         ),
         5,
         "the helper logs the uid",
@@ -427,7 +426,7 @@ def test_helper_and_agent_end_if_wireguard_go_ends(pair: tuple[Split, Node]) -> 
 
     assert split.helper.wait(5) == 1
     assert split.agent.wait(5) == 1
-    assert "wireguard-go has ended; the helper ends too" in split.helper.stderr_text()
+    assert "wireguard-go has exited; stopping the helper" in split.helper.stderr_text()
     assert not managed_names(split.node)
     assert INTERFACE not in split.node.links()
     start_split(split.node)

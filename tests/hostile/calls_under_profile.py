@@ -14,7 +14,7 @@ import os
 import signal
 import sys
 
-from privhelper.sandbox import Sandbox, give_up
+from privhelper.sandbox import Sandbox, drop_privileges
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.launcher.sandbox import prepare, profiles
 from wesher.launcher.sandbox.landlock import Grants
@@ -56,7 +56,7 @@ calls = json.load(sys.stdin)
 prepared = prepare.prepare("available", profile or (), Grants())
 if os.geteuid() == 0:
     NOBODY.assume()
-give_up()
+drop_privileges()
 Sandbox(ruleset=prepared.ruleset).restrict_files()
 calls_of = Sandbox(program=prepared.program, seccomp=prepared.to_sandbox(0).seccomp)
 print(json.dumps([outcome(call) for call in calls]))

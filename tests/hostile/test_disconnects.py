@@ -98,8 +98,7 @@ def test_the_helper_ends_if_no_agent_returns_in_time(machine: HelperMachine) -> 
     assert not machine.mesh_state().is_nothing
     assert helper.wait(linger + 10) == 0
     assert (
-        f"WARNING helper: no agent connected within {linger} s; the helper removes all tunnels and ends"
-        in machine.read_log()
+        f"WARNING helper: no agent connected within {linger} s; removing all tunnels and exiting" in machine.read_log()
     )
     found = machine.mesh_state()
     assert found.closed  # so no packet leaves unencrypted meanwhile
@@ -162,7 +161,8 @@ def test_the_helper_refuses_agents_with_another_uid(machine: HelperMachine, uid:
         os.chmod(path, 0o600)
     until(
         lambda: (
-            uid == 0 or any(f"WARNING helper: connection of uid {uid} refused" in line for line in machine.read_log())
+            uid == 0
+            or any(f"WARNING helper: refused a connection from uid {uid}" in line for line in machine.read_log())
         ),
         5,
         "the helper logs the refusal",

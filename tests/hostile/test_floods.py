@@ -15,7 +15,7 @@ import pytest
 
 from privhelper.policy import HostsVerdict
 from privhelper.protocol import MAX_MESSAGE
-from privhelper.server import BURST, SHARE
+from privhelper.server import CPU_BURST_S, CPU_SHARE
 from tests.e2e.processes import proc_status
 from tests.hostile.forged_messages import Forged, record, set_of
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine
@@ -149,8 +149,8 @@ def test_a_flood_of_requests_gets_only_a_limited_share_of_the_processor(machine:
         ran, began = processor_time(machine), time.monotonic()
         send_ahead(agent, again, lambda: time.monotonic() > began + 10)
         ran, seconds = processor_time(machine) - ran, time.monotonic() - began
-        print(f"of a processor: {ran:.1f} s in {seconds:.1f} s (allowed: {BURST} s and {SHARE} s a second)")
-        assert ran < BURST + (SHARE + UNCOUNTED) * seconds
+        print(f"of a processor: {ran:.1f} s in {seconds:.1f} s (allowed: {CPU_BURST_S} s and {CPU_SHARE} s a second)")
+        assert ran < CPU_BURST_S + (CPU_SHARE + UNCOUNTED) * seconds
         assert wanted == agent.active_peers()
     machine.stop()
 
@@ -167,7 +167,7 @@ def test_the_helper_disconnects_an_agent_that_reads_no_replies(machine: HelperMa
         agent.send_all([request_] * UNREAD_REQUESTS)
     assert before == machine.mesh_state()
     until(
-        lambda: "ERROR helper: the agent does not read its replies; the helper disconnects it" in machine.read_log(),
+        lambda: "ERROR helper: the agent is not reading its replies; disconnecting it" in machine.read_log(),
         5,
         "the helper logs the reason",
     )
@@ -263,5 +263,5 @@ def test_sigterm_ends_the_helper_during_a_flood(machine: HelperMachine) -> None:
     helper.signal(signal.SIGTERM)
     assert isinstance(send_until_closed(agent), ConnectionClosed)
     assert helper.wait(5) == 1
-    assert machine.read_log()[-1] == "ERROR helper: the agent did not stop within 10 s; the helper disconnects it"
+    assert machine.read_log()[-1] == "ERROR helper: the agent did not stop within 10 s; disconnecting it"
     assert machine.mesh_state().is_nothing

@@ -55,7 +55,7 @@ def assert_is_fatal(hijacked: HijackedMachine, attempt: Attempt, *, worker: bool
     with pytest.raises(AgentKilled):
         pytest.fail(f"it was answered: {hijacked.attempt(attempt.name, worker=worker)}")
     assert hijacked.wesher.wait(10) == 1
-    until(lambda: "was ended by signal 31" in hijacked.wesher.stderr_text(), 5, "the filter has ended it")
+    until(lambda: "was killed by signal 31" in hijacked.wesher.stderr_text(), 5, "the filter has ended it")
     assert hijacked.mesh_state().is_nothing
 
 

@@ -104,7 +104,7 @@ def test_an_unknown_operation_is_a_violation(machine: HelperMachine, case: Case)
     *(
         Case(f"MORE of {op.name}", At.CONFIGURED, Forged(op, body, count, MORE), V.FLAGS)
         for op, body, count in (
-            (Op.IN_FORCE, b"\0\0", 1),
+            (Op.ACTIVE_PEERS, b"\0\0", 1),
             (Op.SET_ADDR, b"\0", 1),
             (Op.WRITE_HOSTS, b"", 0),
             (Op.STATUS, b"\0\0", 1),
@@ -122,8 +122,8 @@ def test_an_unknown_flag_is_a_violation(machine: HelperMachine, case: Case) -> N
     Case("HELLO with count 0", At.NEW, Forged(Op.HELLO, b"", 0), V.COUNT),
     Case("HELLO of two builds", At.NEW, Forged(Op.HELLO, hello() * 2, 2), V.COUNT),
     Case("HELLO of 65535", At.NEW, Forged(Op.HELLO, hello(), 65535), V.COUNT),
-    Case("IN_FORCE with count 0", At.GREETED, Forged(Op.IN_FORCE, b"", 0), V.COUNT),
-    Case("IN_FORCE of two parts", At.GREETED, Forged(Op.IN_FORCE, b"\0\0\0\1", 2), V.COUNT),
+    Case("ACTIVE_PEERS with count 0", At.GREETED, Forged(Op.ACTIVE_PEERS, b"", 0), V.COUNT),
+    Case("ACTIVE_PEERS of two parts", At.GREETED, Forged(Op.ACTIVE_PEERS, b"\0\0\0\1", 2), V.COUNT),
     Case("STATUS with count 0", At.GREETED, Forged(Op.STATUS, b"", 0), V.COUNT),
     Case("SET_ADDR with count 0", At.GREETED, Forged(Op.SET_ADDR, b"", 0), V.COUNT),
     Case("SET_ADDR of two", At.GREETED, Forged(Op.SET_ADDR, b"\0\1", 2), V.COUNT),

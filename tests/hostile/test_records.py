@@ -80,7 +80,7 @@ def test_an_unknown_address_attempt_is_a_violation(machine: HelperMachine, case:
     Case("a length that is too long for the name", At.ADDRESSED, set_of(record(GAMMA, length=64)), V.TEXT),
     Case("text after the name's NUL", At.ADDRESSED, set_of(record(GAMMA, name=b"a\0x", length=1)), V.PADDING),
     *(
-        Case(f"a network without the option, byte {i}", At.ADDRESSED, set_of(record(GAMMA, zero=rest)), V.NETWORKS)
+        Case(f"a network without the option, byte {i}", At.ADDRESSED, set_of(record(GAMMA, zero=rest)), V.SUBNETS)
         for i, rest in enumerate((b"\1", b"\0\1"))
     ),
     Case("a reset that is neither 0 nor 1", At.ADDRESSED, set_of(record(GAMMA, zero=b"\0\0\2")), V.PADDING),
@@ -122,7 +122,7 @@ def test_a_malformed_peer_record_is_a_violation(machine: HelperMachine, case: Ca
 @table(
     *(
         Case(f"{op.name} of {len(body)} bytes", At.GREETED, Forged(op, body, 1), V.LENGTH)
-        for op in (Op.IN_FORCE, Op.STATUS)
+        for op in (Op.ACTIVE_PEERS, Op.STATUS)
         for body in (b"\0", b"\0\0\0", struct.pack("!I", 0))
     )
 )

@@ -26,14 +26,14 @@ pytestmark = pytest.mark.root
 
 REQUESTS: Mapping[Op, Request] = {
     Op.HELLO: Hello("test"),
-    Op.IN_FORCE: GetActivePeers(0),
+    Op.ACTIVE_PEERS: GetActivePeers(0),
     Op.SET_ADDR: SetAddr(0),
     Op.SET_PEERS: SetPeers((ALPHA, BETA)),
     Op.WRITE_HOSTS: WriteHosts(),
     Op.STATUS: Status(0),
     Op.BYE: Bye(),
 }
-ALWAYS = {Op.IN_FORCE, Op.SET_ADDR, Op.STATUS, Op.BYE}
+ALWAYS = {Op.ACTIVE_PEERS, Op.SET_ADDR, Op.STATUS, Op.BYE}
 ALLOWED: Mapping[At, Set[Op]] = {
     At.NEW: {Op.HELLO},
     At.GREETED: ALWAYS,

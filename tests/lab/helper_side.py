@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from privhelper import protocol
-from privhelper.policy import AcceptedNetwork
-from privhelper.protocol import Flag, Op, message, text_field
+from privhelper.policy import AcceptedSubnet
+from privhelper.protocol import Flag, Op, encode_message, pack_text
 from wesher.agent.tunnels.helper_protocol import (
     ActivePeers,
     Bye,
@@ -37,17 +37,16 @@ from wesher.agent.tunnels.helper_protocol import (
 def decode_request(data: bytes, *, has_owner: bool = False) -> tuple[int, Request]:
     """Return the sequence number and the request in `data`. Raise Violation if the helper would not accept it."""
     request = protocol.decode_request(data, has_owner=has_owner)
-    argument = request.argument
     of: dict[Op, Callable[[], Request]] = {
-        Op.HELLO: lambda: Hello(str(argument)),
-        Op.IN_FORCE: lambda: GetActivePeers(int(argument)),
-        Op.SET_ADDR: lambda: SetAddr(int(argument)),
+        Op.HELLO: lambda: Hello(request.agent_version),
+        Op.ACTIVE_PEERS: lambda: GetActivePeers(request.part),
+        Op.SET_ADDR: lambda: SetAddr(request.attempt),
         Op.SET_PEERS: lambda: SetPeers(request.peers, request.more),
         Op.WRITE_HOSTS: WriteHosts,
-        Op.STATUS: lambda: Status(int(argument)),
+        Op.STATUS: lambda: Status(request.part),
         Op.BYE: Bye,
-        Op.OPEN_BOX: lambda: OpenBox(*argument),
-        Op.REVOKE: lambda: Revoke(*argument),
+        Op.OPEN_BOX: lambda: OpenBox(request.box),
+        Op.REVOKE: lambda: Revoke(request.public_key, request.signature),
     }
     return request.sequence, of[request.op]()
 
@@ -56,28 +55,36 @@ def encode_reply(sequence: int, reply: Reply) -> bytes:
     """Return the bytes that the helper would write for `reply` to the request `sequence`."""
     match reply:
         case PinnedPolicy():
-            return message(Op.HELLO, Flag.REPLY, sequence, _policy(reply))
+            return encode_message(Op.HELLO, Flag.REPLY, sequence, _policy(reply))
         case ActivePeers(peers, more):
-            return message(Op.IN_FORCE, Flag.REPLY | more, sequence, [protocol.pack_peer(peer) for peer in peers])
+            return encode_message(
+                Op.ACTIVE_PEERS, Flag.REPLY | more, sequence, [protocol.pack_peer(peer) for peer in peers]
+            )
         case OwnAddress(address):
-            return message(Op.SET_ADDR, Flag.REPLY, sequence, [protocol.ADDRESS.pack(address.version, address.packed)])
+            return encode_message(
+                Op.SET_ADDR, Flag.REPLY, sequence, [protocol.ADDRESS.pack(address.version, address.packed)]
+            )
         case StagedPart():
-            return message(Op.SET_PEERS, Flag.REPLY | Flag.MORE, sequence, [])
+            return encode_message(Op.SET_PEERS, Flag.REPLY | Flag.MORE, sequence, [])
         case Verdicts(verdicts):
-            return message(Op.SET_PEERS, Flag.REPLY, sequence, [protocol.VERDICT.pack(*pair) for pair in verdicts])
+            return encode_message(
+                Op.SET_PEERS, Flag.REPLY, sequence, [protocol.VERDICT.pack(*pair) for pair in verdicts]
+            )
         case HostsWritten(result):
-            return message(Op.WRITE_HOSTS, Flag.REPLY, sequence, [protocol.ATTEMPT.pack(result)])
+            return encode_message(Op.WRITE_HOSTS, Flag.REPLY, sequence, [protocol.ATTEMPT.pack(result)])
         case StatusPart(records, more):
-            bodies = [protocol.pack_status(r.network if isinstance(r, Overlap) else r) for r in records]
-            return message(Op.STATUS, Flag.REPLY | more, sequence, bodies)
+            bodies = [
+                protocol.pack_overlap(r.network) if isinstance(r, Overlap) else protocol.pack_status(r) for r in records
+            ]
+            return encode_message(Op.STATUS, Flag.REPLY | more, sequence, bodies)
         case ByeReply():
-            return message(Op.BYE, Flag.REPLY, sequence, [])
+            return encode_message(Op.BYE, Flag.REPLY, sequence, [])
         case OpenedBox(content):
-            return message(Op.OPEN_BOX, Flag.REPLY, sequence, [protocol.CLUSTER_KEY.pack(content)])
+            return encode_message(Op.OPEN_BOX, Flag.REPLY, sequence, [protocol.CLUSTER_KEY.pack(content)])
         case RevokedKey():
-            return message(Op.REVOKE, Flag.REPLY, sequence, [])
+            return encode_message(Op.REVOKE, Flag.REPLY, sequence, [])
         case OperationFailure(op, errno):
-            return message(op, Flag.REPLY | Flag.FAILED, sequence, [protocol.ERRNO.pack(errno)])
+            return encode_message(op, Flag.REPLY | Flag.FAILED, sequence, [protocol.ERRNO.pack(errno)])
 
 
 def _policy(policy: PinnedPolicy) -> list[bytes]:
@@ -87,20 +94,20 @@ def _policy(policy: PinnedPolicy) -> list[bytes]:
         | policy.address_is_pinned * protocol.ADDRESS_PINNED
         | policy.chooses_peers * protocol.CHOOSES_PEERS
     )
-    name, interface, suffix = map(text_field, (policy.node_name, policy.interface, policy.hosts_suffix))
+    name, interface, suffix = map(pack_text, (policy.node_name, policy.interface, policy.hosts_suffix))
     net = policy.overlay_net
     numbers = policy.wireguard_port, policy.mtu, policy.max_peers, policy.keepalive, switches
     return [
         protocol.POLICY.pack(*name, *interface, net.version, net.network_address.packed, net.prefixlen, *numbers),
         protocol.DEVICE.pack(policy.backend, policy.public_key, policy.active_peer_count, *suffix, b""),
         *(protocol.RULE.pack(1, 32, owner, b"") for owner in policy.owners),
-        *(protocol.RULE.pack(2, *text_field(name), b"") for name in policy.unsigned),
+        *(protocol.RULE.pack(2, *pack_text(name), b"") for name in policy.unsigned),
         *(record for accepted in policy.accept_routes for record in _accepted(accepted)),
     ]
 
 
-def _accepted(accepted: AcceptedNetwork) -> list[bytes]:
+def _accepted(accepted: AcceptedSubnet) -> list[bytes]:
     address = accepted.network.network_address.packed
     network = bytes([accepted.network.prefixlen]) + address
-    gateways = [protocol.RULE.pack(4, *text_field(name), b"") for name in accepted.gateways]
+    gateways = [protocol.RULE.pack(4, *pack_text(name), b"") for name in accepted.gateways]
     return [protocol.RULE.pack(3, 1 + len(address), network, b""), *gateways]

@@ -10,7 +10,7 @@ from ipaddress import ip_address, ip_network
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import Network, derive
-from privhelper.policy import certificate, revocation
+from privhelper.policy import approval_statement, revocation_statement
 from privhelper.protocol import Peer
 from wesher.mesh.statements import make_key_order
 from wesher.options import describe_value
@@ -45,11 +45,11 @@ class Owner:
     def approve(self, name: str, public_key: bytes, address: str | None = None) -> SignedStatement:
         """Return the certificate of a node. Without `address`, its overlay address follows from its name."""
         overlay = derive(self.net, name.encode(), 0) if address is None else ip_address(address)
-        return self.sign(certificate(self.net, Peer(public_key, overlay, overlay, name)))
+        return self.sign(approval_statement(self.net, Peer(public_key, overlay, overlay, name)))
 
     def revoke(self, public_key: bytes) -> SignedStatement:
         """Return the revocation of a public key."""
-        return self.sign(revocation(public_key))
+        return self.sign(revocation_statement(public_key))
 
     def order(self, epoch: int, digest: bytes, revocation_count: int) -> SignedStatement:
         """Return the order to use the cluster key with this digest."""

@@ -57,7 +57,7 @@ def view(machine: Machine) -> Iterator[str]:
         if not helper.tunnels.failures and (helper.device.peers or helper.link.is_there or helper.hosts.lines):
             yield "something is left of what was taken down"
         return
-    peers = helper.tunnels.in_force
+    peers = helper.tunnels.active_peers
     yield from (
         f"two peers in force have the address {a}" for a in _find_duplicates(peer.overlay_addr for peer in peers)
     )
@@ -76,7 +76,7 @@ def view(machine: Machine) -> Iterator[str]:
             yield f"WireGuard gives {address} to a peer that has no right to it"
     if strays := helper.link.routes - owners.keys():
         yield f"routes to nobody in force: {sorted(map(str, strays))}"
-    if opened := helper.link.routes - helper.link.closed_by_kernel.keys():
+    if opened := helper.link.routes - helper.link.blocked_in_kernel.keys():
         yield f"addresses that would be open without their tunnels: {sorted(map(str, opened))}"
 
 
@@ -85,7 +85,7 @@ def hosts(machine: Machine, now: float) -> Iterator[str]:
     helper = machine.helper
     if helper is None or helper.is_down:
         return
-    names = {peer.overlay_addr: peer.name for peer in helper.tunnels.in_force}
+    names = {peer.overlay_addr: peer.name for peer in helper.tunnels.active_peers}
     stale = [(address, name) for address, name in helper.hosts.lines if names.get(address) != name]
     if not stale:
         helper.stale_since = None
@@ -206,7 +206,7 @@ def _problems(
             yield f"has old news of {other.name}"
     if len({other.keys.primary.key for other in machines if other.keys is not None}) > 1:
         yield "does not seal with the same key as all others"
-    in_force = {peer.name: replace(peer, networks=0) for peer in helper.tunnels.in_force}
+    in_force = {peer.name: replace(peer, subnets=0) for peer in helper.tunnels.active_peers}
     for name, peer in wanted.items():
         if name != machine.name and (peer is None or in_force.get(name) != peer):
             yield f"does not have {name} in force as it is"
@@ -215,7 +215,7 @@ def _problems(
         yield f"has {sorted(strays)} in force for no reason"
     if left := extra & gone:
         yield f"still has {sorted(left)}, who left"
-    yield from _check_device(machine, helper.tunnels.in_force)
+    yield from _check_device(machine, helper.tunnels.active_peers)
 
 
 def _check_device(machine: Machine, in_force: Collection[Peer]) -> Iterator[str]:
@@ -236,7 +236,7 @@ def _list_networks(machine: Machine, peers: Iterable[Peer]) -> dict[Address | Ne
     """Return the accepted networks, each with the public key of the peer that leads there."""
     accepted = [one.network for one in machine.accepted]
     return {
-        network: peer.public_key for peer in peers for bit, network in enumerate(accepted) if peer.networks >> bit & 1
+        network: peer.public_key for peer in peers for bit, network in enumerate(accepted) if peer.subnets >> bit & 1
     }
 
 

@@ -16,8 +16,8 @@ from privhelper.lifetime import NEVER, Cause, Lifetime
 from privhelper.monitor import Monitor, Phase
 from privhelper.policy import AllowedIps, Pinned
 from privhelper.protocol import Event, Op, PeerStatus, Violation, encode_event
-from privhelper.server import CHECK_EVERY, FIRST_PAUSE, LONGEST_PAUSE
-from privhelper.tunnels import Lost, Tunnels
+from privhelper.server import CHECK_INTERVAL_S, FIRST_PAUSE_S, LONGEST_PAUSE_S
+from privhelper.tunnels import Tunnels, TunnelsLost
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeLink, Kernel, public_half
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay
@@ -83,8 +83,8 @@ class Helper:
             self.link,
             hosts,
             lambda: self._underlay.now,
-            frozenset(map(bytes.fromhex, revocations.decode().split())),
-            lambda lines: revocations.extend(lines) or len(lines),
+            revoked=frozenset(map(bytes.fromhex, revocations.decode().split())),
+            append_revoked=lambda lines: revocations.extend(lines) or len(lines),
         )
         self.is_up = True
         self.is_half_applied = False
@@ -104,12 +104,12 @@ class Helper:
         self._received: dict[LineEnd, deque[bytes]] = {}
         self._is_serving = False
         self._stopped_until = 0.0
-        self._pause = FIRST_PAUSE
+        self._pause = FIRST_PAUSE_S
         self._found_at = 0.0
         self._trouble_until = 0.0
         self._look_number = 0
         self._repair_from = 0.0
-        self._check_at = underlay.now + CHECK_EVERY
+        self._check_at = underlay.now + CHECK_INTERVAL_S
         self.tunnels.check()
         self._look_at(self._check_at)
 
@@ -131,7 +131,7 @@ class Helper:
     def refuse(self, steps: int, seconds: float) -> None:
         """Let the kernel do `steps` more steps, then refuse everything for `seconds`."""
         self.kernel.fail_in(steps)
-        self._trouble_until = self._underlay.now + seconds + LONGEST_PAUSE
+        self._trouble_until = self._underlay.now + seconds + LONGEST_PAUSE_S
         self._underlay.after(seconds, self.kernel.recover)
 
     def disturb(self) -> str:
@@ -264,7 +264,7 @@ class Helper:
 
     def _end(self, status: int) -> None:
         """Take everything down, and end the process."""
-        self.tunnels.take_down(opens=self._lifetime.opens)
+        self.tunnels.take_down(unblock=self._lifetime.unblocks)
         self.is_up = False
         for line in (*self._backlog, *((self._agent,) if self._agent is not None else ())):
             line.end()
@@ -293,7 +293,7 @@ class Helper:
         refusals = self.kernel.refusals
         try:
             found = self.tunnels.judge_again() if is_pause else self.tunnels.check()
-        except Lost:
+        except TunnelsLost:
             self._end(1)
             return
         except OSError:
@@ -301,11 +301,11 @@ class Helper:
         self._note_refusal(refusals, is_set=self.is_configured)
         if not is_pause:
             if found:
-                self._pause, self._found_at = min(LONGEST_PAUSE, 2 * self._pause), now
-            elif now - self._found_at > 2 * LONGEST_PAUSE:
-                self._pause = FIRST_PAUSE
+                self._pause, self._found_at = min(LONGEST_PAUSE_S, 2 * self._pause), now
+            elif now - self._found_at > 2 * LONGEST_PAUSE_S:
+                self._pause = FIRST_PAUSE_S
             self._repair_from = now + self._pause
-        self._check_at = self._repair_from if found or is_pause else now + CHECK_EVERY
+        self._check_at = self._repair_from if found or is_pause else now + CHECK_INTERVAL_S
         self._look_at(self._check_at)
         self._on_change()
         if found and self._agent is not None and self._monitor.phase not in (Phase.NEW, Phase.ENDED):

@@ -24,7 +24,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedNetwork, Pinned, Surroundings
+from privhelper.policy import AcceptedSubnet, Pinned, Surroundings
 from privhelper.protocol import Violation
 from privhelper.service_manager import ServiceManager
 from tests.contract.fakes import FakeDevice, Kernel, public_half
@@ -128,7 +128,7 @@ class Machine:
         self.split = split
         self.max_peers = 1000
         self.routes: Sequence[Route] = ()
-        self.accepted: Sequence[AcceptedNetwork] = ()
+        self.accepted: Sequence[AcceptedSubnet] = ()
         self.disk = Disk()
         self.clock_ahead = 0
         self.clock_went_back = False

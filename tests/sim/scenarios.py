@@ -365,7 +365,7 @@ def agents_are_restarted(cluster: Cluster) -> None:
 
 def _in_force(machine: Machine) -> list:
     assert machine.helper is not None
-    return machine.helper.tunnels.in_force
+    return machine.helper.tunnels.active_peers
 
 
 def _keeps_its_peers(machine: Machine, names: set[str]) -> Iterator[str]:
@@ -775,8 +775,8 @@ def kernels_refuse(cluster: Cluster) -> None:
     """Members leave and return, kernels refuse in the middle of a change, disks are full, and other programs change
     links.
 
-    After several repairs, the helper's next check may come as late as LONGEST_PAUSE, 60 s. The rest is the limit for a
-    crash.
+    After several repairs, the helper's next check may come as late as LONGEST_PAUSE_S, 60 s. The rest is the limit for
+    a crash.
     """
     rng = cluster.rng
     machines = start_mesh(cluster, rng.randint(4, 6))

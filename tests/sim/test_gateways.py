@@ -8,7 +8,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.policy import AcceptedNetwork
+from privhelper.policy import AcceptedSubnet
 from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC
@@ -50,7 +50,7 @@ class Gateways:
         others = [self.cluster.add(f"n{number}") for number in range(3)]
         for gateway in self.gateways:
             gateway.routes = [Route(OFFICE, ip_address("192.168.7.1"))]
-        self.member.accepted = [AcceptedNetwork(OFFICE, ())]
+        self.member.accepted = [AcceptedSubnet(OFFICE, ())]
         machines = [*self.gateways, self.member, *others]
         for machine in machines:
             machine.start(*machines[: machine is not machines[0]])
@@ -60,8 +60,8 @@ class Gateways:
 
     def _look(self) -> Iterator[str]:
         helper = self.member.helper
-        for peer in helper.tunnels.in_force if helper is not None else ():
-            if peer.networks and self.used[-1:] != [peer.name]:
+        for peer in helper.tunnels.active_peers if helper is not None else ():
+            if peer.subnets and self.used[-1:] != [peer.name]:
                 self.used.append(peer.name)
         yield from ()
 
@@ -115,6 +115,6 @@ def test_a_network_is_used_although_all_its_gateways_are_silent(answers: Answers
     answers.update(first=lambda _: False, second=lambda _: False)
     mesh.cluster.run(60)
     assert mesh.member.helper is not None
-    assert any(peer.networks for peer in mesh.member.helper.tunnels.in_force)
+    assert any(peer.subnets for peer in mesh.member.helper.tunnels.active_peers)
     assert len(mesh.used) <= len(before) + 2
     mesh.cluster.end()

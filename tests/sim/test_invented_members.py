@@ -88,7 +88,8 @@ def are_connected(*machines: Machine) -> bool:
     """Return whether each machine has a tunnel to all others."""
     names = {machine.name for machine in machines}
     return all(
-        machine.helper is not None and names <= {machine.name, *(peer.name for peer in machine.helper.tunnels.in_force)}
+        machine.helper is not None
+        and names <= {machine.name, *(peer.name for peer in machine.helper.tunnels.active_peers)}
         for machine in machines
     )
 

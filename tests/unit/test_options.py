@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.policy import AcceptedNetwork, Pinned
+from privhelper.policy import AcceptedSubnet, Pinned
 from privhelper.protocol import Backend
 from tests.lab.helper_side import encode_reply
 from tests.lab.owner import Owner
@@ -72,8 +72,8 @@ OWNED = "--owner", Owner().option
             (Route(OFFICE, ip_address("192.168.7.1"), 443), Route(CLUSTER, ip_address("fd00:7::1"), 80)),
         ),
         ("routes", "fd00:7::/64=fd00:7::1", (Route(CLUSTER, ip_address("fd00:7::1")),)),
-        ("accept-routes", "192.168.7.0/24,192.168.1.20", (AcceptedNetwork(OFFICE), AcceptedNetwork(HOME))),
-        ("accept-routes", "192.168.7.0/24=gw1+gw2", (AcceptedNetwork(OFFICE, ("gw1", "gw2")),)),
+        ("accept-routes", "192.168.7.0/24,192.168.1.20", (AcceptedSubnet(OFFICE), AcceptedSubnet(HOME))),
+        ("accept-routes", "192.168.7.0/24=gw1+gw2", (AcceptedSubnet(OFFICE, ("gw1", "gw2")),)),
         ("peers", "db1, web*", ("db1", "web*")),
     ],
 )
@@ -301,4 +301,4 @@ def test_names_that_are_signed_can_choose_peers_and_gateways() -> None:
     """Other names can still be unsigned."""
     argv = ["--node-name=node-a", *OWNED, "--unsigned=go1", "--peers=db*,go1", "--accept-routes=192.168.7.0/24=gw1"]
     pinned = parse_arguments(argv, {}).pinned
-    assert (("db*", "go1"), (AcceptedNetwork(OFFICE, ("gw1",)),)) == (pinned.peers, pinned.accept_routes)
+    assert (("db*", "go1"), (AcceptedSubnet(OFFICE, ("gw1",)),)) == (pinned.peers, pinned.accept_routes)

@@ -16,7 +16,7 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.protocol import Peer
-from privhelper.wireguard_kernel import PEERS_A_MESSAGE, KernelDevice
+from privhelper.wireguard_kernel import PEERS_PER_MESSAGE, KernelDevice
 from tests.contract.device_contract import (
     CLAIMS,
     PINNED,
@@ -183,7 +183,7 @@ def test_more_peers_than_fit_into_one_message_are_sent_completely(subject: Kerne
     """The addresses are as long as possible, and there is one peer too many for a single message."""
     peers = [
         Peer((i + 256).to_bytes(2, "big") * 16, ip_address(f"2001:db8::1:{i:x}"), ip_address(f"fd00::{i:x}"), "n")
-        for i in range(PEERS_A_MESSAGE + 1)
+        for i in range(PEERS_PER_MESSAGE + 1)
     ]
     subject.device.apply([], peers)
     assert_has(subject, *peers)

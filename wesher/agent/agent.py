@@ -188,7 +188,7 @@ class Agent:
         self._address_advertiser = AddressAdvertiser(
             config, interfaces, node, gossip, local_node, known_nodes, self._on_host_address_changed, rng
         )
-        addresses = MemberAddresses(node.identity, session.pinned.accepted_networks)
+        addresses = MemberAddresses(node.identity, session.pinned.accepted_subnets)
         self._discovery = MemberDiscovery(
             config, node, local_node, known_nodes, rng, addresses, self._outer_address.ask_before_join
         )
@@ -323,7 +323,7 @@ class Agent:
                     self._send_heartbeats(),
                 ]
             )
-            self._service_manager.say("STOPPING=1")
+            self._service_manager.send("STOPPING=1")
             is_leaving = (
                 self._stop.is_leave_requested
                 or not self._config.has_separate_helper

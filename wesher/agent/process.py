@@ -24,7 +24,7 @@ from importlib import import_module
 from typing import NoReturn
 
 from privhelper import log as logs
-from privhelper.sandbox import NoSandbox, Sandbox, give_up
+from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.agent.address.advertised import AddressGone, replace_advertised_address
@@ -48,7 +48,7 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     _warm_up()
     if config.has_owner:
         import_module("privhelper.signatures")
-    give_up()
+    drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]
     worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")
     # Start the thread now: after landlock, which it inherits, and before new threads are forbidden.

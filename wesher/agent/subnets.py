@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedNetwork, is_named
+from privhelper.policy import AcceptedSubnet, matches_name
 from wesher.agent.events import EventHistory
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.faults import Fault, list_names, read_fault
@@ -200,12 +200,12 @@ class SubnetReport:
             elif not ranked and monotonic() - lost_at >= MISSING_AFTER_S and not any(map(one.network.overlaps, own)):
                 yield self._explain_missing(one)
 
-    def _explain_missing(self, accepted: AcceptedNetwork) -> str:
+    def _explain_missing(self, accepted: AcceptedSubnet) -> str:
         """Return the reason why no member leads to this network."""
         metas = {member.name: decode_or_none(member.meta) for member in self._node.get_live_others()}
         announced = {name: [one.network for one in meta.networks] for name, meta in metas.items() if meta is not None}
         network, there = accepted.network, [name for name, found in announced.items() if accepted.network in found]
-        trusted = [name for name in there if is_named(accepted.gateways, name)]
+        trusted = [name for name in there if matches_name(accepted.gateways, name)]
         if trusted:
             return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
         if there:

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from privhelper.hosts import MAX_FILE, names_in
-from privhelper.policy import HostsVerdict, Pinned, line_name, name_verdict
+from privhelper.hosts import MAX_FILE, parse_names
+from privhelper.policy import HostsVerdict, Pinned, hosts_name, name_verdict
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.check.start import START_FAILURES, CheckOutput, Component, PlannedStart, error, ok, rate_failure, warning
 from wesher.faults import Fault, get_interface_option
@@ -300,7 +300,7 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
         return
     yield ok(f"{pinned.hosts_file} can be written")
     yield from _check_own_name(pinned, ip_as_name=start.values["ip-as-name"])
-    yield from _check_saved_names(pinned, [node.name for node in start.known_state.nodes], names_in(content))
+    yield from _check_saved_names(pinned, [node.name for node in start.known_state.nodes], parse_names(content))
 
 
 def _check_own_name(pinned: Pinned, *, ip_as_name: bool) -> CheckOutput:
@@ -321,7 +321,7 @@ def _check_saved_names(pinned: Pinned, names: Sequence[str], taken: Collection[s
 
 def _find_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[str]) -> str:
     """Return `name` and the reason why it cannot be in the hosts file. The text is empty if it can."""
-    line = line_name(name, pinned)
+    line = hosts_name(name, pinned)
     verdict = HostsVerdict.OTHER_DOMAIN if line is None else name_verdict(line, own_name, taken)
     accepted = verdict is HostsVerdict.ACCEPTED
     return "" if accepted else f"{escape_name(name)}: {Fault[f'HOSTS_{verdict.name}'].cause}"

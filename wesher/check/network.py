@@ -18,7 +18,7 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
-from privhelper.policy import Pinned, is_named
+from privhelper.policy import Pinned, matches_name
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault
 from wesher.diagnosis.firewall import suggest_commands
@@ -271,7 +271,7 @@ def check_accepted_networks(start: PlannedStart) -> CheckOutput:
         network = accepted.network
         with closing(Preflight(start.pinned)) as preflight:
             local = preflight.find_local_networks(network)
-        left_out = [name for name in accepted.gateways if not is_named(start.pinned.peers, name)]
+        left_out = [name for name in accepted.gateways if not matches_name(start.pinned.peers, name)]
         if any(network.overlaps(one) for one in own):
             yield ok(f"{network} is not accepted from members, because this node leads there itself")
         elif local:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import click
 
 from privhelper.addressing import Address, Network, derive
-from privhelper.policy import revocation
+from privhelper.policy import revocation_statement
 from wesher import messages
 from wesher.cli.key import await_ordered_key, owner_key_option, wait_option
 from wesher.cli.options import complete_member, socket_options
@@ -159,7 +159,7 @@ def _choose_members(mesh: OwnedMesh, members: Sequence[ListedMember]) -> list[Ca
 
 
 def _make_revocation(public_key: str) -> bytes:
-    return revocation(parse_public_key(public_key))
+    return revocation_statement(parse_public_key(public_key))
 
 
 def _confirm(question: str, *, yes: bool) -> None:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from privhelper.sandbox import give_up
+from privhelper.sandbox import drop_privileges
 from wesher.bounded_json import parse_json, to_json
 from wesher.host.users import Credentials
 
@@ -70,7 +70,7 @@ def _read_answer(fd: int, deadline: float) -> bytes:
 
 def main() -> None:
     """Read the function and its arguments from standard input, and write the result to standard output."""
-    give_up()
+    drop_privileges()
     function, arguments = pickle.load(sys.stdin.buffer)  # noqa: S301 - from root
     json.dump(to_json(function(*arguments)), sys.stdout)
 

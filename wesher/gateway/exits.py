@@ -9,12 +9,12 @@ from __future__ import annotations
 import socket
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
-from ipaddress import ip_network
 from typing import Final, NamedTuple
 
-from privhelper import host_networks as host
+from privhelper import routes as rtnetlink
 from privhelper.addressing import Network
-from privhelper.netlink import Netlink, attributes, connect
+from privhelper.host_networks import read_links
+from privhelper.netlink import FAMILY, Netlink, attributes, connect
 
 _SHORTEST_PREFIX_BITS: Final = 8
 _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN
@@ -55,21 +55,22 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
     if not subnets:
         return {}
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        names = {link.index: link.name for link in host.read_links(routing) if link.name not in tunnels}
+        names = {link.index: link.name for link in read_links(routing) if link.name not in tunnels}
 
         def take(body: bytes) -> list[KernelRoute] | None:
-            family, length, *_, kind, flags = host.ROUTE.unpack_from(body)
-            found = attributes(body, host.ROUTE.size)
-            if family not in host.FAMILY.values() or host.RTA_DST not in found:
+            family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
+            found = attributes(body, rtnetlink.ROUTE.size)
+            if family not in FAMILY.values() or rtnetlink.RTA_DST not in found:
                 return None
-            destination = ip_network((host.ip_in(found[host.RTA_DST]), length))
-            is_own_address = kind in host.OF_THIS_HOST and destination in subnets
-            if not is_own_address and not (kind == host.UNICAST and any(map(destination.overlaps, subnets))):
+            destination = rtnetlink.destination(body)
+            is_own_address = kind in rtnetlink.OF_THIS_HOST and destination in subnets
+            if not is_own_address and not (kind == rtnetlink.UNICAST and any(map(destination.overlaps, subnets))):
                 return None
-            links = [names[index] for index in host.ways(found)[0] if index in names]
+            links = [names[index] for index in rtnetlink.next_hops(found)[0] if index in names]
             return [KernelRoute(destination, Exit(name, not flags & _LINK_DOWN)) for name in links]
 
-        routes = [route for hops in routing.read(host.GET_ROUTE, bytes(host.ROUTE.size), take) for route in hops]
+        dumped = routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, take)
+    routes = [route for hops in dumped for route in hops]
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
 
 
@@ -77,10 +78,10 @@ def read_uplinks(version: int) -> set[str]:
     """Return the interfaces that have a default route of this IP version."""
 
     def take(body: bytes) -> Collection[int] | None:
-        family, length, *_, kind, _ = host.ROUTE.unpack_from(body)
-        is_default = (family, length, kind) == (host.FAMILY[version], 0, host.UNICAST)
-        return host.ways(attributes(body, host.ROUTE.size))[0] if is_default else None
+        family, length, *_, kind, _ = rtnetlink.ROUTE.unpack_from(body)
+        is_default = (family, length, kind) == (FAMILY[version], 0, rtnetlink.UNICAST)
+        return rtnetlink.next_hops(attributes(body, rtnetlink.ROUTE.size))[0] if is_default else None
 
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        indexes = {index for hops in routing.read(host.GET_ROUTE, bytes(host.ROUTE.size), take) for index in hops}
-        return {link.name for link in host.read_links(routing) if link.index in indexes}
+        indexes = {index for hops in routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, take) for index in hops}
+        return {link.name for link in read_links(routing) if link.index in indexes}

@@ -30,7 +30,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.netlink import Netlink, attributes, connect, number_in
+from privhelper.netlink import Netlink, attributes, connect, unpack_int
 from wesher.options import DISCARD_PORT
 
 DEFAULT_ROUTE_TARGETS: Final = (IPv4Address("192.0.2.1"), IPv6Address("2001:db8::1"))
@@ -132,13 +132,13 @@ def find_guest_interfaces() -> dict[str, bool]:
     links: dict[int, tuple[str, str]] = {}
     ports: defaultdict[int, list[tuple[str, str]]] = defaultdict(list)
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as netlink:
-        for message in netlink.read(_GET_LINK, bytes(16), bytes):
+        for message in netlink.dump(_GET_LINK, bytes(16), bytes):
             link = attributes(message, 16)
             name = os.fsdecode(link[_IFLA_NAME].rstrip(b"\0"))  # it may have any bytes except "/" and space
             kind = attributes(link.get(_IFLA_LINKINFO, b"")).get(_IFLA_INFO_KIND, b"").rstrip(b"\0").decode("ascii")
             links[struct.unpack_from("=i", message, 4)[0]] = name, kind
             if _IFLA_MASTER in link:
-                ports[number_in(link[_IFLA_MASTER])].append((name, kind))
+                ports[unpack_int(link[_IFLA_MASTER])].append((name, kind))
     return {name: leads_to_guests(kind, ports[index]) for index, (name, kind) in links.items()}
 
 

@@ -20,7 +20,7 @@ from typing import Final
 
 import prctl
 
-from privhelper.sandbox import LIBC, check, set_capabilities
+from privhelper.sandbox import LIBC, check_libc_result, set_capabilities
 from wesher.options import DEFAULT_USERS
 
 MAX_ID: Final = 0xFFFFFFFE  # for setresuid(2), the next number means that nothing changes
@@ -73,7 +73,7 @@ class Credentials:
         os.setresuid(self.uid, self.uid, self.uid)
         set_capabilities({*capabilities, _SETPCAP}, capabilities)
         _set_ambient(capabilities)
-        check(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
+        check_libc_result(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
         set_capabilities(capabilities, capabilities)
 
 
@@ -117,9 +117,9 @@ def close_fds_from(first_fd: int) -> None:
 
 def _set_ambient(capabilities: Collection[int]) -> None:
     # If Linux gets a capability that python-prctl does not know, this prevents it from surviving the exec.
-    check(LIBC.prctl(_PR_CAP_AMBIENT, _CLEAR_ALL, 0, 0, 0))
+    check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _CLEAR_ALL, 0, 0, 0))
     for capability in capabilities:
-        check(LIBC.prctl(_PR_CAP_AMBIENT, _RAISE, capability, 0, 0))
+        check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _RAISE, capability, 0, 0))
 
 
 def _empty_bounding_set() -> None:

@@ -55,7 +55,7 @@ _SO_RCVBUFFORCE: Final = 33
 @dataclass(frozen=True, slots=True)
 class HelperConfig:
     """The settings for a helper. `agent_connection` leads to the agent that the launcher started. Without it, agents
-    connect to `listener`. With `has_next`, a service manager starts another helper after this one. The helper only
+    connect to `listener`. With `has_successor`, a service manager starts another helper after this one. The helper only
     holds `kept_open_fds` open, and does not use them. `cluster_port` is known if the agent has the same settings."""
 
     pinned: Pinned
@@ -72,7 +72,7 @@ class HelperConfig:
     listener: socket.socket | None = None
     agent_uid: int = -1
     linger: float = 0.0
-    has_next: bool = False
+    has_successor: bool = False
     child_pids: tuple[int, ...] = ()
     kept_open_fds: tuple[int, ...] = ()
     cluster_port: str = ""
@@ -129,7 +129,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
         revoked=config.node_keys.revoked,
         agent_uid=config.agent_uid,
         linger=config.linger,
-        has_next=config.has_next,
+        has_successor=config.has_successor,
         children=len(config.child_pids),
         log_level=config.log_level,
         log_format=config.log_format,

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from typing import NoReturn
 
 from privhelper import log as logs
-from privhelper.sandbox import NET_ADMIN, NoSandbox, take_no_descriptors
+from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from wesher import messages
 from wesher.faults import Fault, use_interface
 from wesher.host.files import umask
@@ -70,7 +70,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         if (warning := preflight.check_overlay()) is not None:
             log.warning("%s", warning)
         wireguard, node_keys = _take_over_link(arguments, preflight, user, uapi)
-        has_next = listener is not None  # after this helper, the service manager starts another one for its socket
+        has_successor = listener is not None  # after this helper, the service manager starts another one for its socket
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
         if hosts is None and pinned.etc_hosts:
@@ -96,7 +96,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             listener=listener,
             agent_uid=agent.uid,
             linger=arguments.linger,
-            has_next=has_next,
+            has_successor=has_successor,
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
         )
     )
@@ -162,7 +162,7 @@ def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
         listener = socket.socket(fileno=fd)  # it listens already, so an agent may be connected
         if listener.family != socket.AF_UNIX or listener.type != socket.SOCK_SEQPACKET:
             raise LaunchError("the service manager's socket has the wrong type; use ListenSequentialPacket=")
-        take_no_descriptors(listener)
+        refuse_passed_fds(listener)
     return listener, hosts
 
 
@@ -181,7 +181,7 @@ def _listen(path: str, agent_uid: int) -> socket.socket:
     """Return a listening socket for the agent. It replaces an old socket at `path`. Raises LaunchError. The socket's
     mode is not enough protection, so the helper also checks the uid of each connection."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
-    take_no_descriptors(listener)
+    refuse_passed_fds(listener)
     try:
         with suppress(FileNotFoundError):
             if not stat.S_ISSOCK(os.lstat(path).st_mode):

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from privhelper.policy import Pinned
-from privhelper.sandbox import NET_ADMIN, NoSandbox, take_no_descriptors
+from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.agent.config import HELPER_FD, AgentConfig
@@ -90,7 +90,7 @@ def launch(plan: LaunchPlan) -> NoReturn:
     block_signals()  # from here on, a signal must not end the process and leave the link behind
     try:
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        take_no_descriptors(helpers_end)
+        refuse_passed_fds(helpers_end)
         # The agent starts first, because its imports take longest. It waits for the helper, and ends with this process.
         children = [_start_agent(plan, agents_end.fileno(), output, sockets)]
         kill_when_pipe_closes(kill_pipe_reader, children[0])

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from typing import Final
 
-from privhelper.sandbox import give_up
+from privhelper.sandbox import drop_privileges
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.launcher.sandbox import prepare
@@ -39,7 +39,7 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
         if sandbox_mode == SANDBOX_OFF:
             return
         prepared = prepare.prepare(sandbox_mode, LOG_PROFILE, Grants(read=_READ_AT_START, execute=_PROGRAM_DIRECTORIES))
-        give_up()
+        drop_privileges()
         set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
         prepare.enter(prepared)
 

@@ -14,8 +14,9 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from privhelper.addressing import Network
-from privhelper.host_networks import ALIAS, UNICAST, read_networks, surroundings
+from privhelper.host_networks import ALIAS, read_networks, surroundings
 from privhelper.policy import Pinned
+from privhelper.routes import UNICAST
 from privhelper.sandbox import NoSandbox
 from wesher.faults import Fault
 from wesher.launcher.spawn import LaunchError

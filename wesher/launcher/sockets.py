@@ -92,7 +92,7 @@ def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> 
     passed = take_listen_fds(environment, os.getpid())
     if not passed:
         return []
-    manager.say(f"FDSTOREREMOVE=1\nFDNAME={_FD_NAME}")
+    manager.send(f"FDSTOREREMOVE=1\nFDNAME={_FD_NAME}")
     _wait_for_barrier(manager)
     sockets = [socket.socket(fileno=fd) for name, fd in passed if name == _FD_NAME]
     return sorted(sockets, key=lambda kept: kept.type, reverse=True)
@@ -101,14 +101,14 @@ def restore_sockets(environment: Mapping[str, str], manager: ServiceManager) -> 
 def store_sockets(sockets: Sequence[socket.socket], manager: ServiceManager) -> None:
     """Let the service manager keep `sockets` for the next start, however this run ends."""
     # FDPOLL=0, because systemd would drop a socket with a pending error, such as one from a member's closed port.
-    manager.say(f"FDSTORE=1\nFDNAME={_FD_NAME}\nFDPOLL=0", [kept.fileno() for kept in sockets])
+    manager.send(f"FDSTORE=1\nFDNAME={_FD_NAME}\nFDPOLL=0", [kept.fileno() for kept in sockets])
 
 
 def _wait_for_barrier(notify: ServiceManager) -> None:
     """Wait until the service manager has read all earlier messages, but at most _BARRIER_TIMEOUT_S. The service manager
     then closes the descriptor of BARRIER=1."""
     ours, theirs = socket.socketpair()
-    notify.say("BARRIER=1", [theirs.fileno()])
+    notify.send("BARRIER=1", [theirs.fileno()])
     theirs.close()
     ours.settimeout(_BARRIER_TIMEOUT_S)
     with ours, suppress(TimeoutError):

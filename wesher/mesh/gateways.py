@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedNetwork, is_named
+from privhelper.policy import AcceptedSubnet, matches_name
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 
 SUSPICION_DELAY_S: Final = 1.0
@@ -41,7 +41,7 @@ class Gateway(NamedTuple):
 
 
 def rank_gateways(
-    accepted: Sequence[AcceptedNetwork], candidates: Sequence[Gateway], own_networks: Collection[Network]
+    accepted: Sequence[AcceptedSubnet], candidates: Sequence[Gateway], own_networks: Collection[Network]
 ) -> list[list[Gateway]]:
     """Return the gateways of each accepted network. The first one is to be used. `candidates` begin with the member
     that this node has known for longest.
@@ -55,7 +55,7 @@ def rank_gateways(
     ]
 
 
-def _rank(accepted: AcceptedNetwork, bit: int, candidates: Sequence[Gateway]) -> list[Gateway]:
+def _rank(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> list[Gateway]:
     def order(gateway: Gateway) -> tuple[bool, ...]:
         return not gateway.is_alive, gateway.is_silent(accepted.network), not gateway.networks_in_use >> bit & 1
 
@@ -63,7 +63,7 @@ def _rank(accepted: AcceptedNetwork, bit: int, candidates: Sequence[Gateway]) ->
         candidate
         for candidate in candidates
         if accepted.network in [one.network for one in candidate.announced]
-        and is_named(accepted.gateways, candidate.name)
+        and matches_name(accepted.gateways, candidate.name)
     ]
     return sorted(found, key=order)
 

@@ -1,7 +1,7 @@
 """The decisions of the mesh's owners, as this node knows them: which nodes may be members, and whether it may be one.
 
 A node is admitted if no owner has revoked its public key, and if it is signed or its name is in `--unsigned`. Gossip
-ignores the announcements of all others (`Node`). The helper judges their peers by the same rules (`owner_verdict`).
+ignores the announcements of all others (`Node`). The helper judges their peers by the same rules (`admission_verdict`).
 
 An evicted node admits no other node. So it does not ping members that ignore it, and its tunnels and names end.
 """
@@ -14,7 +14,7 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import PeerVerdict, Pinned, certificate, is_signed, needs_certificate, owner_verdict
+from privhelper.policy import PeerVerdict, Pinned, admission_verdict, approval_statement, is_signed, needs_certificate
 from privhelper.protocol import Peer
 from wesher.mesh.metadata import NodeMeta, decode_or_none
 from wesher.mesh.peer_selection import build_peer, is_valid_peer_name
@@ -39,7 +39,7 @@ class Ownership:
     def __init__(self, pinned: Pinned, public_key: bytes, address: Address, saved: SavedState) -> None:
         self._pinned = pinned
         self._public_key = public_key
-        self._own_statement = certificate(
+        self._own_statement = approval_statement(
             pinned.overlay_net, Peer(public_key, _ANY_ENDPOINT, address, pinned.node_name)
         )
         self._saved_certificate, self._foreign = saved.certificate, saved.statements
@@ -104,7 +104,7 @@ class Ownership:
         if found is None or not is_valid_peer_name(name):
             return not needs_certificate(self._pinned, name)  # a Go node has no metadata at first
         peer = self._build_peer(name, found)
-        return owner_verdict(self._pinned, self.statements.revocations, peer) is PeerVerdict.ACCEPTED
+        return admission_verdict(self._pinned, self.statements.revocations, peer) is PeerVerdict.ACCEPTED
 
     def is_certified(self, name: str, meta: NodeMeta) -> bool:
         """Return whether an owner has signed the node, even if it needs no certificate."""
@@ -148,7 +148,7 @@ class Ownership:
         if not is_valid_peer_name(name):
             return None
         peer = self._build_peer(name, meta)
-        statement = certificate(self._pinned.overlay_net, peer)
+        statement = approval_statement(self._pinned.overlay_net, peer)
         return statement if is_signed(self._pinned, statement, peer.certificate) else None
 
     def _build_peer(self, name: str, meta: NodeMeta) -> Peer:

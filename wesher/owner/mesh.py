@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import certificate
+from privhelper.policy import approval_statement
 from privhelper.protocol import Peer
 from privhelper.signatures import is_signed
 from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, NewKey, NodeStatus
@@ -127,7 +127,7 @@ def open_mesh(owner_key: str | None, runtime_dir: str, interface: str) -> OwnedM
 
 def make_certificate(net: Network, name: str, public_key: str, address: Address) -> bytes:
     """Return the statement that admits a node. Raises ValueError if it cannot have this name or public key."""
-    return certificate(net, Peer(parse_public_key(public_key), address, address, parse_node_name(name)))
+    return approval_statement(net, Peer(parse_public_key(public_key), address, address, parse_node_name(name)))
 
 
 def parse_public_key(text: str) -> bytes:

@@ -29,9 +29,9 @@ from nacl.exceptions import RuntimeError as SodiumError
 from privhelper.addressing import Address
 from privhelper.hosts import HostsFile
 from privhelper.monitor import Monitor
-from privhelper.policy import AcceptedNetwork, PeerVerdict, Pinned, Surroundings
+from privhelper.policy import AcceptedSubnet, PeerVerdict, Pinned, Surroundings
 from privhelper.protocol import LEARNED, Event, HostsResult, Op, Peer, Violation, ViolationCode
-from privhelper.tunnels import Lost, Tunnels
+from privhelper.tunnels import Tunnels, TunnelsLost
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
 from tests.contract.fakes import FakeDevice, FakeLink, Kernel, public_half
@@ -142,10 +142,10 @@ class Hosts(HostsFile):
             raise OSError(5, "unreadable")
         return super().taken_names()
 
-    def write(self, lines: Collection[tuple[Address, str]], *, is_end: bool = False) -> HostsResult:
+    def write(self, lines: Collection[tuple[Address, str]], *, at_exit: bool = False) -> HostsResult:
         """Write the file, if the kernel does not fail."""
         self.kernel.step("hosts", tuple(lines))
-        return super().write(lines, is_end=is_end)
+        return super().write(lines, at_exit=at_exit)
 
 
 @dataclass
@@ -186,11 +186,11 @@ class Life:
             etc_hosts=not flags & 2,
             hosts_file="/etc/hosts",
             hosts_suffix=self.suffix,
-            accept_routes=tuple(map(AcceptedNetwork, accepted)),
+            accept_routes=tuple(map(AcceptedSubnet, accepted)),
         )
         self.hosts = Hosts(self.kernel, self.pinned)
         doubles: Any = self.device, self.link, self.hosts if self.pinned.etc_hosts else None, lambda: 0.0
-        self.tunnels = Tunnels(self.pinned, KEYS[0], *doubles)
+        self.tunnels = Tunnels(self.pinned, KEYS[0], *doubles, append_revoked=len)
         self.sound = True
         self.broken = False
         self.judged: tuple[Surroundings, dict[Address, PeerVerdict]] | None = None
@@ -264,7 +264,7 @@ class Life:
                 self.device.allowed.clear()
             case 1:
                 self.link.routes.clear()
-                self.link.closed_by_kernel.clear()
+                self.link.blocked_in_kernel.clear()
             case 2:
                 self.link.address = None
             case 3:
@@ -294,7 +294,7 @@ class Life:
         except Violation as violation:
             assert str(violation) in {code.value for code in ViolationCode}
             return False
-        except Lost:  # another program has changed the device's key, and the helper ends
+        except TunnelsLost:  # another program has changed the device's key, and the helper ends
             assert not self.sound
             return False
         number, reply = decode_reply(answer)
@@ -318,7 +318,7 @@ class Life:
         """Check and repair the tunnels, as the server does. Return whether the helper continues."""
         try:
             found = self.tunnels.check()
-        except Lost:
+        except TunnelsLost:
             assert not self.sound
             return False
         except OSError:
@@ -339,12 +339,12 @@ class Life:
         self._look_at_lines()
         if not self.sound:
             return
-        networks = self.device.allowed.keys() & set(self.pinned.accepted_networks)
+        networks = self.device.allowed.keys() & set(self.pinned.accepted_subnets)
         carried = {key: address for address, key in self.device.allowed.items() if address not in networks}
         assert len(carried) == len(self.device.allowed) - len(networks) == len(self.device.peers) <= MOST
         assert set(carried.values()) == self.link.routes, "a route without its tunnel"
-        assert self.link.routes <= self.link.closed_by_kernel.keys(), "an address that is open when its tunnel is lost"
-        assert len(self.link.closed_by_kernel) <= 2 * MOST, "more and more closed addresses"
+        assert self.link.routes <= self.link.blocked_in_kernel.keys(), "an address that is open when its tunnel is lost"
+        assert len(self.link.blocked_in_kernel) <= 2 * MOST, "more and more closed addresses"
         asked = {(peer.public_key, peer.overlay_addr, peer.name) for peer in self.asked}
         given = {(peer.public_key, peer.endpoint, peer.relay_port) for peer in self.asked}
         for key, endpoint in self.device.peers.items():
@@ -366,7 +366,7 @@ class Life:
 
     def _look_around(self, around: Surroundings, refused: Collection[Address]) -> None:
         """Check the tunnels against the surroundings that the helper last judged."""
-        for peer in self.tunnels.in_force:
+        for peer in self.tunnels.active_peers:
             endpoint = self.device.peers[peer.public_key]
             if peer.endpoint == LEARNED:
                 continue  # WireGuard may have learned any address
@@ -406,8 +406,8 @@ class Life:
     def end(self) -> None:
         """Take everything down, as the server does after every session. If the kernel works, nothing may remain."""
         self.kernel.recover()
-        self.tunnels.take_down(opens=True)
-        assert not self.link.closed_by_kernel
+        self.tunnels.take_down(unblock=True)
+        assert not self.link.blocked_in_kernel
         assert not self.tunnels.failures
         assert (self.device.peers, self.device.allowed, self.device.key) == ({}, {}, None)
         assert (self.link.is_there, self.link.routes, self.link.address) == (False, set(), None)
@@ -438,7 +438,7 @@ def _peer(tape: Tape) -> Peer:
     number = tape.number()
     place, networks = number % 20, number % 4 if number >= 200 else 0
     other = IPv4Address("192.168.1.1") if place == 16 else NET.network_address + place % 16
-    return Peer(key, endpoint, derived(name)[place] if place < 16 else other, name, relay_port=port, networks=networks)
+    return Peer(key, endpoint, derived(name)[place] if place < 16 else other, name, relay_port=port, subnets=networks)
 
 
 @cache

@@ -67,7 +67,7 @@ class Computer(Machine):
         return (
             "nowhere"
             if endpoint is None
-            else f"{'relayed' if endpoint.ip in tunnels[1].closed else 'direct'} {endpoint}"
+            else f"{'relayed' if endpoint.ip in tunnels[1].blocked else 'direct'} {endpoint}"
         )
 
     def _get_tunnels(self) -> tuple[WireGuard, FakeLink] | None:

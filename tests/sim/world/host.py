@@ -78,7 +78,7 @@ class Host:
             device, link = tunnels
             if to == link.address or to in link.routes or any(to in subnet for subnet in device.accepted):
                 return link.address
-            if to in link.closed:
+            if to in link.blocked:
                 return None
         return self.addresses.get(to.version)
 

@@ -19,7 +19,7 @@ from itertools import combinations, permutations
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import AcceptedNetwork
+from privhelper.policy import AcceptedSubnet
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.world.computer import Computer
@@ -111,7 +111,7 @@ class World:
                 self.cluster.report(f"{computer.name} is a gateway")
                 computer.routes, computer.host.subnets = [Route(OFFICE)], [OFFICE]
             elif gateways:
-                computer.accepted = [AcceptedNetwork(OFFICE)]
+                computer.accepted = [AcceptedSubnet(OFFICE)]
 
     def set_up(self) -> None:
         """Start the hub, and join the others one after the other, by token or with --join."""

@@ -9,8 +9,8 @@ owners, which say whose WireGuard keys count.
 
 `networks` chooses the members that lead to accepted networks.
 
-`line` protects the helper from an agent that an attacker controls. It has the valid requests, their order and the
-refusals of the policy. Only peers that the policy accepts may become active. No agent opens a closed address, and none
+`helper` protects the helper from an agent that an attacker controls. It has the valid requests, their order and the
+refusals of the policy. Only peers that the policy accepts may become active. No agent unblocks an address, and none
 gets a tunnel that an owner has not signed. In this set, the tables of a module are rules, too."""
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ SETS: Final = {
         tables=True,
         excuses={"GatewayLiveness.__init__: True -> False": "before the first call of `update`, no suspicion waits"},
     ),
-    "line": Rules(
+    "helper": Rules(
         modules={
             "privhelper.addressing": ALL,
             "privhelper.lifetime": ALL,
@@ -155,18 +155,17 @@ SETS: Final = {
             "tests/unit/privhelper/test_signatures.py",
             "tests/unit/privhelper/test_tunnels.py",
             "tests/unit/privhelper/test_relays.py",
-            "tests/unit/privhelper/test_closed_addresses.py",
-            "tests/unit/privhelper/test_accepted_networks.py",
+            "tests/unit/privhelper/test_blocked_addresses.py",
+            "tests/unit/privhelper/test_accepted_subnets.py",
             "tests/unit/launcher/wireguard/test_overlay_check.py",
         ),  # without test_against_a_model.py, because each rule should have a test that explains it
         tables=True,
         excuses={
             "is_edge: 2 -> 3": "the size of a network is a power of two",
-            "Policy.*: True -> False": "`strict` of zip: one list is made from the other, so their lengths are equal",
-            "Tunnels._converge: True -> False": "the same",
-            "Tunnels._apply: self._held or {} -> self._held": "the device has been read if it was None",
-            "Tunnels._line: * or * -> *(*)": "a peer without a name under the suffix never gets a line",
-            "Tunnels._line: *.name -> not *.name": "a peer without a name under the suffix never gets a line",
+            "Tunnels._converge: True -> False": "`strict` of zip: one list is made from the other",
+            "Tunnels._apply: self._on_device or {} -> self._on_device": "the device has been read if it was None",
+            "Tunnels._select_lines: * or *.name -> *(*)": "a peer without a name under the suffix never gets a line",
+            "Tunnels._select_lines: *.name -> not *.name": "a peer without a name under the suffix never gets a line",
         },
     ),
 }

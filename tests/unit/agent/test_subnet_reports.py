@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from privhelper.policy import AcceptedNetwork
+from privhelper.policy import AcceptedSubnet
 from tests.unit.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory
@@ -37,7 +37,7 @@ class Reporting:
         self.clock = 1000.0
         monkeypatch.setattr(subnets, "monotonic", lambda: self.clock)
         node: Any = SimpleNamespace(get_live_others=lambda: list(members))
-        self.gateways: Any = SimpleNamespace(accepted=[AcceptedNetwork(OFFICE, trusted)], ranked=[[]])
+        self.gateways: Any = SimpleNamespace(accepted=[AcceptedSubnet(OFFICE, trusted)], ranked=[[]])
         self.probe: Any = SimpleNamespace(routes=(), silent_since={}, unforwarded={})
         self.events = EventHistory(list)
         self.report = SubnetReport(node, self.gateways, self.probe, self.events)

@@ -15,7 +15,7 @@ UNIT_PRELUDE = """
 import pyseccomp
 from privhelper import sandbox
 for _ in range(2):  # root gives up its capabilities; a process without any changes nothing
-    sandbox.give_up()
+    sandbox.drop_privileges()
 filter = pyseccomp.SyscallFilter(pyseccomp.ALLOW)
 filter.add_rule(pyseccomp.ERRNO(errno.EPERM), "capset")
 filter.add_rule(pyseccomp.ERRNO(errno.EAFNOSUPPORT), "socket", pyseccomp.Arg(0, pyseccomp.EQ, socket.AF_INET))
@@ -54,12 +54,12 @@ def test_an_identity_with_root_or_an_invalid_number_is_refused(number: int, monk
 
 def test_a_process_without_capabilities_needs_no_capset() -> None:
     """The agent's unit gives it no capabilities, and forbids capset."""
-    assert "done" == run_in_child(f"{UNIT_PRELUDE}\nsandbox.give_up()\nprint('done')")
+    assert "done" == run_in_child(f"{UNIT_PRELUDE}\nsandbox.drop_privileges()\nprint('done')")
 
 
 def test_a_capability_that_the_process_lacks_is_an_error() -> None:
     """The process tries to set it, and the kernel refuses."""
-    code = "try:\n    sandbox.give_up([sandbox.NET_ADMIN])\nexcept OSError as error:\n    print(error.strerror)"
+    code = "try:\n    sandbox.drop_privileges([sandbox.NET_ADMIN])\nexcept OSError as error:\n    print(error.strerror)"
     assert "Operation not permitted" == run_in_child(f"{UNIT_PRELUDE}\n{code}")
 
 

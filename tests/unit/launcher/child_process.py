@@ -8,7 +8,7 @@ import textwrap
 
 PRELUDE = """
 import ctypes, errno, os, socket, sys
-from privhelper.sandbox import NoSandbox, Sandbox, give_up
+from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from wesher.launcher.sandbox import landlock, prepare as sandbox, seccomp
 from wesher.launcher.sandbox import profiles
 from wesher.host.users import set_no_new_privs, set_resource_limits
@@ -24,7 +24,7 @@ def load(profile):
 def enter(mode, profile=profiles.HELPER_PROFILE):
     "Enter the whole sandbox. Return the texts for the log."
     prepared = sandbox.prepare(mode, profile, Grants())
-    give_up()
+    drop_privileges()
     if mode != "off":
         set_resource_limits(64)
     return [prepared.remark, *sandbox.enter(prepared)]

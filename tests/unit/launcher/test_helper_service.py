@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from privhelper.sandbox import take_no_descriptors
+from privhelper.sandbox import refuse_passed_fds
 from tests.lab.kernel import SO_PASSRIGHTS, can_refuse_descriptors
 
 pytestmark = pytest.mark.needs(can_refuse_descriptors(), "socket that refuses descriptors (Linux 6.16)")
@@ -24,7 +24,7 @@ def descriptor() -> Iterator[int]:
 def test_a_client_that_is_not_accepted_yet_cannot_send_a_descriptor(descriptor: int) -> None:
     """The helper listens early, and accepts a client only at the end of its start."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        take_no_descriptors(listener)
+        refuse_passed_fds(listener)
         listener.bind("")
         listener.listen(4)
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as early:
@@ -38,7 +38,7 @@ def test_the_agent_cannot_send_a_descriptor_over_a_socket_pair(descriptor: int) 
     """The launcher sets the option on the helper's end before the agent gets the other one."""
     agent_end, helper_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with agent_end, helper_end:
-        take_no_descriptors(helper_end)
+        refuse_passed_fds(helper_end)
         with pytest.raises(PermissionError):
             socket.send_fds(agent_end, [b"x"], [descriptor])
 

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from privhelper.policy import AcceptedNetwork
+from privhelper.policy import AcceptedSubnet
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import Gateway, GatewayLiveness, SubnetHealth, get_network_bits, rank_gateways
 
@@ -17,7 +17,7 @@ OF_OTHER_VERSION = ip_network("fd00::/8")
 
 def rank(*candidates: Gateway, named: tuple[str, ...] = (), own: str = "172.16.0.0/12") -> list[str]:
     """Return the names of the gateways of OFFICE, the one to use first."""
-    accepted = [AcceptedNetwork(CLUSTER, ()), AcceptedNetwork(OFFICE, named)]
+    accepted = [AcceptedSubnet(CLUSTER, ()), AcceptedSubnet(OFFICE, named)]
     unused, ranked = rank_gateways(accepted, candidates, [OF_OTHER_VERSION, ip_network(own)])
     assert unused == []
     return [gateway.name for gateway in ranked]

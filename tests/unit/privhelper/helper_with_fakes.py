@@ -66,12 +66,12 @@ class Helper:
 
     def __init__(self, pinned: Pinned = PINNED, surroundings: Surroundings | None = None) -> None:
         self.kernel = Kernel()
-        self.device = FakeDevice(self.kernel, keepalive=pinned.keepalive, accepted=pinned.accepted_networks)
+        self.device = FakeDevice(self.kernel, keepalive=pinned.keepalive, accepted=pinned.accepted_subnets)
         self.device.reset(b"key 1")
         self.link = FakeLink(self.kernel, around=surroundings or Surroundings())
         self.hosts = FakeHosts(self.kernel)
         hosts = self.hosts if pinned.etc_hosts else None
-        self.tunnels = Tunnels(pinned, OWN_KEY, self.device, self.link, hosts, lambda: 0.0)
+        self.tunnels = Tunnels(pinned, OWN_KEY, self.device, self.link, hosts, lambda: 0.0, append_revoked=len)
         self.tunnels.check()  # as the server does at its start
         self.kernel.forget()
         self.next_agent()
@@ -85,8 +85,10 @@ class Helper:
     def restarted(self) -> Helper:
         """Start the next helper on the same machine. The last one has left everything as it was."""
         link = self.link
-        self.link = FakeLink(self.kernel, link.address, link.routes, closed_by_kernel=link.closed_by_kernel)
-        self.tunnels = Tunnels(self.tunnels.pinned, OWN_KEY, self.device, self.link, self.tunnels.hosts, lambda: 0.0)
+        self.link = FakeLink(self.kernel, link.address, link.routes, blocked_in_kernel=link.blocked_in_kernel)
+        self.tunnels = Tunnels(
+            self.tunnels.pinned, OWN_KEY, self.device, self.link, self.tunnels.hosts, lambda: 0.0, append_revoked=len
+        )
         assert [] == self.tunnels.check()
         return self.next_agent()
 

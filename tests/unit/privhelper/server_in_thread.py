@@ -17,7 +17,7 @@ from privhelper.lifetime import NEVER
 from privhelper.protocol import MAX_MESSAGE, Event, Peer, Violation
 from privhelper.server import SIGNALS, Server, catch_signals
 from privhelper.service_manager import ServiceManager
-from privhelper.tunnels import Lost
+from privhelper.tunnels import TunnelsLost
 from privhelper.wireguard_userspace import UserspaceDevice
 from tests.lab.until import bound, until
 from tests.unit.privhelper.helper_with_fakes import PINNED, Helper
@@ -157,7 +157,7 @@ class Serving:
         manager: Manager | None = None,
         agent_uid: int | None = None,
         with_device: bool = False,
-        has_next: bool = False,
+        has_successor: bool = False,
     ) -> None:
         self._restore = [(number, signal.getsignal(number)) for number in SIGNALS]
         self.helper = Helper()
@@ -191,7 +191,7 @@ class Serving:
                 listener=listener,
                 agent_uid=uid,
                 linger=linger,
-                has_next=has_next,
+                has_successor=has_successor,
             )
         self.status: int | None = None
         self.violation: str | None = None
@@ -214,7 +214,7 @@ class Serving:
             self.status = self.server.lifetime.status
         except Violation as violation:
             self.violation = violation.code.value
-        except Lost as lost:
+        except TunnelsLost as lost:
             self.violation = str(lost)
         except BaseException as failure:  # `wait_for_end` raises it
             self.failure = failure
@@ -231,7 +231,7 @@ class Serving:
         os.kill(os.getpid(), number)
 
     def wait_for_end(self) -> int | str:
-        """Wait until the server has ended. Return its exit status, the code of the violation, or the text of Lost."""
+        """Wait for the server to end. Return its exit status, the violation code, or the text of TunnelsLost."""
         self._thread.join(bound(SOON))
         assert not self._thread.is_alive(), "the server has not ended"
         if self.failure is not None:

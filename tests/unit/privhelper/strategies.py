@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedNetwork, Pinned
+from privhelper.policy import AcceptedSubnet, Pinned
 from privhelper.protocol import FIXED_ADDRESS, LEARNED, Backend, HostsResult, Op, Peer, PeerStatus
 from wesher.agent.tunnels.helper_protocol import (
     ActivePeers,
@@ -53,13 +53,13 @@ def networks(draw: st.DrawFn) -> Network:
     return ip_network((address, draw(st.integers(0, address.max_prefixlen))), strict=False)
 
 
-peers = st.builds(Peer, keys, addresses | st.just(LEARNED), addresses, printable(64), relay_port=u16, networks=u16)
+peers = st.builds(Peer, keys, addresses | st.just(LEARNED), addresses, printable(64), relay_port=u16, subnets=u16)
 statuses = st.builds(PeerStatus, keys.filter(any), st.none() | addresses, u64, u64, u64) | st.builds(
     Overlap, networks()
 )
 
 
-accepted_networks = st.builds(AcceptedNetwork, networks(), st.lists(printable(64), max_size=3).map(tuple))
+accepted_subnets = st.builds(AcceptedSubnet, networks(), st.lists(printable(64), max_size=3).map(tuple))
 
 
 def tuples_of(elements: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[tuple[Any, ...]]:
@@ -96,7 +96,7 @@ policies = st.builds(
     active_peer_count=u16,
     hosts_suffix=st.just("") | printable(64),
     static_addresses=st.booleans(),
-    accept_routes=tuples_of(accepted_networks),
+    accept_routes=tuples_of(accepted_subnets),
     chooses_peers=st.booleans(),
 ).flatmap(
     lambda policy: st.builds(

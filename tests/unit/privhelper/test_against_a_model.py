@@ -200,7 +200,7 @@ class AgainstAModel(RuleBasedStateMachine):
 
     def _copy_closed_addresses(self) -> None:
         """Copy the closed addresses from the helper, because test_closed_addresses.py tests them."""
-        self.closed = set(self.helper.link.closed)
+        self.closed = set(self.helper.link.blocked)
 
     def _phase(self) -> str:
         return self.helper.monitor.phase.name
@@ -441,15 +441,15 @@ class AgainstAModel(RuleBasedStateMachine):
             return
         self.disturbed = not tunnels._has_set  # until the first set, peers can be those of the last helper
         if self.active is None:
-            assert set(tunnels.in_force) <= set(self.wanted)
-            assert not any(map(self._get_reason_against, tunnels.in_force))
-            self.active = tunnels.in_force
+            assert set(tunnels.active_peers) <= set(self.wanted)
+            assert not any(map(self._get_reason_against, tunnels.active_peers))
+            self.active = tunnels.active_peers
         else:
             verdicts = self._expected(self.wanted, self.active)
             before, self.active = self.active, []
             for p, verdict in zip(self.wanted, verdicts, strict=True):
                 self.active += [p] * (verdict is PeerVerdict.ACCEPTED)
-            assert set(self.active) == set(tunnels.in_force)
+            assert set(self.active) == set(tunnels.active_peers)
             assert bool(set(self.active) - set(before)) == ("peers accepted again" in found)
             assert bool(set(before) - set(self.active)) == ("peers now refused" in found)
         assert self.helper.is_link_intact()
@@ -482,11 +482,11 @@ class AgainstAModel(RuleBasedStateMachine):
         addresses = {(p.public_key, p.overlay_addr) for p in self.ever_wanted}
         assert {(key, address) for key, (_, address) in self.helper.device_peers.items()} <= addresses
         assert self.helper.link.routes <= {p.overlay_addr for p in self.ever_wanted}
-        assert self.helper.link.routes <= self.helper.link.closed_by_kernel.keys()
+        assert self.helper.link.routes <= self.helper.link.blocked_in_kernel.keys()
         if self.active is not None:
             assert self.helper.has(self.active)
             relays = {p.endpoint for p in self.ever_wanted if p.relay_port}  # WireGuard may still send to these
-            assert len(self.helper.link.closed_by_kernel.keys() - relays) <= 2 * LIMIT
+            assert len(self.helper.link.blocked_in_kernel.keys() - relays) <= 2 * LIMIT
 
     def teardown(self) -> None:
         """After any history, a working kernel keeps nothing of this instance."""

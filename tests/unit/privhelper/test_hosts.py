@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 
 from privhelper import hosts
 from privhelper.addressing import Address
-from privhelper.hosts import MAX_FILE, HostsFile, names_in
+from privhelper.hosts import MAX_FILE, HostsFile, parse_names
 from privhelper.policy import Pinned
 from privhelper.protocol import HostsResult
 from tests.unit.privhelper.helper_with_fakes import PINNED
@@ -196,7 +196,7 @@ def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
             if verb == "set":
                 current.write(what)
             elif verb == "keep":
-                current.keep(what)
+                current.keep_only(what)
             elif verb == "restart":
                 current = HostsFile(opened.fileno(), pinned(path))
             else:
@@ -305,7 +305,7 @@ def test_a_banner_belongs_to_exactly_one_interface(alone: bool) -> None:
 def test_an_interface_name_may_have_special_characters(interface: str) -> None:
     """Another instance may use such a name. Its lines are still managed lines."""
     theirs = line("x", interface=interface)
-    assert frozenset() == names_in(theirs)
+    assert frozenset() == parse_names(theirs)
     with hosts_file(theirs + LINES[0], interface=interface) as (path, file):
         file.write([])
         assert LINES[0] == path.read_bytes()
@@ -474,7 +474,7 @@ def test_an_empty_line_that_the_operator_adds_is_kept() -> None:
 )
 def test_the_names_in_the_operators_lines_are_taken(content: bytes, expected: set[str]) -> None:
     """Lines are split as by a resolver: at white space. A `#` begins a comment, and a NUL ends a text."""
-    assert expected == names_in(content)
+    assert expected == parse_names(content)
 
 
 @settings(deadline=None)  # disks can be slow
@@ -482,7 +482,7 @@ def test_the_names_in_the_operators_lines_are_taken(content: bytes, expected: se
 def test_every_name_that_a_resolver_finds_is_taken(content: bytes) -> None:
     """This concerns only the operator's lines."""
     seen = {name.decode("ascii", "replace").lower() for fields in meaning(operators(content)) for name in fields[1:]}
-    assert seen <= names_in(content) == names_in(operators(content))
+    assert seen <= parse_names(content) == parse_names(operators(content))
 
 
 def test_names_in_managed_lines_are_not_taken() -> None:
@@ -584,7 +584,7 @@ def test_a_lock_of_another_process_is_an_error_after_a_limited_time(
     monkeypatch: pytest.MonkeyPatch, where: tuple[int, int]
 ) -> None:
     """Every local user can lock the file. Nothing is written then, and the next write works."""
-    monkeypatch.setattr(hosts, "LOCK_WITHIN", 0.05)
+    monkeypatch.setattr(hosts, "LOCK_TIMEOUT_S", 0.05)
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file), path.open("r+b") as other:
         lock = struct.pack("@hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, *where, 0)
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, lock)
@@ -606,7 +606,7 @@ def test_the_helper_waits_for_a_lock_that_is_released_soon(monkeypatch: pytest.M
 def test_all_managed_lines_can_be_removed_from_a_locked_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """A name must not outlive its tunnel. If the file was replaced, the caller gets an error, because the new file may
     have the lines."""
-    monkeypatch.setattr(hosts, "LOCK_WITHIN", 0.05)
+    monkeypatch.setattr(hosts, "LOCK_TIMEOUT_S", 0.05)
     with hosts_file(b"127.0.0.1 localhost") as (path, file), path.open("r+b") as other:
         for held in (True, False):
             file.write([A, B])
@@ -624,7 +624,7 @@ def test_all_managed_lines_can_be_removed_from_a_locked_file(monkeypatch: pytest
 
 def test_removed_names_have_no_effect_even_if_the_file_is_locked(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tunnels of these names are removed in any case. The next write that works removes the lines."""
-    monkeypatch.setattr(hosts, "LOCK_WITHIN", 0.05)
+    monkeypatch.setattr(hosts, "LOCK_TIMEOUT_S", 0.05)
     with hosts_file(INTERLEAVED) as (path, file), path.open("r+b") as other:
         file.write([A, B, C])
         everything = meaning(path.read_bytes())

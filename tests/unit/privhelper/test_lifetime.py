@@ -9,7 +9,7 @@ from itertools import pairwise, product
 
 import pytest
 
-from privhelper.lifetime import AGENT_WITHIN, NEVER, SHORTEST_LIFE, Cause, Lifetime
+from privhelper.lifetime import AGENT_TIMEOUT_S, NEVER, SHORTEST_LIFE_S, Cause, Lifetime
 
 CONNECT, BYE, DISCONNECT, STOP, RESTART = Cause.CONNECT, Cause.BYE, Cause.DISCONNECT, Cause.STOP, Cause.RESTART
 RELOAD, WIREGUARD_GONE = Cause.RELOAD, Cause.WIREGUARD_GONE
@@ -17,9 +17,9 @@ RELOAD, WIREGUARD_GONE = Cause.RELOAD, Cause.WIREGUARD_GONE
 START, LINGER = 1000.0, 300.0
 LAUNCHED, LISTENING = None, LINGER
 
-SLOW = f"the agent did not stop within {AGENT_WITHIN:.0f} s; the helper disconnects it"
-NO_AGENT = f"no agent connected within {LINGER:.0f} s; the helper removes all tunnels and ends"
-NO_WIREGUARD = "wireguard-go has ended; the helper ends too"
+SLOW = f"the agent did not stop within {AGENT_TIMEOUT_S:.0f} s; disconnecting it"
+NO_AGENT = f"no agent connected within {LINGER:.0f} s; removing all tunnels and exiting"
+NO_WIREGUARD = "wireguard-go has exited; stopping the helper"
 
 
 def live(linger: float | None, *causes: Cause) -> Lifetime:
@@ -36,14 +36,14 @@ TABLE = {
     LAUNCHED: {
         (CONNECT,): (NEVER, 0, ""),
         (CONNECT, DISCONNECT): (2, 1, ""),
-        (CONNECT, BYE): (2 + AGENT_WITHIN, 0, ""),
+        (CONNECT, BYE): (2 + AGENT_TIMEOUT_S, 0, ""),
         (CONNECT, BYE, DISCONNECT): (3, 0, ""),
-        (CONNECT, STOP): (2 + AGENT_WITHIN, 1, SLOW),
+        (CONNECT, STOP): (2 + AGENT_TIMEOUT_S, 1, SLOW),
         (CONNECT, STOP, DISCONNECT): (3, 1, ""),
-        (CONNECT, STOP, BYE): (2 + AGENT_WITHIN, 0, ""),
+        (CONNECT, STOP, BYE): (2 + AGENT_TIMEOUT_S, 0, ""),
         (CONNECT, STOP, BYE, DISCONNECT): (4, 0, ""),
-        (CONNECT, BYE, STOP): (2 + AGENT_WITHIN, 0, ""),
-        (CONNECT, BYE, WIREGUARD_GONE): (2 + AGENT_WITHIN, 0, ""),
+        (CONNECT, BYE, STOP): (2 + AGENT_TIMEOUT_S, 0, ""),
+        (CONNECT, BYE, WIREGUARD_GONE): (2 + AGENT_TIMEOUT_S, 0, ""),
         (CONNECT, WIREGUARD_GONE): (2, 1, NO_WIREGUARD),
         (CONNECT, DISCONNECT, STOP): (3, 1, ""),  # both come at the same time
     },
@@ -56,10 +56,10 @@ TABLE = {
         (CONNECT, DISCONNECT): (2 + LINGER, 0, NO_AGENT),
         (CONNECT, DISCONNECT, CONNECT): (NEVER, 0, ""),
         (CONNECT, DISCONNECT, STOP): (3, 0, ""),
-        (CONNECT, BYE): (2 + AGENT_WITHIN, 0, ""),
-        (CONNECT, BYE, DISCONNECT): (SHORTEST_LIFE, 0, ""),
+        (CONNECT, BYE): (2 + AGENT_TIMEOUT_S, 0, ""),
+        (CONNECT, BYE, DISCONNECT): (SHORTEST_LIFE_S, 0, ""),
         (CONNECT, BYE, DISCONNECT, STOP): (4, 0, ""),
-        (CONNECT, STOP): (2 + AGENT_WITHIN, 1, SLOW),
+        (CONNECT, STOP): (2 + AGENT_TIMEOUT_S, 1, SLOW),
         (CONNECT, STOP, DISCONNECT): (3, 1, ""),
         (CONNECT, STOP, BYE, DISCONNECT): (4, 0, ""),
     },
@@ -88,16 +88,16 @@ HISTORIES = [causes for length in range(6) for causes in product(Cause, repeat=l
 def test_only_a_stop_by_the_administrator_opens_addresses(linger: float | None) -> None:
     """Nothing that an agent does opens them, before or after the signal, and nothing that it does prevents it."""
     for causes in HISTORIES:
-        assert live(linger, *causes).opens is (STOP in causes)
+        assert live(linger, *causes).unblocks is (STOP in causes)
 
 
 def test_nothing_opens_addresses_under_a_service_manager() -> None:
     """A stop may be part of a shutdown, during which other services are still sending."""
     for causes in HISTORIES:
-        lifetime = Lifetime(START, LINGER, has_next=True)
+        lifetime = Lifetime(START, LINGER, has_successor=True)
         for number, cause in enumerate(causes, start=1):
             lifetime = lifetime.after(cause, START + number)
-        assert not lifetime.opens
+        assert not lifetime.unblocks
 
 
 def test_an_agent_can_neither_keep_a_stopped_helper_nor_end_a_listening_one_all_the_time() -> None:
@@ -105,15 +105,15 @@ def test_an_agent_can_neither_keep_a_stopped_helper_nor_end_a_listening_one_all_
     for causes in HISTORIES:
         signals = [number for number, cause in enumerate(causes, start=1) if cause in (STOP, RESTART)]
         if signals:
-            assert live(LISTENING, *causes).end_at <= START + signals[0] + AGENT_WITHIN
+            assert live(LISTENING, *causes).end_at <= START + signals[0] + AGENT_TIMEOUT_S
         elif WIREGUARD_GONE not in causes:
-            assert live(LISTENING, *causes).end_at >= START + SHORTEST_LIFE
+            assert live(LISTENING, *causes).end_at >= START + SHORTEST_LIFE_S
 
 
 def test_a_restart_leaves_the_tunnels_only_to_a_next_helper_and_never_after_a_stop_or_bye() -> None:
     """The helper then ends at once. Nothing that comes later lets it continue, or changes the exit status."""
     for causes in HISTORIES:
-        lifetime = Lifetime(START, LINGER, has_next=True)
+        lifetime = Lifetime(START, LINGER, has_successor=True)
         assert not live(LISTENING, *causes).hands_over
         for number, cause in enumerate(causes, start=1):
             lifetime = lifetime.after(cause, START + number)
@@ -128,4 +128,4 @@ def test_a_restart_leaves_the_tunnels_only_to_a_next_helper_and_never_after_a_st
 def test_an_agent_that_has_sent_bye_gets_no_more_time() -> None:
     """It must disconnect within ten seconds after its first BYE or the first signal."""
     for first, second in pairwise((BYE, STOP, BYE)):
-        assert live(LAUNCHED, CONNECT, first, second).end_at == START + 2 + AGENT_WITHIN
+        assert live(LAUNCHED, CONNECT, first, second).end_at == START + 2 + AGENT_TIMEOUT_S

@@ -78,7 +78,7 @@ PHASES: Mapping[str, Callable[[], Helper]] = {
 }
 REQUESTS: Mapping[str, Request] = {
     "hello": Hello("test"),
-    "in_force": GetActivePeers(0),
+    "active_peers": GetActivePeers(0),
     "set_addr": SetAddr(1),
     "part": SetPeers((signed(peer("node-a", 2)),), True),
     "set_peers": SetPeers(()),
@@ -91,7 +91,7 @@ REQUESTS: Mapping[str, Request] = {
 TABLE = """
                new  greeted  addressed  staging  configured  ended
   hello        yes  no       no         no       no          no
-  in_force     no   yes      yes        no       yes         no
+  active_peers no   yes      yes        no       yes         no
   set_addr     no   yes      yes        no       yes         no
   part         no   no       yes        yes      yes         no
   set_peers    no   no       yes        yes      yes         no

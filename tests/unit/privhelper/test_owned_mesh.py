@@ -75,7 +75,7 @@ class Disk:
     def __init__(self, helper: Helper, room: int = 1000) -> None:
         self.content = b""
         self.room = room
-        helper.tunnels.append = self.append
+        helper.tunnels.append_revoked = self.append
 
     def append(self, data: bytes) -> int:
         """Take as many bytes as there is room for, as write(2) does."""
@@ -261,7 +261,7 @@ def test_a_revocation_ends_the_tunnel_at_once(helper: Helper, disk: Disk) -> Non
     assert RevokedKey() == helper.send(revoke(A))
     assert [("hosts", (line(B),)), ("unroute", A.overlay_addr), ("remove", A.public_key)] == helper.pop_steps()
     assert helper.has([B])
-    assert A.overlay_addr in helper.link.closed
+    assert A.overlay_addr in helper.link.blocked
     assert disk.content == listed(A)
 
 

@@ -24,12 +24,12 @@ from privhelper.policy import (
     Pinned,
     Policy,
     Surroundings,
-    believed_lans,
     covering,
+    hosts_name,
     is_foreign_unicast,
     is_low_order,
-    line_name,
     name_verdict,
+    select_plausible_lans,
 )
 from privhelper.protocol import LEARNED, Peer
 from tests.lab.owner import Owner
@@ -99,9 +99,9 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
         (POLICY, peer("node-a", endpoint=ip_address("2001:db8::1"))),
         (surrounded_by("10.1.2.0/24"), GOOD),
         (surrounded_by(doubtful=nets("10.0.0.0/8")), GOOD),
-        (replace(surrounded_by(lans=nets("10.0.0.0/8")), closed=frozenset((GOOD.overlay_addr,))), GOOD),
-        (replace(POLICY, closed=[GOOD.overlay_addr, *range(65_536)]), GOOD),
-        (replace(POLICY, closed=range(65_535)), GOOD),
+        (replace(surrounded_by(lans=nets("10.0.0.0/8")), blocked=frozenset((GOOD.overlay_addr,))), GOOD),
+        (replace(POLICY, blocked=[GOOD.overlay_addr, *range(65_536)]), GOOD),
+        (replace(POLICY, blocked=range(65_535)), GOOD),
         (refusing("192.0.2.77", PeerVerdict.ENDPOINT_LOCAL), GOOD),
         (STATIC, peer("node-a", overlay_addr=GOOD.overlay_addr + 1)),
         (STATIC, peer("node-a", overlay_addr=ip_address("10.255.255.255"))),  # the net's last address is allowed
@@ -184,7 +184,7 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
         (surrounded_by("10.0.0.0/8"), GOOD),
         (surrounded_by(lans=nets("10.0.0.0/8")), GOOD),
         *(
-            (replace(surrounded_by(**{kind: having}), closed=frozenset((GOOD.overlay_addr,))), GOOD)
+            (replace(surrounded_by(**{kind: having}), blocked=frozenset((GOOD.overlay_addr,))), GOOD)
             for kind, having in (
                 ("needed", frozenset((GOOD.overlay_addr,))),
                 ("addresses", frozenset((GOOD.overlay_addr,))),
@@ -210,7 +210,7 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
     ],
     PeerVerdict.TOO_MANY: [
         (changed(POLICY, max_peers=0), GOOD),
-        (replace(POLICY, closed=range(65_536)), GOOD),
+        (replace(POLICY, blocked=range(65_536)), GOOD),
     ],
 }
 
@@ -534,7 +534,7 @@ SUFFIXED = changed(POLICY, hosts_suffix="Mesh.example")
 )
 def test_the_suffix_changes_the_name_in_the_line(name: str, suffix: str, line: str | None) -> None:
     """A name without a dot gets the suffix. A name that ends with the suffix stays. Every other name gets no line."""
-    assert line == line_name(name, replace(POLICY.pinned, hosts_suffix=suffix))
+    assert line == hosts_name(name, replace(POLICY.pinned, hosts_suffix=suffix))
 
 
 @pytest.mark.guards("F-88")
@@ -564,7 +564,7 @@ def test_without_a_suffix_only_names_of_the_nodes_own_domain_get_a_line(node: st
 def test_if_too_many_addresses_are_closed_only_their_members_are_accepted() -> None:
     """An earlier run may have left more closed addresses than allowed."""
     known, *new = peer("node-a", 1), peer("node-b", 2), peer("node-c", 3)
-    policy = replace(POLICY, closed=[known.overlay_addr, *range(65_538)])
+    policy = replace(POLICY, blocked=[known.overlay_addr, *range(65_538)])
     verdicts = [verdict for verdict, _ in judge(policy, [known, *new], {}, frozenset())]
     assert [PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY, PeerVerdict.TOO_MANY] == verdicts
 
@@ -751,7 +751,7 @@ def test_an_accepted_name_is_one_word_and_no_address(name: str, own: str) -> Non
 )
 def test_wide_networks_that_appear_by_themselves_are_not_believed(learned: list[str], believed: list[str]) -> None:
     """A stranger can announce the whole overlay net, or all its parts. The narrowest networks are believed first."""
-    assert believed_lans(nets(*learned), NET) == list(nets(*believed))
+    assert select_plausible_lans(nets(*learned), NET) == list(nets(*believed))
 
 
 def test_a_network_covers_its_first_and_its_last_address() -> None:

@@ -171,7 +171,7 @@ def test_the_numbers_in_the_messages_never_change() -> None:
     numbers = {kind: {member.name: member.value for member in kind} for kind in (Op, Flag, Event, Backend, HostsResult)}
     assert numbers == {
         Op: {
-            **{"HELLO": 1, "IN_FORCE": 2, "SET_ADDR": 3, "SET_PEERS": 4},
+            **{"HELLO": 1, "ACTIVE_PEERS": 2, "SET_ADDR": 3, "SET_PEERS": 4},
             **{"WRITE_HOSTS": 5, "STATUS": 6, "BYE": 7, "OPEN_BOX": 8, "REVOKE": 9, "EVENT": 128},
         },
         Flag: {"MORE": 1, "REPLY": 2, "FAILED": 4},
@@ -220,7 +220,7 @@ def test_a_policy_without_a_suffix_has_zeros_in_this_field() -> None:
 
 REQUESTS: dict[str, bytes] = {
     "hello": encode_request(1, Hello("0.1.0")),
-    "in_force": encode_request(1, GetActivePeers(0)),
+    "active_peers": encode_request(1, GetActivePeers(0)),
     "set_addr": encode_request(1, SetAddr(0)),
     "set_peers": encode_request(1, SetPeers((PEER,))),
     "set_peers_v6": encode_request(1, SetPeers((PEER_V6,))),
@@ -231,7 +231,7 @@ REQUESTS: dict[str, bytes] = {
 }
 REPLIES: dict[str, bytes] = {
     "policy": encode_reply(1, POLICY),
-    "in_force": encode_reply(1, ActivePeers((PEER,), False)),
+    "active_peers": encode_reply(1, ActivePeers((PEER,), False)),
     "own_address": encode_reply(1, OwnAddress(PEER.overlay_addr)),
     "staged": encode_reply(1, StagedPart()),
     "verdicts": encode_reply(1, Verdicts(((0, 0), (1, 1)))),
@@ -276,7 +276,7 @@ def test_a_set_whose_count_does_not_match_its_length_is_refused(count: int) -> N
 
 
 @pytest.mark.parametrize(
-    "name", sorted(set(REPLIES) - {"policy", "in_force", "verdicts", "status", "never", "overlap"})
+    "name", sorted(set(REPLIES) - {"policy", "active_peers", "verdicts", "status", "never", "overlap"})
 )
 @pytest.mark.parametrize("by", [-1, 1])
 def test_a_reply_with_another_count_is_refused(name: str, by: int) -> None:
@@ -441,8 +441,8 @@ def test_the_switches_of_the_policy_are_one_byte(
         ("policy", SUFFIX + 5, b"x", "padding"),
         ("policy", SUFFIX + 65, b"\x01", "padding"),
         ("policy", DEVICE + 107, b"\x01", "padding"),
-        ("in_force", RESET, b"\x02", "padding"),
-        ("in_force", ENDPOINT_FAMILY, b"\x05", "address"),
+        ("active_peers", RESET, b"\x02", "padding"),
+        ("active_peers", ENDPOINT_FAMILY, b"\x05", "address"),
         ("own_address", 0, b"\x00", "address"),
         ("own_address", 0, b"\x05", "address"),
         ("own_address", 5, b"\x01", "padding"),

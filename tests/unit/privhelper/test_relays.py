@@ -157,11 +157,11 @@ def test_an_address_stays_closed_while_wireguard_sends_packets_there() -> None:
     stay = _leave_relay_behind(helper)
     for number in range(20):
         helper.send(SetPeers((*stay, peer(f"made-up-{number}", 10 + number))))
-        assert B.overlay_addr in helper.link.closed_by_kernel
+        assert B.overlay_addr in helper.link.blocked_in_kernel
     helper.send(SetPeers((A,)))
     helper.tunnels.check()
-    assert B.overlay_addr not in helper.link.closed_by_kernel
+    assert B.overlay_addr not in helper.link.blocked_in_kernel
     stay = _leave_relay_behind(helper)
     helper.link.around = Surroundings((ip_network(B.overlay_addr),))
     helper.tunnels.check()
-    assert B.overlay_addr not in helper.link.closed_by_kernel
+    assert B.overlay_addr not in helper.link.blocked_in_kernel

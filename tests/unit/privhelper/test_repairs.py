@@ -79,7 +79,7 @@ def test_the_regular_check_finds_changes_that_the_kernel_does_not_report(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The kernel does not report changes of WireGuard's peers."""
-    monkeypatch.setattr(server, "CHECK_EVERY", 0.1)
+    monkeypatch.setattr(server, "CHECK_INTERVAL_S", 0.1)
     serving = start()
     agent = serving.agent.configure(A)
     serving.helper.device.peers.clear()
@@ -101,7 +101,7 @@ def test_a_failed_repair_is_logged_and_tried_again(
     start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The agent gets an event, too, because its next set may solve the problem."""
-    monkeypatch.setattr(server, "FIRST_PAUSE", 0.05)
+    monkeypatch.setattr(server, "FIRST_PAUSE_S", 0.05)
     serving = start()
     agent = serving.agent.configure(A)
     serving.helper.link.routes.clear()
@@ -127,11 +127,11 @@ def test_the_pause_between_repairs_grows_while_they_recur(start: Start) -> None:
         assert serving.get_due_time("_check") == serving.server._repair_from  # does the repair last?
         serving.server._repair_from = 0.0
         serving.server._check()
-        assert server.LONGEST_PAUSE == serving.server._pause  # clean once, but the other program may be slower
-        serving.server._found_at -= 2 * server.LONGEST_PAUSE + 1
+        assert server.LONGEST_PAUSE_S == serving.server._pause  # clean once, but the other program may be slower
+        serving.server._found_at -= 2 * server.LONGEST_PAUSE_S + 1
         serving.server._repair_from = 0.0
         serving.server._check()
-        assert server.FIRST_PAUSE == serving.server._pause
+        assert server.FIRST_PAUSE_S == serving.server._pause
         assert serving.get_due_time("_check") > serving.server._repair_from
     finally:
         serving.close()
@@ -161,8 +161,8 @@ def test_after_a_slow_check_the_next_one_comes_later(start: Start, monkeypatch: 
             serving.server._repair_from = 0.0 if look == "check" else float("inf")
             serving.server._check()
             serving.changes.report()
-            serving.server._on_change(serving.server.changes)
-            assert serving.get_due_time("_check") - clock[0] == server.LOAD * 2.0
+            serving.server._on_change()
+            assert serving.get_due_time("_check") - clock[0] == server.REST_FACTOR * 2.0
     finally:
         serving.close()
 

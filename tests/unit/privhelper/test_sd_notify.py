@@ -39,9 +39,9 @@ def test_each_message_is_one_datagram(notified: tuple[ServiceManager, socket.soc
     """sd_notify(3) defines the texts."""
     notify, listener = notified
     notify.ready("in the mesh")
-    notify.say("STATUS=3 members")
+    notify.send("STATUS=3 members")
     notify.alive()
-    notify.say("STOPPING=1")
+    notify.send("STOPPING=1")
     messages = [listener.recv(4096) for _ in range(4)]
     assert [b"READY=1\nSTATUS=in the mesh", b"STATUS=3 members", b"WATCHDOG=1", b"STOPPING=1"] == messages
 
@@ -65,7 +65,7 @@ def test_the_program_never_waits_for_a_service_manager(notified: tuple[ServiceMa
     """First the queue of the socket is full, and then the socket is closed."""
     notify, listener = notified
     for _ in range(2000):
-        notify.say("x" * 1000)
+        notify.send("x" * 1000)
     received = 0
     while True:
         try:
@@ -75,7 +75,7 @@ def test_the_program_never_waits_for_a_service_manager(notified: tuple[ServiceMa
         received += 1
     assert 0 < received < 2000
     listener.close()
-    notify.say("STATUS=this is lost")
+    notify.send("STATUS=this is lost")
 
 
 def test_the_socket_is_connected_before_the_sandbox_is_entered(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_the_socket_is_connected_before_the_sandbox_is_entered(tmp_path: Path) -
         listener.bind(str(tmp_path / "notify"))
         notify = ServiceManager({"NOTIFY_SOCKET": str(tmp_path / "notify")})
         (tmp_path / "notify").unlink()
-        notify.say("STOPPING=1")
+        notify.send("STOPPING=1")
         assert b"STOPPING=1" == listener.recv(100)
         notify._socket.close()
 
@@ -105,7 +105,7 @@ def test_without_a_service_manager_nothing_is_sent(environment: dict[str, str]) 
     """There is no error either."""
     notify = ServiceManager(environment | {"WATCHDOG_USEC": "3000000"})
     notify.ready("x")
-    notify.say("STOPPING=1")
+    notify.send("STOPPING=1")
     notify.alive()
     if notify._socket is not None:
         with pytest.raises(OSError, match="not connected"):

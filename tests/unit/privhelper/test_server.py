@@ -86,7 +86,9 @@ def test_the_peers_of_the_last_helper_do_not_stay_if_the_agent_sends_no_set(star
     agent = serving.connect()
     agent.greet()
     serving.changes.report()
-    serving.wait_until(lambda: serving.tunnels.placed == {A.public_key: None}, "the helper has found the peer")
+    serving.wait_until(
+        lambda: serving.tunnels._given_endpoints == {A.public_key: None}, "the helper has found the peer"
+    )
     if sends_set:
         agent.ask(SetAddr(0))
         agent.ask(SetPeers((A,)))
@@ -97,12 +99,12 @@ def test_the_peers_of_the_last_helper_do_not_stay_if_the_agent_sends_no_set(star
         serving.wait_until(lambda: serving.helper.kernel.done, "the helper has looked again")
         assert serving.is_running()
     else:
-        assert serving.wait_for_end() == "no agent has confirmed the tunnels of the last helper"
+        assert serving.wait_for_end() == "no agent has confirmed the previous helper's tunnels"
 
 
 def test_a_listening_helper_ends_after_bye(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next agent gets a new process with a new link and a new key."""
-    monkeypatch.setattr(lifetime, "SHORTEST_LIFE", 0.0)
+    monkeypatch.setattr(lifetime, "SHORTEST_LIFE_S", 0.0)
     serving = start(300.0)
     agent = serving.connect().configure(A)
     assert ByeReply() == agent.ask(Bye())
@@ -116,7 +118,7 @@ def test_a_listening_helper_runs_for_a_minimum_time_even_if_bye_comes_soon(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise an agent could make the service manager start the helper again and again. The next agent waits."""
-    monkeypatch.setattr(lifetime, "SHORTEST_LIFE", 3600.0)
+    monkeypatch.setattr(lifetime, "SHORTEST_LIFE_S", 3600.0)
     serving = start(300.0)
     agent = serving.connect().configure(A)
     agent.ask(Bye())
@@ -142,7 +144,7 @@ def test_a_helper_reports_if_bye_could_not_remove_everything(start: Start) -> No
 
 def test_an_agent_that_stays_after_bye_is_disconnected(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """The agent has 10 s to disconnect by itself."""
-    monkeypatch.setattr(lifetime, "AGENT_WITHIN", 0.1)
+    monkeypatch.setattr(lifetime, "AGENT_TIMEOUT_S", 0.1)
     serving = start()
     serving.agent.configure(A).ask(Bye())
     assert 0 == serving.wait_for_end()
@@ -205,8 +207,8 @@ def test_a_client_with_another_uid_is_refused_and_logged_once(start: Start, capl
     for uid in (65534, 65534, 0):
         done = subprocess.run(command, user=uid, cwd="/", timeout=30, check=False, capture_output=True)
         assert (0, b"") == (done.returncode, done.stderr)
-    serving.wait_until(lambda: "connection of uid 0 refused" in caplog.text, "the last refusal is logged")
-    assert 1 == caplog.text.count("connection of uid 65534 refused")
+    serving.wait_until(lambda: "refused a connection from uid 0" in caplog.text, "the last refusal is logged")
+    assert 1 == caplog.text.count("refused a connection from uid 65534")
     done = subprocess.run(command, user=65533, cwd="/", timeout=30, check=False, capture_output=True)
     assert (10 + 2 * 108, b"") == (done.returncode, done.stderr)
 
@@ -340,9 +342,9 @@ def busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let each request use a second of processor time, which is more than the rate limit allows."""
     seconds = iter(range(1_000_000))
     monkeypatch.setattr(server.time, "process_time", lambda: float(next(seconds)))
-    monkeypatch.setattr(server, "BURST", 0.5)
-    monkeypatch.setattr(server, "LONGEST_REST", 3600.0)
-    monkeypatch.setattr(server, "SHARE", 0.001)
+    monkeypatch.setattr(server, "CPU_BURST_S", 0.5)
+    monkeypatch.setattr(server, "LONGEST_DELAY_S", 3600.0)
+    monkeypatch.setattr(server, "CPU_SHARE", 0.001)
 
 
 @pytest.mark.guards("F-31", "T-19")
@@ -366,7 +368,7 @@ def test_an_agent_above_the_rate_limit_is_read_later(start: Start, busy: None, l
 
 def test_an_agent_is_read_again_after_the_pause(start: Start, busy: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """The helper then notices, too, if the agent has disconnected."""
-    monkeypatch.setattr(server, "LONGEST_REST", 0.05)
+    monkeypatch.setattr(server, "LONGEST_DELAY_S", 0.05)
     serving = start(300.0)
     agent = serving.connect()
     for _ in range(3):
@@ -383,9 +385,9 @@ def test_an_agent_can_be_disconnected_while_it_is_not_read(
     serving = start(300.0)
     agent = serving.connect()
     agent.greet()
-    serving.wait_until(lambda: serving.get_due_time("_read") is not None, "the agent is not read")
+    serving.wait_until(lambda: serving.get_due_time("_resume_reading") is not None, "the agent is not read")
     agent.disconnect()
     serving.send_signal(signal.SIGHUP)
     serving.wait_until(lambda: serving.server.agent is None, "the agent is gone")
-    monkeypatch.setattr(server, "LONGEST_REST", 0.05)
+    monkeypatch.setattr(server, "LONGEST_DELAY_S", 0.05)
     serving.connect().configure(A)

@@ -65,7 +65,7 @@ def test_an_agent_that_does_not_leave_after_sigterm_is_disconnected(
     start: Start, monkeypatch: pytest.MonkeyPatch, linger: float | None
 ) -> None:
     """The exit status is 1, because it has not left the mesh. A second signal gives it no more time."""
-    monkeypatch.setattr(lifetime, "AGENT_WITHIN", 0.3)
+    monkeypatch.setattr(lifetime, "AGENT_TIMEOUT_S", 0.3)
     serving = start(linger)
     agent = serving.connect() if linger is not None else serving.agent
     agent.configure(A)
@@ -99,7 +99,7 @@ def test_sigterm_while_tunnels_are_kept_for_the_next_agent_gives_exit_status_0(s
 
 def test_a_restart_leaves_the_tunnels_to_the_next_helper(start: Start) -> None:
     """The agent gets no event, because it would leave the mesh."""
-    serving = start(300.0, has_next=True)
+    serving = start(300.0, has_successor=True)
     agent = serving.connect().configure(A)
     serving.send_signal(signal.SIGUSR2)
     assert 0 == serving.wait_for_end()
@@ -107,16 +107,16 @@ def test_a_restart_leaves_the_tunnels_to_the_next_helper(start: Start) -> None:
     assert agent.has_no_message()
 
 
-@pytest.mark.parametrize("has_next", [False, True])
+@pytest.mark.parametrize("has_successor", [False, True])
 def test_another_hosts_file_is_left_to_the_next_helper(
-    start: Start, monkeypatch: pytest.MonkeyPatch, has_next: bool
+    start: Start, monkeypatch: pytest.MonkeyPatch, has_successor: bool
 ) -> None:
     """Without a next helper, the agent gets an event, and then learns about the file when it asks for the names."""
-    monkeypatch.setattr(server, "CHECK_EVERY", 0.3)
-    serving = start(300.0, has_next=has_next)
+    monkeypatch.setattr(server, "CHECK_INTERVAL_S", 0.3)
+    serving = start(300.0, has_successor=has_successor)
     agent = serving.connect().configure(A)
     serving.helper.hosts.replaced = True
-    if has_next:
+    if has_successor:
         assert 0 == serving.wait_for_end()
         assert serving.server.lifetime.hands_over
     else:
@@ -212,7 +212,7 @@ def test_a_launched_helper_feeds_the_watchdog_after_each_request(
     for _ in range(3):
         serving.agent.ask(Status(0))
     serving.wait_until(lambda: manager.read_messages().count("WATCHDOG=1") == 6, "each request has fed the watchdog")
-    assert serving.get_due_time("_feed") is None
+    assert serving.get_due_time("_ping_watchdog") is None
 
 
 def test_a_listening_helper_feeds_the_watchdog_without_an_agent(

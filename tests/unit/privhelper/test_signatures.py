@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from nacl.bindings import crypto_box_seal
 
 from privhelper.addressing import derive
-from privhelper.policy import certificate, revocation
+from privhelper.policy import approval_statement, revocation_statement
 from privhelper.protocol import Peer
 from privhelper.signatures import is_signed, make_namespace, open_box
 from tests.lab.keys import public_key_of
@@ -69,9 +69,9 @@ def test_the_statements_have_the_documented_bytes() -> None:
     derived = derive(NET, b"web3", 5)
     static = ip_address("10.0.0.9")
     assert public_key_of(PRIVATE_KEY) == NODE_KEY
-    assert certificate(NET, Peer(NODE_KEY, static, derived, "web3")) == vector("certificate")[0]
-    assert certificate(NET, Peer(NODE_KEY, static, static, "web3")) == vector("certificate with an address")[0]
-    assert revocation(NODE_KEY) == vector("revocation")[0]
+    assert approval_statement(NET, Peer(NODE_KEY, static, derived, "web3")) == vector("certificate")[0]
+    assert approval_statement(NET, Peer(NODE_KEY, static, static, "web3")) == vector("certificate with an address")[0]
+    assert revocation_statement(NODE_KEY) == vector("revocation")[0]
 
 
 @pytest.mark.parametrize("name", VECTORS)

@@ -13,7 +13,7 @@ import pytest
 from privhelper.addressing import Address, derive
 from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import MAX_PART, HostsResult, Op, Peer
-from privhelper.tunnels import Lost
+from privhelper.tunnels import TunnelsLost
 from tests.unit.privhelper.helper_with_fakes import NET, OK, OWN_KEY, PINNED, A, B, C, Helper, line, peer
 from wesher.agent.tunnels.helper_protocol import (
     ActivePeers,
@@ -102,10 +102,10 @@ def test_the_addresses_of_live_members_stay_closed_after_a_kill() -> None:
     killed = Helper(pinned).configured(*members[:3])
     killed.send(SetPeers(tuple(members[3:])))
     again = Helper(pinned)
-    again.link.closed_by_kernel = dict.fromkeys(sorted(killed.link.closed_by_kernel))
+    again.link.blocked_in_kernel = dict.fromkeys(sorted(killed.link.blocked_in_kernel))
     again.tunnels.check()
     again.configured()
-    assert {member.overlay_addr for member in members} == set(again.link.closed_by_kernel)
+    assert {member.overlay_addr for member in members} == set(again.link.blocked_in_kernel)
 
 
 @pytest.mark.guards("F-70")
@@ -301,13 +301,13 @@ def test_the_helper_cannot_go_on_if_its_link_or_key_was_changed(what: str) -> No
     """This also holds before an agent has come. The addresses of peers stay closed."""
     change, message = LOST[what]
     for helper in (Helper().configured(A, B), Helper()):
-        closed = set(helper.link.closed_by_kernel)
+        closed = set(helper.link.blocked_in_kernel)
         change(helper)
-        with pytest.raises(Lost, match=message):
+        with pytest.raises(TunnelsLost, match=message):
             helper.tunnels.check()
         helper.tunnels.take_down()
         assert helper.is_down()
-        assert closed == set(helper.link.closed_by_kernel)
+        assert closed == set(helper.link.blocked_in_kernel)
 
 
 @pytest.mark.parametrize("what", FOREIGN)

@@ -238,7 +238,7 @@ def test_a_missing_answer_raises_os_error_and_closes_the_connection(
     monkeypatch: pytest.MonkeyPatch, wg: WireGuardGo
 ) -> None:
     """A late answer would be taken for the next one. The closed connection ends the helper."""
-    monkeypatch.setattr(userspace, "ANSWER_WITHIN", 0.05)
+    monkeypatch.setattr(userspace, "ANSWER_TIMEOUT_S", 0.05)
     with pytest.raises(OSError, match="does not answer"):
         wg.device.read()
     assert wg.is_disconnected()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedNetwork
+from privhelper.policy import AcceptedSubnet
 from privhelper.protocol import Peer
 from wesher.host.clock import monotonic
 from wesher.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways
@@ -26,7 +26,7 @@ class SubnetGateways:
         self,
         node: Node,
         known_nodes: KnownNodes,
-        accepted: Sequence[AcceptedNetwork] = (),
+        accepted: Sequence[AcceptedSubnet] = (),
         routes: Sequence[Route] = (),
     ) -> None:
         self.accepted = accepted
@@ -51,7 +51,7 @@ class SubnetGateways:
             if former != present:
                 self.on_switched(one.network, former, present)
         bits = get_network_bits(self.ranked)
-        return tuple(replace(peer, networks=bits.get(peer.name, 0)) for peer in peers)
+        return tuple(replace(peer, subnets=bits.get(peer.name, 0)) for peer in peers)
 
     def next_change(self) -> float | None:
         """Return when `choose` must be called again, even if nothing else happens; None if it need not."""
@@ -72,5 +72,5 @@ class SubnetGateways:
         longest_silence = config.probe_interval * config.probe_overlap + SUSPICION_DELAY_S / 2
         is_connected = now - self._node.heard_at <= longest_silence
         is_alive = self._liveness.update(said, now, is_connected=is_connected)
-        in_use = {name: peer.networks for name, peer in active_peers.items()}
+        in_use = {name: peer.subnets for name, peer in active_peers.items()}
         return [Gateway(name, networks, is_alive[name], in_use.get(name, 0)) for name, networks in announced.items()]

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 from privhelper import protocol
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedNetwork, Pinned
+from privhelper.policy import AcceptedSubnet, Pinned
 from privhelper.protocol import (
     MAX_PART,
     MAX_PEERS_LIMIT,
@@ -25,14 +25,14 @@ from privhelper.protocol import (
     PeerStatus,
     Violation,
     ViolationCode,
-    address_in,
-    message,
-    open_message,
+    decode_message,
+    encode_message,
     pack_peer,
-    peer_in,
-    records,
-    text_field,
-    text_in,
+    pack_text,
+    unpack_address,
+    unpack_peer,
+    unpack_records,
+    unpack_text,
 )
 
 
@@ -228,72 +228,77 @@ def encode_request(sequence: int, request: Request) -> bytes:
     """Return the bytes of `request`."""
     match request:
         case Hello(build):
-            return message(Op.HELLO, Flag.NONE, sequence, [protocol.BUILD.pack(*text_field(build[:31]))])
+            return encode_message(Op.HELLO, Flag.NONE, sequence, [protocol.BUILD.pack(*pack_text(build[:31]))])
         case GetActivePeers(part):
-            return message(Op.IN_FORCE, Flag.NONE, sequence, [protocol.PART.pack(part)])
+            return encode_message(Op.ACTIVE_PEERS, Flag.NONE, sequence, [protocol.PART.pack(part)])
         case SetAddr(attempt):
-            return message(Op.SET_ADDR, Flag.NONE, sequence, [protocol.ATTEMPT.pack(attempt)])
+            return encode_message(Op.SET_ADDR, Flag.NONE, sequence, [protocol.ATTEMPT.pack(attempt)])
         case SetPeers(peers, more):
-            return message(Op.SET_PEERS, Flag.MORE if more else Flag.NONE, sequence, [pack_peer(p) for p in peers])
+            return encode_message(
+                Op.SET_PEERS, Flag.MORE if more else Flag.NONE, sequence, [pack_peer(p) for p in peers]
+            )
         case WriteHosts():
-            return message(Op.WRITE_HOSTS, Flag.NONE, sequence, [])
+            return encode_message(Op.WRITE_HOSTS, Flag.NONE, sequence, [])
         case Status(part):
-            return message(Op.STATUS, Flag.NONE, sequence, [protocol.PART.pack(part)])
+            return encode_message(Op.STATUS, Flag.NONE, sequence, [protocol.PART.pack(part)])
         case Bye():
-            return message(Op.BYE, Flag.NONE, sequence, [])
+            return encode_message(Op.BYE, Flag.NONE, sequence, [])
         case OpenBox(box):
-            return message(Op.OPEN_BOX, Flag.NONE, sequence, [protocol.BOX.pack(box)])
+            return encode_message(Op.OPEN_BOX, Flag.NONE, sequence, [protocol.BOX.pack(box)])
         case Revoke(key, signature):
-            return message(Op.REVOKE, Flag.NONE, sequence, [protocol.REVOCATION.pack(key, signature)])
+            return encode_message(Op.REVOKE, Flag.NONE, sequence, [protocol.REVOCATION.pack(key, signature)])
 
 
 def decode_reply(data: bytes, *, has_owner: bool = False) -> tuple[int, Reply | Event]:
     """Return the sequence number and the reply in `data`. For an event, the number is 0. `has_owner`: the mesh has an
     owner. Raise Violation."""
-    op, flags, count, sequence, body = open_message(data)
+    op, flags, count, sequence, body = decode_message(data)
     if op is Op.EVENT:
         if flags or sequence:
             raise Violation(ViolationCode.FLAGS)
-        ((code,),) = records(body, protocol.ATTEMPT, count, exactly=1)
+        ((code,),) = unpack_records(body, protocol.ATTEMPT, count, exactly=1)
         return 0, _decode_enum(Event, code)
     more = bool(flags & Flag.MORE)
     failed = bool(flags & Flag.FAILED)
-    if not flags & Flag.REPLY or (more and (failed or op not in (Op.IN_FORCE, Op.SET_PEERS, Op.STATUS))):
+    if not flags & Flag.REPLY or (more and (failed or op not in (Op.ACTIVE_PEERS, Op.SET_PEERS, Op.STATUS))):
         raise Violation(ViolationCode.FLAGS)
     if failed:
-        ((errno,),) = records(body, protocol.ERRNO, count, exactly=1)
+        ((errno,),) = unpack_records(body, protocol.ERRNO, count, exactly=1)
         return sequence, OperationFailure(op, errno)
     match op:
         case Op.HELLO:
-            records(body, protocol.POLICY, count)
+            unpack_records(body, protocol.POLICY, count)
             return sequence, _unpack_policy(body)
-        case Op.IN_FORCE:
+        case Op.ACTIVE_PEERS:
             shape = protocol.SIGNED_PEER if has_owner else protocol.PEER
-            return sequence, ActivePeers(tuple(map(peer_in, records(body, shape, count))), more)
+            return sequence, ActivePeers(tuple(map(unpack_peer, unpack_records(body, shape, count))), more)
         case Op.SET_ADDR:
-            (record,) = records(body, protocol.ADDRESS, count, exactly=1)
-            return sequence, OwnAddress(address_in(*record))
+            (record,) = unpack_records(body, protocol.ADDRESS, count, exactly=1)
+            return sequence, OwnAddress(unpack_address(*record))
         case Op.SET_PEERS if more:
-            records(body, protocol.VERDICT, count, exactly=0)
+            unpack_records(body, protocol.VERDICT, count, exactly=0)
             return sequence, StagedPart()
         case Op.SET_PEERS:
             verdicts = tuple(
-                (peer, hosts) for peer, hosts in records(body, protocol.VERDICT, count, at_most=2 * MAX_PEERS_LIMIT)
+                (peer, hosts)
+                for peer, hosts in unpack_records(body, protocol.VERDICT, count, at_most=2 * MAX_PEERS_LIMIT)
             )
             return sequence, Verdicts(verdicts)
         case Op.WRITE_HOSTS:
-            ((result,),) = records(body, protocol.ATTEMPT, count, exactly=1)
+            ((result,),) = unpack_records(body, protocol.ATTEMPT, count, exactly=1)
             return sequence, HostsWritten(_decode_enum(HostsResult, result))
         case Op.STATUS:
-            return sequence, StatusPart(tuple(_unpack_status(*r) for r in records(body, protocol.STATUS, count)), more)
+            return sequence, StatusPart(
+                tuple(_unpack_status(*r) for r in unpack_records(body, protocol.STATUS, count)), more
+            )
         case Op.BYE:
-            records(body, protocol.PART, count, exactly=0)
+            unpack_records(body, protocol.PART, count, exactly=0)
             return sequence, ByeReply()
         case Op.OPEN_BOX:
-            ((key,),) = records(body, protocol.CLUSTER_KEY, count, exactly=1)
+            ((key,),) = unpack_records(body, protocol.CLUSTER_KEY, count, exactly=1)
             return sequence, OpenedBox(key)
         case Op.REVOKE:
-            records(body, protocol.PART, count, exactly=0)
+            unpack_records(body, protocol.PART, count, exactly=0)
             return sequence, RevokedKey()
 
 
@@ -315,8 +320,8 @@ def _unpack_status(
     if not any(key):
         if rx or tx:
             raise Violation(ViolationCode.PADDING)
-        return Overlap(_build_network(address_in(family, field), handshake))
-    return PeerStatus(key, address_in(family, field) if family else None, handshake, rx, tx)
+        return Overlap(_build_network(unpack_address(family, field), handshake))
+    return PeerStatus(key, unpack_address(family, field) if family else None, handshake, rx, tx)
 
 
 def _unpack_policy(body: memoryview) -> PinnedPolicy:
@@ -330,9 +335,9 @@ def _unpack_policy(body: memoryview) -> PinnedPolicy:
     if any(zero) or switches not in _VALID_SWITCHES or (suffix_length == 0 and any(suffix)):
         raise Violation(ViolationCode.PADDING)
     return PinnedPolicy(
-        node_name=text_in(name_length, name),
-        interface=text_in(link_length, link),
-        overlay_net=_build_network(address_in(family, net), prefix),
+        node_name=unpack_text(name_length, name),
+        interface=unpack_text(link_length, link),
+        overlay_net=_build_network(unpack_address(family, net), prefix),
         wireguard_port=port,
         mtu=mtu,
         max_peers=max_peers,
@@ -341,7 +346,7 @@ def _unpack_policy(body: memoryview) -> PinnedPolicy:
         backend=_decode_enum(Backend, backend),
         public_key=key,
         active_peer_count=active_peer_count,
-        hosts_suffix=text_in(suffix_length, suffix) if suffix_length else "",
+        hosts_suffix=unpack_text(suffix_length, suffix) if suffix_length else "",
         static_addresses=bool(switches & protocol.STATIC_ADDRESSES),
         address_is_pinned=bool(switches & protocol.ADDRESS_PINNED),
         owners=owners,
@@ -351,11 +356,11 @@ def _unpack_policy(body: memoryview) -> PinnedPolicy:
     )
 
 
-def _unpack_rules(body: memoryview) -> tuple[tuple[bytes, ...], tuple[str, ...], tuple[AcceptedNetwork, ...]]:
+def _unpack_rules(body: memoryview) -> tuple[tuple[bytes, ...], tuple[str, ...], tuple[AcceptedSubnet, ...]]:
     """Return the owners' public keys, the names that need no certificate, and the accepted networks."""
     owners: list[bytes] = []
     unsigned: list[str] = []
-    accepted: list[AcceptedNetwork] = []
+    accepted: list[AcceptedSubnet] = []
     for kind, length, content, zero in protocol.RULE.iter_unpack(body):
         if any(zero) or any(content[length:]):
             raise Violation(ViolationCode.PADDING)
@@ -363,13 +368,13 @@ def _unpack_rules(body: memoryview) -> tuple[tuple[bytes, ...], tuple[str, ...],
             case 1 if length == 32:
                 owners.append(content[:32])
             case 2:
-                unsigned.append(text_in(length, content) if length else "")
+                unsigned.append(unpack_text(length, content) if length else "")
             case 3 if length in (5, 17):
-                address = address_in(4 if length == 5 else 6, content[1:17])
-                accepted.append(AcceptedNetwork(_build_network(address, content[0])))
+                address = unpack_address(4 if length == 5 else 6, content[1:17])
+                accepted.append(AcceptedSubnet(_build_network(address, content[0])))
             case 4 if accepted:
                 network, gateways = accepted.pop()
-                accepted.append(AcceptedNetwork(network, (*gateways, text_in(length, content))))
+                accepted.append(AcceptedSubnet(network, (*gateways, unpack_text(length, content))))
             case _:
                 raise Violation(ViolationCode.PADDING)
     return tuple(owners), tuple(unsigned), tuple(accepted)

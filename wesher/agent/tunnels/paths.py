@@ -69,7 +69,7 @@ class TunnelPaths:
         self._helper = helper
         self._known_nodes = known_nodes
         self._request_sync = request_sync
-        self._addresses = MemberAddresses(node.identity, local_node.session.pinned.accepted_networks)
+        self._addresses = MemberAddresses(node.identity, local_node.session.pinned.accepted_subnets)
         self._peers: Mapping[str, Peer] = {}
         self._paths = Paths(local_node.session.pinned.public_key)
         self._resets: set[bytes] = set()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from privhelper.sandbox import NoSandbox, Sandbox, cannot_be_set_up
+from privhelper.sandbox import NoSandbox, Sandbox, describe_layer_failure
 from wesher.host import users
 from wesher.launcher.sandbox import landlock, seccomp
 from wesher.launcher.sandbox.landlock import Grants
@@ -56,7 +56,7 @@ def check_kernel_support(mode: str) -> None:
         if not is_there:
             raise NoSandbox(
                 f"this kernel has no {layer}, or it is switched off here (boot option lsm=, a container's own filter); "
-                "give --sandbox available to run without it"
+                "pass --sandbox available to run without it"
             )
 
 
@@ -80,7 +80,7 @@ def prepare(mode: str, profile: Profile, grants: Grants) -> PreparedSandbox:
             return how() if is_there else None
         except OSError as error:
             if mode == SANDBOX_STRICT:
-                raise NoSandbox(cannot_be_set_up(layer, str(error.strerror))) from None
+                raise NoSandbox(describe_layer_failure(layer, str(error.strerror))) from None
             missing.append(f"{layer} ({error.strerror})")
             return None
 

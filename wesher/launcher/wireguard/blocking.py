@@ -43,7 +43,7 @@ def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: C
         messages.warn(f"blocked addresses will be forgotten at the next reboot: {reason}")
         return None
     with closing(connect(socket.NETLINK_ROUTE)) as unused:
-        _make_absent_link(routing, unused, pinned).block(addresses)
+        _make_absent_link(routing, unused, pinned).restore_blocks(addresses)
     return fd
 
 
@@ -52,9 +52,9 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
     includes the addresses outside the overlay net. Raises OSError."""
     with closing(open_rtnetlink()) as routing, closing(connect(socket.NETLINK_ROUTE)) as unused:
         link = _make_absent_link(routing, unused, pinned)
-        link.block(pinned.accepted_networks)
+        link.restore_blocks(pinned.accepted_subnets)
         recorded = _read_file(_locate(key_dir, pinned.interface))
-        link.block([address for address in recorded if address in pinned.overlay_net or not is_net_known])
+        link.restore_blocks([address for address in recorded if address in pinned.overlay_net or not is_net_known])
         link.place_rule()
 
 

@@ -12,26 +12,12 @@ import select
 import signal
 import time
 from contextlib import closing, suppress
-from ipaddress import ip_network
 from typing import Final
 
+from privhelper import routes
 from privhelper.addressing import Network
-from privhelper.host_networks import (
-    ALIAS,
-    DELETE_ROUTE,
-    GET_ROUTE,
-    ROUTE,
-    RTA_DST,
-    RTA_METRICS,
-    RTA_OIF,
-    RTA_PRIORITY,
-    SSTHRESH,
-    UNREACHABLE,
-    instance_number,
-    ip_in,
-)
-from privhelper.link import CLOSING_NETWORK, DELETE_RULE, GET_RULE, SUPPRESS_IFGROUP, TO_NETWORK
-from privhelper.netlink import Netlink, attribute, attributes, complain, number_in, u32
+from privhelper.host_networks import ALIAS
+from privhelper.netlink import Netlink, raise_for_errno
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.host.running_helper import find_helper, list_hosts_files
@@ -57,15 +43,15 @@ class NotOpened(UserError):
 def open_as_root(interface: str) -> bool:
     """End the helper of `interface`, and open its closed addresses. Return False without the privilege for this, or if
     no address is closed. Raises NotOpened."""
-    routes, rules = _read_traces(interface)
+    blocking_routes, rules = _read_traces(interface)
     # If the helper is process 1, this is its container, and this command would end with it.
-    if not (routes or rules) or not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
+    if not (blocking_routes or rules) or not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
         return False
     try:
         _end_and_open(interface)
     except OSError as error:
         raise NotOpened(f"the overlay addresses of {interface} cannot be opened: {error.strerror}") from None
-    return bool(routes)
+    return bool(blocking_routes)
 
 
 def _end_and_open(interface: str) -> None:
@@ -121,22 +107,19 @@ def _read_traces(interface: str) -> tuple[list[bytes], list[bytes]]:
 def open_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
     """Open all closed addresses and networks of the instance with `interface`, and remove its routing rule
     (privhelper/link.py). Change nothing for the overlay net and the accepted networks of `kept`. Raises OSError."""
-    _delete(routing, DELETE_ROUTE, _read_closing_routes(routing, interface, kept))
-    _delete(routing, DELETE_RULE, _read_rules(routing, interface, kept))
+    _delete(routing, routes.DELETE_ROUTE, _read_closing_routes(routing, interface, kept))
+    _delete(routing, routes.DELETE_RULE, _read_rules(routing, interface, kept))
 
 
 def remove_former_networks(routing: Netlink, pinned: Pinned, link: int) -> None:
     """Remove the routes through the link with the index `link` to networks that are not accepted any more. The last
     helper may have left them with its link. Raises OSError."""
-    metric = attribute(RTA_PRIORITY, u32(TO_NETWORK))
 
-    def take(body: bytes) -> bytes | None:
-        if metric not in body:  # a router may have a million others
-            return None
-        is_ours = number_in(attributes(body, ROUTE.size).get(RTA_OIF, b"")) == link
-        return body if is_ours and _read_destination(body) not in pinned.accepted_networks else None
+    def select(body: bytes) -> bytes | None:
+        subnet = routes.tunnelled_subnet(body, link)
+        return None if subnet is None or subnet in pinned.accepted_subnets else body
 
-    _delete(routing, DELETE_ROUTE, routing.read(GET_ROUTE, ROUTE.pack(*bytes(8), 0), take))
+    _delete(routing, routes.DELETE_ROUTE, routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select))
 
 
 # The kernel's messages about routes and rules are also valid requests to delete them.
@@ -144,39 +127,30 @@ def remove_former_networks(routing: Netlink, pinned: Pinned, link: int) -> None:
 
 def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
     codes = routing.attempt(kind, bodies)
-    complain(next((code for code in codes if code not in (0, errno.ESRCH, errno.ENOENT)), 0))
-
-
-def _read_destination(body: bytes) -> Network | None:
-    """Return the network in a message about a route or a rule; None if it concerns every address."""
-    address = attributes(body, ROUTE.size).get(RTA_DST)
-    return None if address is None else ip_network((ip_in(address), ROUTE.unpack_from(body)[1]))
+    raise_for_errno(next((code for code in codes if code not in (0, errno.ESRCH, errno.ENOENT)), 0))
 
 
 def _read_closing_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    def take(body: bytes) -> bytes | None:
-        if ROUTE.unpack_from(body)[7] != UNREACHABLE:  # a router may have a million others
-            return None
-        route = attributes(body, ROUTE.size)
-        if number_in(attributes(route.get(RTA_METRICS, b"")).get(SSTHRESH, b"")) != instance_number(interface):
+    def select(body: bytes) -> bytes | None:
+        blocked = routes.blocked_destination(body, interface)
+        if blocked is None:
             return None
         if kept is None:
             return body
-        if number_in(route.get(RTA_PRIORITY, b"")) == CLOSING_NETWORK:
-            return body if _read_destination(body) not in kept.accepted_networks else None
-        return body if ip_in(route[RTA_DST]) not in kept.overlay_net else None
+        is_kept = blocked in kept.accepted_subnets if isinstance(blocked, Network) else blocked in kept.overlay_net
+        return None if is_kept else body
 
-    return routing.read(GET_ROUTE, ROUTE.pack(*bytes(8), 0), take)
+    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select)
 
 
 def _read_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    def take(body: bytes) -> bytes | None:
-        rule = attributes(body, ROUTE.size)
-        if number_in(rule.get(SUPPRESS_IFGROUP, b"")) != instance_number(interface):
+    def select(body: bytes) -> bytes | None:
+        if not routes.is_own_rule(body, interface):
             return None
-        return body if kept is None or _read_destination(body) != kept.overlay_net else None
+        is_kept = kept is not None and routes.destination(body) == kept.overlay_net
+        return None if is_kept else body
 
-    return routing.read(GET_RULE, ROUTE.pack(*bytes(8), 0), take)
+    return routing.dump(routes.GET_RULE, routes.EVERYTHING, select)
 
 
 # --- the process -----------------------------------------------------------------------------------------------------

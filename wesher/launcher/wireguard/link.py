@@ -28,26 +28,14 @@ from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address, derive
-from privhelper.host_networks import (
-    ALIAS,
-    FAMILY,
-    GET_ROUTE,
-    LINK,
-    ROUTE,
-    RTA_DST,
-    RTA_OIF,
-    RTA_PRIORITY,
-    RTA_TABLE,
-    HostLink,
-    HostNetworks,
-    read_links,
-)
-from privhelper.link import GET_RULE, RULE_PRIORITY
-from privhelper.netlink import Netlink, attribute, attributes, connect, number_in
+from privhelper.host_networks import ALIAS, LINK, HostLink, HostNetworks, read_links
+from privhelper.link import RULE_PRIORITY
+from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, unpack_int
 from privhelper.policy import Pinned
 from privhelper.protocol import Backend
+from privhelper.routes import GET_ROUTE, GET_RULE, ROUTE, RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE
 from privhelper.wireguard_kernel import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, read_device
-from privhelper.wireguard_userspace import UserspaceDevice, fields, sections
+from privhelper.wireguard_userspace import UserspaceDevice, parse_fields, split_sections
 from wesher.faults import Fault
 
 WIREGUARD: Final = "wireguard"
@@ -121,7 +109,7 @@ def find_wireguard_family() -> int | None:
         (answer,) = generic.ask(_CONTROLLER, [request])
     finally:
         generic.close()
-    return None if answer is None else number_in(attributes(answer, _GENERIC_HEADER.size)[_FAMILY_ID])
+    return None if answer is None else unpack_int(attributes(answer, _GENERIC_HEADER.size)[_FAMILY_ID])
 
 
 def has_kernel_wireguard() -> bool:
@@ -142,7 +130,7 @@ def find_working_link(routing: Netlink, pinned: Pinned) -> tuple[WireGuardLink, 
     if found is None or (found.kind, found.alias) != (WIREGUARD, ALIAS):
         return None
     family, (first, *_) = _read_kernel_device(found.index)
-    if PUBLIC_KEY not in first or number_in(first[LISTEN_PORT]) != pinned.wireguard_port:
+    if PUBLIC_KEY not in first or unpack_int(first[LISTEN_PORT]) != pinned.wireguard_port:
         return None
     return WireGuardLink(Backend.KERNEL, found.index, first[PUBLIC_KEY], family), first[PRIVATE_KEY]
 
@@ -217,7 +205,7 @@ def parse_resolv_conf(resolv_conf: str) -> Sequence[Address]:
 
 def read_userspace_device(uapi: socket.socket, pinned: Pinned) -> tuple[int, bytes]:
     """Return port and private key of the wireguard-go behind `uapi`. Without a key, it is empty. Raises OSError."""
-    own = fields(sections(UserspaceDevice(uapi, pinned).exchange("get=1\n\n"))[0])
+    own = parse_fields(split_sections(UserspaceDevice(uapi, pinned).exchange("get=1\n\n"))[0])
     return int(own.get("listen_port", "0")), bytes.fromhex(own.get("private_key", ""))
 
 
@@ -285,9 +273,9 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
         answers = routing.ask(GET_ROUTE, [header + attribute(RTA_DST, address.packed) for address in overlay_addrs])
-        rules = routing.read(GET_RULE, ROUTE.pack(family, *bytes(7), 0), lambda body: attributes(body, ROUTE.size))
+        rules = routing.dump(GET_RULE, ROUTE.pack(family, *bytes(7), 0), lambda body: attributes(body, ROUTE.size))
     routes = [attributes(answer, ROUTE.size) for answer in answers if answer is not None]
-    others = [route for route in routes if link is not None and number_in(route.get(RTA_OIF, b"")) != link.index]
+    others = [route for route in routes if link is not None and unpack_int(route.get(RTA_OIF, b"")) != link.index]
     tables = {route.get(RTA_TABLE) for route in others}
-    numbers = {number_in(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
+    numbers = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
     return sorted(number for number in numbers if 0 < number < RULE_PRIORITY)

@@ -20,9 +20,10 @@ from typing import Final
 
 from nacl.public import PrivateKey
 
-from privhelper.host_networks import ALIAS, MAIN
+from privhelper.host_networks import ALIAS
 from privhelper.policy import Pinned
 from privhelper.protocol import Backend
+from privhelper.routes import MAIN_TABLE
 from privhelper.wireguard_userspace import UserspaceDevice
 from wesher.faults import Fault
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
@@ -102,7 +103,7 @@ def empty_link(routing: IPRoute, index: int) -> None:
     """Remove every address and route that an earlier run has left on the administrator's link."""
     routing.flush_addr(index=index)
     for family in (socket.AF_INET, socket.AF_INET6):
-        routing.flush_routes(family=family, table=MAIN, oif=index)
+        routing.flush_routes(family=family, table=MAIN_TABLE, oif=index)
 
 
 def _make_key_pair(node_key: bytes | None) -> tuple[bytes, bytes]:

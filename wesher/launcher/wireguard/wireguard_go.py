@@ -21,7 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from privhelper.sandbox import NET_ADMIN, give_up
+from privhelper.sandbox import NET_ADMIN, drop_privileges
 from privhelper.service_manager import ServiceManager
 from wesher.faults import Fault
 from wesher.host.files import umask
@@ -112,7 +112,7 @@ def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | N
         set_no_new_privs()
         return
     prepared = prepare.prepare(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *_LIBRARIES)))
-    give_up()
+    drop_privileges()
     set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
     prepare.enter(prepared)
 

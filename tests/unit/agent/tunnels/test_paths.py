@@ -48,7 +48,7 @@ class Client:
         status = PeerStatus(self.peers["peer"].public_key, self.peers[in_use].overlay_addr, 0, 0, 0)
         helper = SimpleNamespace(read_status=lambda: asyncio.sleep(0, [status]))
         session = SimpleNamespace(
-            pinned=SimpleNamespace(public_key=own_key, accepted_networks=[]), active_peers=self.peers
+            pinned=SimpleNamespace(public_key=own_key, accepted_subnets=[]), active_peers=self.peers
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
         gossip = SimpleNamespace(process_output=lambda: None)

@@ -100,7 +100,7 @@ except NoSandbox as error:
 """
     )
     assert layer in output
-    assert output.endswith("give --sandbox available to run without it")
+    assert output.endswith("pass --sandbox available to run without it")
     assert "\n" not in output
 
 

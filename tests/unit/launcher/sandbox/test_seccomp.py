@@ -21,7 +21,7 @@ def run_with_rows(rows: str, then: str) -> str:
     return run_in_child(
         f"""
         from wesher.launcher.sandbox.profiles import SyscallRule
-        give_up()
+        drop_privileges()
         load((*profiles.HELPER_PROFILE, {rows}))
         {then}
         """
@@ -185,7 +185,7 @@ def test_all_threads_are_restricted() -> None:
         go = threading.Event()
         thread = threading.Thread(target=lambda: (go.wait(), call(seccomp.resolve_syscall_number("getppid"))))
         thread.start()
-        give_up()
+        drop_privileges()
         load(profiles.HELPER_PROFILE)
         go.set()
         thread.join()
@@ -202,7 +202,7 @@ def test_all_threads_are_restricted() -> None:
 def test_no_connection_can_be_opened_by_sending_data(call: str, arguments: str) -> None:
     """This would be TCP Fast Open. Landlock restricts the ports of TCP, but does not see such a connection."""
     code = f"""
-        give_up()
+        drop_privileges()
         fd = socket.socket().fileno()
         load(profiles.AGENT_PROFILE)
         print(call(seccomp.resolve_syscall_number("{call}"), {arguments}))
@@ -216,7 +216,7 @@ def test_the_agent_cannot_make_a_socket_listen() -> None:
     """Without a bind, the kernel would choose a port, and landlock would not see it. But asyncio calls listen() for
     sockets that already listen, so the call must seem to succeed."""
     code = """
-        give_up()
+        drop_privileges()
         made = socket.socket()
         load(profiles.AGENT_PROFILE)
         print(call(seccomp.resolve_syscall_number("listen"), made.fileno(), 100), made.getsockname()[1])
@@ -228,7 +228,7 @@ def test_the_agent_cannot_make_a_socket_listen() -> None:
 def test_the_agent_cannot_shorten_the_queue_of_its_listeners() -> None:
     """Clients of the control socket would have to wait. Root may be one of them."""
     code = """
-        give_up()
+        drop_privileges()
         listener = socket.create_server(("127.0.0.1", 0))
         address = listener.getsockname()
         load(profiles.AGENT_PROFILE)

@@ -28,20 +28,20 @@ OK = (PeerVerdict.ACCEPTED, HostsVerdict.ACCEPTED)
 
 def leads(peer: Peer, bits: int) -> Peer:
     """Return the peer with bits for the networks to which it leads."""
-    return replace(peer, networks=bits)
+    return replace(peer, subnets=bits)
 
 
 @pytest.mark.guards("T-65")
 @table(
-    Case("a network beyond the list", At.CONFIGURED, SetPeers((leads(ALPHA, 0b100),)), V.NETWORKS, ACCEPTING),
-    Case("the last bit", At.CONFIGURED, SetPeers((leads(ALPHA, 1 << 15),)), V.NETWORKS, ACCEPTING),
-    Case("a network twice", At.ADDRESSED, SetPeers((leads(ALPHA, 3), leads(BETA, 2))), V.NETWORKS, ACCEPTING),
+    Case("a network beyond the list", At.CONFIGURED, SetPeers((leads(ALPHA, 0b100),)), V.SUBNETS, ACCEPTING),
+    Case("the last bit", At.CONFIGURED, SetPeers((leads(ALPHA, 1 << 15),)), V.SUBNETS, ACCEPTING),
+    Case("a network twice", At.ADDRESSED, SetPeers((leads(ALPHA, 3), leads(BETA, 2))), V.SUBNETS, ACCEPTING),
     Case("a network twice, in two parts", At.STAGING, [
         SetPeers((leads(ALPHA, 1),), more=True), SetPeers((leads(BETA, 1),)),
-    ], V.NETWORKS, ACCEPTING),
-    Case("a network without the option", At.CONFIGURED, SetPeers((leads(ALPHA, 1),)), V.NETWORKS),
-    Case("a member that is no gateway", At.CONFIGURED, SetPeers((leads(SIGNED_GAMMA, 1),)), V.NETWORKS, CHOOSY),
-    Case("the same with another network", At.CONFIGURED, SetPeers((leads(SIGNED_GAMMA, 3),)), V.NETWORKS, CHOOSY),
+    ], V.SUBNETS, ACCEPTING),
+    Case("a network without the option", At.CONFIGURED, SetPeers((leads(ALPHA, 1),)), V.SUBNETS),
+    Case("a member that is no gateway", At.CONFIGURED, SetPeers((leads(SIGNED_GAMMA, 1),)), V.SUBNETS, CHOOSY),
+    Case("the same with another network", At.CONFIGURED, SetPeers((leads(SIGNED_GAMMA, 3),)), V.SUBNETS, CHOOSY),
     Case("half a set", At.CONFIGURED, SetPeers((leads(ALPHA, 0b111),), more=True), StagedPart, ACCEPTING),
 )  # fmt: skip
 def test_an_agent_cannot_add_a_network_or_a_gateway(machine: HelperMachine, case: Case) -> None:

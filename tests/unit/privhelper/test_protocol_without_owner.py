@@ -1,8 +1,8 @@
 """A mesh with neither an owner nor relays: except for the version, each byte between agent and helper is what it was
 before they existed.
 
-`line_without_owner.json` has the messages of commit 9f10d32, the last one without owners. Its protocol had version 1.
-Long messages are there as their SHA-256.
+`protocol_without_owner.json` has the messages of commit 9f10d32, the last one without owners. Its protocol had
+version 1. Long messages are there as their SHA-256.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from wesher.agent.tunnels.helper_protocol import (
     encode_request,
 )
 
-GOLDEN = Path(__file__).parents[2] / "golden/privhelper/line_without_owner.json"
+GOLDEN = Path(__file__).parents[2] / "golden/privhelper/protocol_without_owner.json"
 LONGEST_WHOLE = 500
 """Bytes of the longest message that the file has as a whole."""
 
@@ -67,7 +67,7 @@ def test_without_owners_and_relays_each_byte_is_what_it_was() -> None:
     device = FakeDevice(Kernel(), keepalive=25)
     device.reset(b"key 1")
     pinned = replace(PINNED, keepalive=25, hosts_suffix="mesh")
-    tunnels = Tunnels(pinned, bytes(range(32)), device, FakeLink(), FakeHosts(), lambda: 0.0)
+    tunnels = Tunnels(pinned, bytes(range(32)), device, FakeLink(), FakeHosts(), lambda: 0.0, append_revoked=len)
     tunnels.check()
     monitor, found = Monitor(tunnels), []
     for number, request in enumerate(make_requests(), start=1):

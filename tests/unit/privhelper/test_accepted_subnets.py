@@ -8,20 +8,20 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.policy import AcceptedNetwork, HostsVerdict, PeerVerdict, is_named
+from privhelper.policy import AcceptedSubnet, HostsVerdict, PeerVerdict, matches_name
 from privhelper.protocol import MAX_MESSAGE, RULE, Peer
 from tests.unit.privhelper.helper_with_fakes import OK, OWNED, OWNER, PINNED, A, B, C, Helper, signed
 from wesher.agent.tunnels.helper_protocol import GetActivePeers, Hello, PinnedPolicy, SetPeers, Verdicts, encode_request
 from wesher.options import MAX_ACCEPTED_ROUTES, MAX_GATEWAYS, MAX_OWNERS, MAX_UNSIGNED
 
 OFFICE, CLUSTER, HOME = map(ip_network, ("192.168.7.0/24", "10.42.0.0/16", "192.168.1.20/32"))
-ACCEPTING = replace(PINNED, accept_routes=tuple(map(AcceptedNetwork, (OFFICE, CLUSTER, HOME))))
-CHOOSY = replace(OWNED, accept_routes=(AcceptedNetwork(OFFICE, (A.name, B.name)), AcceptedNetwork(CLUSTER)))
+ACCEPTING = replace(PINNED, accept_routes=tuple(map(AcceptedSubnet, (OFFICE, CLUSTER, HOME))))
+CHOOSY = replace(OWNED, accept_routes=(AcceptedSubnet(OFFICE, (A.name, B.name)), AcceptedSubnet(CLUSTER)))
 
 
 def leads(peer: Peer, bits: int) -> Peer:
     """Return the peer with bits for the networks to which it leads."""
-    return replace(peer, networks=bits)
+    return replace(peer, subnets=bits)
 
 
 @pytest.mark.parametrize(
@@ -38,19 +38,19 @@ def leads(peer: Peer, bits: int) -> Peer:
 def test_a_network_beyond_the_list_and_two_gateways_are_violations(wanted: list[Peer]) -> None:
     """An honest agent knows the list, and chooses one gateway. Nothing of the set is applied."""
     helper = Helper(ACCEPTING).configured(A)
-    assert "networks" == helper.violation(SetPeers(tuple(wanted)))
+    assert "subnets" == helper.violation(SetPeers(tuple(wanted)))
     assert [] == helper.pop_steps()
 
 
 def test_without_accepted_networks_each_bit_is_a_violation() -> None:
     """So an agent cannot lead any network into the tunnels."""
     for bit in range(16):
-        assert "networks" == Helper().addressed().violation(SetPeers((leads(A, 1 << bit),)))
+        assert "subnets" == Helper().addressed().violation(SetPeers((leads(A, 1 << bit),)))
 
 
 def test_each_network_of_the_longest_list_has_a_bit() -> None:
     """One peer can lead to all of them."""
-    accepted = tuple(AcceptedNetwork(ip_network(f"192.168.{i}.0/24")) for i in range(MAX_ACCEPTED_ROUTES))
+    accepted = tuple(AcceptedSubnet(ip_network(f"192.168.{i}.0/24")) for i in range(MAX_ACCEPTED_ROUTES))
     helper = Helper(replace(PINNED, accept_routes=accepted)).addressed()
     assert Verdicts((OK, OK)) == helper.send(SetPeers((leads(A, 0xFFFF), B)))
     assert {one.network for one in accepted} | {A.overlay_addr} == {
@@ -64,7 +64,7 @@ def test_a_switch_changes_only_the_allowed_ips_of_two_peers() -> None:
     helper.send(SetPeers((A, leads(B, 0b101), C)))
     assert [("set", A), ("set", leads(B, 0b101))] == helper.pop_steps()
     assert {OFFICE: B.public_key, HOME: B.public_key} == {
-        ip: key for ip, key in helper.device.allowed.items() if ip in ACCEPTING.accepted_networks
+        ip: key for ip, key in helper.device.allowed.items() if ip in ACCEPTING.accepted_subnets
     }
     assert (leads(B, 0b101),) == helper.send(GetActivePeers(0)).peers[1:2]  # type: ignore[union-attr]
     helper.send(SetPeers((A, leads(B, 0b101), C)))
@@ -119,8 +119,8 @@ def test_a_pattern_fits_whole_names(
     patterns: tuple[str, ...], fitting: tuple[str, ...], others: tuple[str, ...]
 ) -> None:
     """Upper and lower case do not matter, because no two members differ only in that."""
-    assert all(is_named(patterns, name) for name in fitting)
-    assert not any(is_named(patterns, name) for name in others)
+    assert all(matches_name(patterns, name) for name in fitting)
+    assert not any(matches_name(patterns, name) for name in others)
 
 
 def test_only_members_in_peers_get_a_tunnel() -> None:
@@ -140,7 +140,7 @@ def test_only_named_gateways_lead_to_their_network() -> None:
     for wanted in ((leads(first, 1), second, leads(other, 2)), (first, leads(second, 0b11), other)):
         assert Verdicts((OK, OK, OK)) == Helper(CHOOSY).addressed().send(SetPeers(wanted))
     for bits in (1, 0b11):
-        assert "networks" == Helper(CHOOSY).addressed().violation(SetPeers((first, leads(other, bits))))
+        assert "subnets" == Helper(CHOOSY).addressed().violation(SetPeers((first, leads(other, bits))))
 
 
 def test_the_agent_learns_the_networks_with_their_gateways_but_not_the_names_in_peers() -> None:
@@ -157,7 +157,7 @@ def test_the_reply_to_hello_has_room_for_all_names() -> None:
     """It is one message."""
     longest = tuple(f"{i:064}" for i in range(MAX_UNSIGNED))
     accepted = [
-        AcceptedNetwork(ip_network(f"fd00:{i:x}::/64"), longest[:MAX_GATEWAYS]) for i in range(MAX_ACCEPTED_ROUTES)
+        AcceptedSubnet(ip_network(f"fd00:{i:x}::/64"), longest[:MAX_GATEWAYS]) for i in range(MAX_ACCEPTED_ROUTES)
     ]
     owners = (OWNER.public_key,) * MAX_OWNERS
     pinned = replace(PINNED, owners=owners, unsigned=longest, accept_routes=tuple(accepted))

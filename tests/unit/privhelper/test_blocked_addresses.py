@@ -11,22 +11,21 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.host_networks import (
-    FAMILY,
-    MAIN,
+from privhelper.host_networks import relevant_route
+from privhelper.netlink import FAMILY, attribute, nested, u32
+from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
+from privhelper.protocol import Op, Peer
+from privhelper.routes import (
+    MAIN_TABLE,
     PROTOCOL_KERNEL,
     ROUTE,
     RTA_DST,
     RTA_METRICS,
     RTA_TABLE,
-    SSTHRESH,
+    RTAX_SSTHRESH,
     UNREACHABLE,
     instance_number,
-    relevant_route,
 )
-from privhelper.netlink import attribute, nested, u32
-from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
-from privhelper.protocol import Op, Peer
 from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
 from wesher.agent.tunnels.helper_protocol import (
     Bye,
@@ -44,7 +43,7 @@ LAN = ip_network(f"{A.overlay_addr}/24", strict=False)
 
 def closed(helper: Helper) -> set[Address]:
     """Return the addresses that are closed in the kernel."""
-    return set(helper.link.closed_by_kernel)
+    return set(helper.link.blocked_in_kernel)
 
 
 # --- addresses stay closed ---------------------------------------------------------------------------------------
@@ -98,7 +97,7 @@ def test_an_address_that_another_program_opens_is_closed_again() -> None:
     """For example, systemd-networkd deletes routes that it does not know."""
     helper = Helper().configured(A, B)
     helper.send(SetPeers((B,)))
-    helper.link.closed_by_kernel.clear()
+    helper.link.blocked_in_kernel.clear()
     assert ["routes"] == helper.tunnels.check()
     assert closed(helper) == {A.overlay_addr, B.overlay_addr}
     assert [] == helper.tunnels.check()
@@ -146,7 +145,7 @@ def test_bye_opens_no_address_but_the_administrator_does(is_first: bool) -> None
         assert ByeReply() == helper.send(Bye())
         assert closed(helper) == {A.overlay_addr, B.overlay_addr}
     helper.pop_steps()
-    helper.tunnels.take_down(opens=True)
+    helper.tunnels.take_down(unblock=True)
     assert closed(helper) == set()
     assert helper.is_down()
     assert is_first == ({"open"} == {step for step, _ in helper.pop_steps()})
@@ -155,7 +154,7 @@ def test_bye_opens_no_address_but_the_administrator_does(is_first: bool) -> None
 def test_the_agent_gets_an_error_if_an_address_cannot_be_opened() -> None:
     """It can then try again."""
     helper = Helper().configured(A)
-    helper.link.open = lambda _: (_ for _ in ()).throw(OSError(errno.EIO, "no"))  # type: ignore[method-assign]
+    helper.link.unblock = lambda _: (_ for _ in ()).throw(OSError(errno.EIO, "no"))  # type: ignore[method-assign]
     assert OperationFailure(Op.SET_PEERS, errno.EIO) == helper.send(SetPeers(()))
 
 
@@ -236,7 +235,7 @@ def after_a_crash(*peers: Peer) -> Helper:
     """Return a helper that starts after another one with `peers` was killed."""
     killed = Helper().configured(*peers)
     helper = Helper()
-    helper.link.closed_by_kernel = killed.link.closed_by_kernel
+    helper.link.blocked_in_kernel = killed.link.blocked_in_kernel
     helper.tunnels.check()  # the server begins with a check
     return helper
 
@@ -306,13 +305,13 @@ def mark_in(text: str, threshold: int | None = None) -> int:
     """Return the mark that the helper finds in a route to `text`. With `threshold`, the route has this metric."""
     address = ip_address(text)
     length = address.max_prefixlen
-    route = ROUTE.pack(FAMILY[address.version], length, 0, 0, MAIN, PROTOCOL_KERNEL, 0, UNREACHABLE, 0)
-    route += attribute(RTA_TABLE, u32(MAIN)) + attribute(RTA_DST, address.packed)
+    route = ROUTE.pack(FAMILY[address.version], length, 0, 0, MAIN_TABLE, PROTOCOL_KERNEL, 0, UNREACHABLE, 0)
+    route += attribute(RTA_TABLE, u32(MAIN_TABLE)) + attribute(RTA_DST, address.packed)
     if threshold is not None:
-        route += nested(RTA_METRICS, attribute(SSTHRESH, u32(threshold)))
+        route += nested(RTA_METRICS, attribute(RTAX_SSTHRESH, u32(threshold)))
     found = relevant_route(route, ip_network(f"{text}/8", strict=False))
     assert found is not None
-    return found.closed_by
+    return found.instance
 
 
 @pytest.mark.parametrize("address", ["10.1.2.3", "fd00::3"])
