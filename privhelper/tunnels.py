@@ -16,8 +16,6 @@ from an agent unblocks it. That happens only when
 The last rule keeps invented nodes from filling the routing table, without letting them unblock a real node's address.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -30,7 +28,7 @@ from privhelper.addressing import Address, Network
 from privhelper.policy import AllowedIps, HostsVerdict, PeerVerdict, Pinned, Policy, Surroundings, Verdicts
 from privhelper.protocol import LEARNED, HostsResult, Peer, PeerStatus
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
     from privhelper.hosts import HostsFile
     from privhelper.link import Link
     from privhelper.wireguard_kernel import KernelDevice
@@ -54,9 +52,9 @@ class Tunnels:
 
     pinned: Pinned
     public_key: bytes
-    device: KernelDevice | UserspaceDevice
-    link: Link
-    hosts: HostsFile | None  # None if there is no file to write
+    device: "KernelDevice | UserspaceDevice"
+    link: "Link"
+    hosts: "HostsFile | None"  # None if there is no file to write
     clock: Callable[[], float]  # monotonic, in seconds
     append_revoked: Callable[[bytes], int]  # writes to the file of revoked keys, and returns how many bytes it wrote
     revoked: frozenset[bytes] = frozenset()  # the public keys that an owner has revoked

@@ -720,7 +720,7 @@ def test_a_new_start_takes_over_only_the_closed_addresses_of_its_own_instance(
     assert [mine] == list(again.blocked)
     again.route([both])
     again.route([])
-    again.open([mine, both])
+    again.unblock([mine, both])
     assert ("lan", None) == (get_outgoing_link(mine), get_outgoing_link(theirs))
     assert "routes" in other.check()
     other.route([theirs, both])
@@ -899,7 +899,7 @@ def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
     later.check()
     assert get_outgoing_link(peer) is None
     assert [peer] == list(later.blocked)
-    later.open([peer])  # the tunnels do this, because a configured network covers the address
+    later.unblock([peer])  # the tunnels do this, because a configured network covers the address
     assert get_outgoing_link(peer) == NAME
     later.route([])
     assert [] == later.check()

@@ -70,7 +70,7 @@ def test_a_hosts_line_without_an_active_peer_is_a_fault(monkeypatch):
 
     monkeypatch.setattr(runtime_peers, "build_set_requests", forgetful)
     monkeypatch.setattr("privhelper.tunnels.Tunnels._check_names", lambda self: [])
-    monkeypatch.setattr("tests.contract.fakes.FakeHosts.keep", lambda self, lines: None)
+    monkeypatch.setattr("tests.contract.fakes.FakeHosts.keep_only", lambda self, lines: None)
     with virtual_system():
         cluster = Cluster(1)
         machines = start_mesh(cluster, 4)
