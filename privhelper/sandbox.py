@@ -89,7 +89,7 @@ def describe_layer_failure(layer: str, reason: str) -> str:
 
 def drop_privileges(keep: Collection[int] = ()) -> None:
     """Drop all capabilities except `keep`, which become neither inheritable nor ambient. Rule out new privileges, new
-    executable memory, and access to our memory by other processes. Raises OSError, also if we lack one of `keep`."""
+    executable memory, and access to our memory by other processes. Raises OSError, as when we lack one of `keep`."""
     # The sandbox would keep these from being loaded on first use: the time zone, and the code that prints a traceback.
     time.localtime()
     traceback.format_exception(ValueError())

@@ -26,8 +26,8 @@ from privhelper.netlink import Netlink, connect
 from privhelper.policy import AcceptedSubnet, PeerVerdict, Pinned, Surroundings
 from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
+from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 
 pytestmark = pytest.mark.root
 
@@ -927,8 +927,8 @@ def test_the_next_start_removes_only_networks_that_are_not_accepted_any_more(
     accepting.route([peer])
     for kept in (networks, networks[:2], networks[1:2], ()):
         later = make_link(netlink, index, overlay[0], accepted=kept)
-        open_addresses(netlink, NAME, kept=later.pinned)
-        remove_former_networks(netlink, later.pinned, index)
+        unblock_addresses(netlink, NAME, kept=later.pinned)
+        remove_former_subnets(netlink, later.pinned, index)
         assert expected_routes(kept) == network_routes()
         assert [] == later.check()
         assert {str(peer)} <= routes()

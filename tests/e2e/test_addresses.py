@@ -209,7 +209,7 @@ def test_a_node_without_static_addresses_refuses_a_member_with_a_given_address(m
         (("--static-addresses", "--address", "10.0.0.5/8"), "is no IP address; give one inside the overlay net"),
         (
             ("--static-addresses", "--overlay-net", "192.168.0.0/16", "--address", "192.168.77.200"),
-            "lies in this host's network 192.168.77.0/24; give another --address",
+            "lies in this host's network 192.168.77.0/24; choose a different --address",
         ),
         (
             ("--static-addresses", "--address", "10.0.0.5", "--helper-socket", "/run/x.sock"),

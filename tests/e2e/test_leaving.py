@@ -238,7 +238,7 @@ def test_leave_names_the_interface_of_a_killed_helper(make_lab: Callable[[int], 
     refused = node.wesher("leave", check=False)
 
     assert refused.returncode == 1
-    remedy = refused.stderr.strip().partition("or else run: sudo ")[2]
+    remedy = refused.stderr.strip().partition("otherwise run: sudo ")[2]
     node.run(*remedy.split())
     assert managed_names(node)
     assert "addresses are open again" in node.wesher("leave").stdout

@@ -314,7 +314,7 @@ def test_a_machine_without_a_usable_address_is_refused(prepared: Node) -> None:
         (
             "10.4.4.1/16",
             "10.4.0.0/16",
-            "the overlay net 10.4.0.0/16 is also a network of this host; give another --overlay-net",
+            "the overlay net 10.4.0.0/16 is also a network of this host; choose a different --overlay-net",
         ),
     ],
 )
@@ -352,7 +352,7 @@ def test_a_local_network_inside_the_overlay_net_is_a_warning(node: Node, layout:
     warnings = [line for line in running.stderr_text().splitlines() if "inside the overlay net" in line]
     assert len(warnings) == 1
     assert (
-        "networks of this host lie inside the overlay net 10.0.0.0/8: 10.1.2.0/24; members with an address there"
+        "networks of this host lie inside the overlay net 10.0.0.0/8: 10.1.2.0/24; nodes with an address there"
         in warnings[0]
     )
 
@@ -390,7 +390,7 @@ def needs_ipv6(link: str) -> str:
     """Return the error line. `link` is the part of the setting that has to change."""
     return (
         "the overlay net fd00:77::/32 needs IPv6, which is disabled on its interface; enable it (sysctl "
-        f"net.ipv6.conf.{link}.disable_ipv6=0), or give an IPv4 --overlay-net"
+        f"net.ipv6.conf.{link}.disable_ipv6=0), or use an IPv4 --overlay-net"
     )
 
 
@@ -414,7 +414,7 @@ def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None
     assert refusal(prepared, *LAUNCHED) == (
         1,
         "/dev/net/tun cannot be opened (No such file or directory), but userspace WireGuard needs it; run: "
-        "sudo modprobe tun, or give this container the device",
+        "sudo modprobe tun, or pass the device to this container",
     )
 
 

@@ -441,7 +441,10 @@ def test_the_check_of_a_unit_reports_each_problem_and_its_solution(peer: Node) -
     assert missing["wireguard port"].startswith(
         "WireGuard's UDP port 51820 cannot be used: Address already in use; end the"
     )
-    assert "the overlay net 10.0.0.0/8 is also a network of this host; give another --overlay-net" in missing["overlay"]
+    assert (
+        "the overlay net 10.0.0.0/8 is also a network of this host; choose a different --overlay-net"
+        in missing["overlay"]
+    )
     uid = run("id", "-u", "wesher").strip()
     assert missing["state directory"].endswith(f"belongs to uid 0; move it away, or run: chown {uid} {state}")
     assert missing["hosts file"].startswith("/etc/hosts cannot be opened (Read-only file system), so ")

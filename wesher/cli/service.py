@@ -15,7 +15,7 @@ from wesher.host.running_helper import find_helper, find_helper_of_service
 from wesher.host.systemd import NoUnit, Service, extract_option, read_command, read_service, systemctl
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
-from wesher.launcher.wireguard.closed_addresses import open_as_root
+from wesher.launcher.wireguard.unblocking import unblock_as_root
 from wesher.options import OPTIONS_BY_NAME
 
 _BLOCK_OPTIONS: Final = ("overlay-net", "key-dir", "interface")
@@ -110,7 +110,7 @@ def _rename_interface(former: str, wanted: HelperArguments, agent: Service) -> N
         except OSError as error:
             raise messages.UserError(f"cannot rename {old}: {error.strerror}") from None
     _block(wanted.pinned, wanted.key_dir)
-    open_as_root(former)
+    unblock_as_root(former)
     _block(wanted.pinned, wanted.key_dir)  # IPv6 has room for only one such route to an address
 
 

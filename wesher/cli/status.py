@@ -327,7 +327,7 @@ def leave(runtime_dir: str, interface: str) -> None:
     As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
     addresses. It does both even if no daemon answers.
     """
-    addresses = import_module("wesher.launcher.wireguard.closed_addresses")  # only here, because the import takes time
+    addresses = import_module("wesher.launcher.wireguard.unblocking")  # only here, because the import takes time
     next_boot = import_module("wesher.joining.next_boot").NextBoot.read(runtime_dir, interface)
     failure = None
     try:
@@ -339,11 +339,11 @@ def leave(runtime_dir: str, interface: str) -> None:
         failure = error
         done = "no daemon answers; the tunnels are removed, and the members' overlay addresses are open again"
     was_enabled = next_boot.disable_service()
-    was_blocked = addresses.open_as_root(interface)
+    was_blocked = addresses.unblock_as_root(interface)
     next_boot.forget_addresses()
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
-    click.echo("\n".join([done, *next_boot.describe(), *addresses.describe_closed(interface)]))
+    click.echo("\n".join([done, *next_boot.describe(), *addresses.describe_blocked(interface)]))
 
 
 @click.command()

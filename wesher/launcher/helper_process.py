@@ -30,7 +30,6 @@ from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.blocking import restore_for_helper
-from wesher.launcher.wireguard.closed_addresses import open_addresses, remove_former_networks
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
     delete_link,
@@ -39,6 +38,7 @@ from wesher.launcher.wireguard.link import (
     read_host_resolvers,
 )
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
+from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 from wesher.options import SANDBOX_OFF, describe_value
 
 HELPER_MODULE: Final = "privhelper"
@@ -98,8 +98,8 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     with suppress(PermissionError):  # root of an unprivileged container may not have more than others
         changes.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
     # With another --overlay-net or --accept-routes, the helper would not see the closing routes of the former one.
-    open_addresses(routing, config.pinned.interface, kept=config.pinned)
-    remove_former_networks(routing, config.pinned, config.link.index)
+    unblock_addresses(routing, config.pinned.interface, kept=config.pinned)
+    remove_former_subnets(routing, config.pinned, config.link.index)
     attach_loop_filter(routing, config.pinned, config.link.index)
     record = restore_for_helper(routing, config.pinned, config.key_dir, config.user)
     others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]

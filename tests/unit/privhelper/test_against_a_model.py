@@ -199,7 +199,7 @@ class AgainstAModel(RuleBasedStateMachine):
         self._copy_closed_addresses()
 
     def _copy_closed_addresses(self) -> None:
-        """Copy the closed addresses from the helper, because test_closed_addresses.py tests them."""
+        """Copy the closed addresses from the helper, because test_blocked_addresses.py tests them."""
         self.closed = set(self.helper.link.blocked)
 
     def _phase(self) -> str:

@@ -29,8 +29,8 @@ _OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
 def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: Credentials) -> int | None:
-    """Block the recorded addresses, and return a descriptor of the record. If it can't be opened, warn and return None,
-    because a read-only disk must not keep a node out of its mesh. Raises OSError."""
+    """Block the recorded addresses, and return the record's file descriptor. If it can't be opened, warn and return
+    None, because a read-only disk must not keep a node out of its mesh. Raises OSError."""
     path = _locate(key_dir, pinned.interface)
     try:
         hand_over_keys(key_dir, helper)

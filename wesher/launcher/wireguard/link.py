@@ -1,18 +1,8 @@
-"""This host's links, as the launcher and `wesher check` need them. A new link comes from link_setup.py.
+"""Look at this host's links, ports, resolvers and routing rules, as the launcher and the diagnosis need to.
 
-The kernel accepts no alias in the message that makes a link, so the alias follows in a second message. If the launcher
-is killed between the two, the link has no alias. So a link of the right name without key and peers also counts as
-wesher's.
-
-Find out whether a crashed Go wesher left a WireGuard link. Only the launcher and `wesher check` need this.
-
-Nothing on the link shows who made it. But its only address follows from this host's name, and no other program gives a
-tunnel this address. A running Go wesher has the same link, so this module also checks that no process has the name of
-the Go program.
-
-Find routing rules of other programs that take packets for overlay addresses away from the tunnels.
-
-The helper's own rule (privhelper/link.py) comes before those of most other VPNs, but not before all.
+A link counts as wesher's if it has wesher's alias. The kernel accepts no alias in the message that creates a link, so a
+launcher that is killed at the wrong moment leaves one without. A link of the right name with neither key nor peers
+therefore counts as wesher's too, and so does one that a crashed Go wesher has left. link_setup.py creates new links.
 """
 
 from __future__ import annotations
@@ -42,28 +32,34 @@ WIREGUARD: Final = "wireguard"
 TUN: Final = "tun"
 
 UAPI_DIRECTORY: Final = "/run/wireguard"
-"""The directory in which wg(8) looks for userspace interfaces. The socket is `<interface>.sock`."""
+"""The directory in which wg(8) looks for userspace interfaces. Each has a socket `<interface>.sock`."""
 
 RESOLVER_FILES: Final = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
-"""Files that name this host's resolvers. The first may name only the stub of systemd-resolved."""
+"""The files that list this host's resolvers. The first may list only systemd-resolved's stub."""
 
 _DELETE_LINK: Final = 17  # RTM_DELLINK
 _NETLINK_GENERIC: Final = 16  # NETLINK_GENERIC
-_CONTROLLER, _GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = 16, 3, 1, 2  # the family that lists all others
-_GENERIC_HEADER: Final = struct.Struct("=BBxx")
+_CONTROLLER: Final = 16  # GENL_ID_CTRL, the family that lists all others
+_GET_FAMILY: Final = 3  # CTRL_CMD_GETFAMILY
+_FAMILY_ID: Final = 1  # CTRL_ATTR_FAMILY_ID
+_FAMILY_NAME: Final = 2  # CTRL_ATTR_FAMILY_NAME
+_GENERIC_HEADER: Final = struct.Struct("=BBxx")  # command, version
+_WITH_TABLE: Final = 0x1000  # RTM_F_LOOKUP_TABLE: the answer names the table that has the route
+
+_GO_PROGRAM: Final = "wesher"
+"""How the Go program's file name begins; a version may follow. Our own processes have Python's name."""
 
 
 @dataclass(frozen=True, slots=True)
 class WireGuardLink:
-    """A WireGuard link that has its key. The helper controls it by generic netlink, where WireGuard has the number
-    `family`, or by `uapi`, the connection to wireguard-go. `keep` is true if the administrator made the link."""
+    """A WireGuard link that has its key, and the means by which the helper controls it."""
 
     backend: Backend
     index: int
     public_key: bytes
-    family: int = 0
-    uapi: socket.socket | None = None
-    keep: bool = False
+    family: int = 0  # with the kernel's WireGuard, its generic netlink family
+    uapi: socket.socket | None = None  # with wireguard-go, the connection to it
+    keep: bool = False  # the administrator created the link
 
 
 def open_rtnetlink() -> Netlink:
@@ -75,13 +71,12 @@ def open_generic_netlink() -> Netlink:
 
 
 def find_link(routing: Netlink, name: str) -> HostLink | None:
-    """Return the link called `name`, or None."""
     return next((link for link in read_links(routing) if link.name == name), None)
 
 
 def find_stale_link(routing: Netlink, name: str, is_stale_without_alias: Callable[[int], bool]) -> HostLink | None:
-    """Return the link called `name` if an earlier run left it. Raises FileExistsError if it is not wesher's.
-    `is_stale_without_alias` decides about a link without wesher's alias (`Preflight`)."""
+    """Return the link called `name` if an earlier run left it. Raises FileExistsError if it isn't wesher's.
+    `is_stale_without_alias` is asked about a link that lacks wesher's alias."""
     found = find_link(routing, name)
     if found is None:
         return None
@@ -102,30 +97,27 @@ def delete_link(routing: Netlink, index: int) -> None:
 
 
 def find_wireguard_family() -> int | None:
-    """Return WireGuard's number in generic netlink; None without WireGuard. For that, the kernel loads its module."""
+    """Return WireGuard's generic netlink family, or None if the kernel has none. Asking loads the kernel module."""
     request = _GENERIC_HEADER.pack(_GET_FAMILY, 1) + attribute(_FAMILY_NAME, WIREGUARD.encode("ascii") + b"\0")
-    generic = open_generic_netlink()
-    try:
+    with closing(open_generic_netlink()) as generic:
         (answer,) = generic.ask(_CONTROLLER, [request])
-    finally:
-        generic.close()
     return None if answer is None else unpack_int(attributes(answer, _GENERIC_HEADER.size)[_FAMILY_ID])
 
 
 def has_kernel_wireguard() -> bool:
-    """Return whether this kernel has WireGuard. For that, the kernel loads its module."""
+    """Return whether this kernel has WireGuard. Asking loads the kernel module."""
     return find_wireguard_family() is not None
 
 
 def is_unconfigured(index: int) -> bool:
-    """Return whether the link `index` has neither private key nor peer. Raises OSError if it is no WireGuard link."""
+    """Return whether the link `index` has neither a key nor peers. Raises OSError if it isn't a WireGuard link."""
     _, parts = _read_kernel_device(index)
     return not any(part.get(PUBLIC_KEY) or part.get(PEERS) for part in parts)
 
 
 def find_working_link(routing: Netlink, pinned: Pinned) -> tuple[WireGuardLink, bytes] | None:
-    """Return the kernel's link that the last helper has left, and its private key, if it has the port in `pinned`. Its
-    tunnels work, so the next helper takes it over. Raises OSError."""
+    """Return the kernel link that the previous helper has left, and its private key, if it has the right port. Its
+    tunnels are working, so the next helper takes it over. Raises OSError."""
     found = find_link(routing, pinned.interface)
     if found is None or (found.kind, found.alias) != (WIREGUARD, ALIAS):
         return None
@@ -136,24 +128,21 @@ def find_working_link(routing: Netlink, pinned: Pinned) -> tuple[WireGuardLink, 
 
 
 def _read_kernel_device(index: int) -> tuple[int, Sequence[dict[int, bytes]]]:
-    """Return WireGuard's number in generic netlink, and the attributes of the device on the link `index`."""
+    """Return WireGuard's generic netlink family, and the attributes of the device on the link `index`."""
     family = find_wireguard_family()
     if family is None:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
-    generic = open_generic_netlink()
-    try:
+    with closing(open_generic_netlink()) as generic:
         return family, read_device(generic, family, index)
-    finally:
-        generic.close()
 
 
 def check_port(port: int) -> None:
     """Raise OSError if WireGuard could not listen on UDP `port`, for IPv4 and IPv6.
 
-    Otherwise the kernel reports that only when the link comes up, and wireguard-go only in its log. If a service
-    manager forbids sockets of this kind, nothing is checked.
+    The kernel would report that only when the link comes up, and wireguard-go only in its log. If a service manager
+    forbids sockets of this kind, nothing is checked.
     """
-    for family, every in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):  # noqa: S104 - as WireGuard does
+    for family, wildcard in ((socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")):  # noqa: S104 - as WireGuard does
         try:
             probe = socket.socket(family, socket.SOCK_DGRAM)
         except OSError as error:
@@ -163,7 +152,7 @@ def check_port(port: int) -> None:
         with probe:
             if family == socket.AF_INET6:
                 probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            probe.bind((every, port))
+            probe.bind((wildcard, port))
 
 
 def find_ipv6_remedy(routing: Netlink, name: str) -> str | None:
@@ -179,7 +168,6 @@ def find_ipv6_remedy(routing: Netlink, name: str) -> str | None:
 
 
 def read_host_resolvers() -> Sequence[Address]:
-    """Return the addresses of this host's resolvers."""
     found: list[Address] = []
     for path in RESOLVER_FILES:
         try:
@@ -191,7 +179,7 @@ def read_host_resolvers() -> Sequence[Address]:
 
 
 def parse_resolv_conf(resolv_conf: str) -> Sequence[Address]:
-    """Return the resolvers in the text of a resolv.conf, without invalid addresses."""
+    """Return the resolvers in the text of a resolv.conf, skipping invalid addresses."""
     found = []
     for line in resolv_conf.splitlines():
         fields = line.split()
@@ -204,13 +192,12 @@ def parse_resolv_conf(resolv_conf: str) -> Sequence[Address]:
 
 
 def read_userspace_device(uapi: socket.socket, pinned: Pinned) -> tuple[int, bytes]:
-    """Return port and private key of the wireguard-go behind `uapi`. Without a key, it is empty. Raises OSError."""
+    """Return the port and the private key (b"" for none) of the wireguard-go behind `uapi`. Raises OSError."""
     own = parse_fields(split_sections(UserspaceDevice(uapi, pinned).exchange("get=1\n\n"))[0])
     return int(own.get("listen_port", "0")), bytes.fromhex(own.get("private_key", ""))
 
 
 def locate_uapi_socket(interface: str) -> str:
-    """Return the path of the UAPI socket of `interface`."""
     return f"{UAPI_DIRECTORY}/{interface}.sock"
 
 
@@ -226,12 +213,12 @@ def connect_uapi(interface: str) -> socket.socket:
     return connection
 
 
-_PROGRAM: Final = "wesher"
-"""The beginning of the Go program's file name. A version may follow. This wesher's processes have Python's name."""
-
-
 def is_stale_go_link(host: HostNetworks, pinned: Pinned, index: int, *, proc_directory: str = "/proc") -> bool:
-    """Return whether a Go wesher made the link `index`, and no longer runs."""
+    """Return whether the link `index` was left by a Go wesher that is no longer running.
+
+    Nothing on the link says who created it, but its only address is derived from this host's name, and no other program
+    would give a tunnel that address.
+    """
     found = next((link for link in host.links if link.index == index), None)
     if found is None or found.name != pinned.interface or found.alias:
         return False
@@ -241,7 +228,7 @@ def is_stale_go_link(host: HostNetworks, pinned: Pinned, index: int, *, proc_dir
 
 
 def _is_go_wesher_running(processes: str) -> bool:
-    """Return whether a Go wesher runs. If other processes cannot be seen, return True."""
+    """If other processes are hidden from us, assume that one of them is a Go wesher."""
     pids = [name for name in os.listdir(processes) if name.isdigit()]
     return "1" not in pids or any(_is_go_wesher(f"{processes}/{pid}") for pid in pids)
 
@@ -249,23 +236,23 @@ def _is_go_wesher_running(processes: str) -> bool:
 def _is_go_wesher(process: str) -> bool:
     try:
         program = os.path.basename(os.readlink(f"{process}/exe"))
-    except PermissionError:  # another user's: `comm` is a script's name, so this wesher may count too
+    except PermissionError:  # another user's; `comm` holds a script's name, so our own wesher may match too
         try:
             with open(f"{process}/comm", encoding="utf-8", errors="replace") as file:
                 program = file.read()
         except OSError:
             return False
-    except OSError:  # it has ended, or is a kernel thread
+    except OSError:  # it has exited, or is a kernel thread
         return False
-    return program.startswith(_PROGRAM)
-
-
-_WITH_TABLE: Final = 0x1000  # RTM_F_LOOKUP_TABLE: the answer names the table that has the route
+    return program.startswith(_GO_PROGRAM)
 
 
 def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> list[int]:
-    """Return the numbers of the rules because of which packets for one of `overlay_addrs` leave through another link
-    than `interface`. `ip rule` shows these numbers. All addresses have one IP version. Raises OSError."""
+    """Return the priorities of other programs' rules that divert packets for `overlay_addrs` from `interface`.
+
+    The helper's own rule (privhelper/routes.py) comes before those of most other VPNs, but not of all. The addresses
+    must have the same IP version. Raises OSError.
+    """
     if not overlay_addrs:
         return []
     family, length = FAMILY[overlay_addrs[0].version], overlay_addrs[0].max_prefixlen
@@ -275,7 +262,7 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
         answers = routing.ask(GET_ROUTE, [header + attribute(RTA_DST, address.packed) for address in overlay_addrs])
         rules = routing.dump(GET_RULE, ROUTE.pack(family, *bytes(7), 0), lambda body: attributes(body, ROUTE.size))
     routes = [attributes(answer, ROUTE.size) for answer in answers if answer is not None]
-    others = [route for route in routes if link is not None and unpack_int(route.get(RTA_OIF, b"")) != link.index]
-    tables = {route.get(RTA_TABLE) for route in others}
+    diverted = [route for route in routes if link is not None and unpack_int(route.get(RTA_OIF, b"")) != link.index]
+    tables = {route.get(RTA_TABLE) for route in diverted}
     numbers = {unpack_int(rule.get(RTA_PRIORITY, b"")) for rule in rules if rule.get(RTA_TABLE) in tables}
     return sorted(number for number in numbers if 0 < number < RULE_PRIORITY)

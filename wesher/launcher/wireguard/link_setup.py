@@ -1,7 +1,7 @@
-"""Make the helper's WireGuard link, or take over that of wireguard-go. Give it its alias, MTU, key and port.
+"""Create the helper's WireGuard link, or take over wireguard-go's, and give it its alias, MTU, key and port.
 
-The import of pyroute2 takes long. So the launcher imports this module only after it has started the agent's process,
-which uses the time for its own imports.
+Importing pyroute2 is slow, so the launcher imports this module only after it has started the agent, which spends that
+time on its own imports.
 """
 
 from __future__ import annotations
@@ -10,15 +10,13 @@ import errno
 import logging
 import os
 import socket
-import sys
 from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib.machinery import PathFinder
-from importlib.util import module_from_spec
 from typing import Final
 
 from nacl.public import PrivateKey
+from pyroute2 import IPRoute, NetlinkError, WireGuard
 
 from privhelper.host_networks import ALIAS
 from privhelper.policy import Pinned
@@ -28,34 +26,26 @@ from privhelper.wireguard_userspace import UserspaceDevice
 from wesher.faults import Fault
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
 
-if (_package := PathFinder.find_spec("pyroute2")) is not None:
-    # pyroute2/__init__.py imports the whole package, with a database. Without this file, the import takes half as long.
-    sys.modules.setdefault("pyroute2", module_from_spec(_package))
-
-from pyroute2.iproute import IPRoute
-from pyroute2.netlink.exceptions import NetlinkError
-from pyroute2.netlink.generic.wireguard import WireGuard
-
 _NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}
 
 
 def set_up_link(pinned: Pinned, uapi: socket.socket | None, node_key: bytes | None, *, keep: bool) -> WireGuardLink:
-    """Return the link of wireguard-go if `uapi` is its connection, else a new link of the kernel. It gets the private
-    key `node_key`, or a new one. Raises OSError."""
+    """Set up wireguard-go's link if `uapi` is a connection to it, or else a new kernel link. Its private key is
+    `node_key`, or a new one. Raises OSError."""
     if uapi is None:
         return create_kernel_link(pinned, node_key)
     return take_over_userspace_link(pinned, uapi, node_key, keep=keep)
 
 
 def create_kernel_link(pinned: Pinned, node_key: bytes | None = None) -> WireGuardLink:
-    """Make a link of the kernel's WireGuard, and set it up. After an error, no new link is left. Raises FileExistsError
-    if there is a link of this name, and OSError if the kernel refuses."""
+    """Create and set up a kernel WireGuard link, leaving none behind after an error. Raises FileExistsError if the
+    name is taken, and OSError if the kernel refuses."""
     name = pinned.interface
     private, public = _make_key_pair(node_key)
     with _quiet_os_errors(name), IPRoute() as routing:
         routing.link("add", ifname=name, kind=WIREGUARD)
         try:
-            index = configure_link(routing, pinned)  # before the key, because wesher deletes no link without its alias
+            index = configure_link(routing, pinned)  # before the key: wesher only cleans up links that have its alias
             with WireGuard() as device:
                 device.set(name, listen_port=pinned.wireguard_port, private_key=b64encode(private))
             routing.link("set", index=index, state="up")
@@ -68,8 +58,8 @@ def create_kernel_link(pinned: Pinned, node_key: bytes | None = None) -> WireGua
 def take_over_userspace_link(
     pinned: Pinned, uapi: socket.socket, node_key: bytes | None, *, keep: bool
 ) -> WireGuardLink:
-    """Empty the link that wireguard-go serves behind `uapi`, give it its key, and set it up. If the last helper has
-    left it with this key and the port in `pinned`, its tunnels work, so change nothing. Raises OSError."""
+    """Empty wireguard-go's link, give it its key, and bring it up. If the previous helper has left it with the right
+    key and port, its tunnels are working, so nothing is changed. Raises OSError."""
     port, private = read_userspace_device(uapi, pinned)
     has_key = bool(private) if node_key is None else private == node_key
     with _quiet_os_errors(pinned.interface), IPRoute() as routing:
@@ -86,8 +76,8 @@ def take_over_userspace_link(
 
 
 def configure_link(routing: IPRoute, pinned: Pinned) -> int:
-    """Give the link wesher's alias and its MTU, and return its ifindex. Prevent the kernel from giving it a link-local
-    address, because no peer would answer multicast from it."""
+    """Give the link wesher's alias and its MTU, and return its ifindex. The link gets no link-local address, because no
+    peer would answer multicast from it."""
     (link,) = routing.link("get", ifname=pinned.interface)
     index: int = link["index"]
     routing.link("set", index=index, ifalias=ALIAS, mtu=pinned.mtu)
@@ -107,15 +97,15 @@ def empty_link(routing: IPRoute, index: int) -> None:
 
 
 def _make_key_pair(node_key: bytes | None) -> tuple[bytes, bytes]:
-    """Return `node_key` or a new private key, and its public key. Only WireGuard keeps a new private key."""
+    """Return `node_key` or a new private key, and its public key. A new key is stored nowhere but in WireGuard."""
     private = PrivateKey.generate() if node_key is None else PrivateKey(node_key)
     return bytes(private), bytes(private.public_key)
 
 
 @contextmanager
 def _quiet_os_errors(interface: str) -> Iterator[None]:
-    """Within this context, raise pyroute2's errors as OSError, and log nothing. Otherwise pyroute2 logs the kernel's
-    answers. After an error, an answer repeats the request with the private key."""
+    """Turn pyroute2's errors into OSError, and keep it from logging the kernel's answers: an error answer repeats the
+    request, which contains the private key."""
     logging.disable()
     try:
         yield

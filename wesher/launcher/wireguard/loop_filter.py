@@ -23,20 +23,32 @@ from privhelper.policy import Pinned, own_address
 
 # <linux/rtnetlink.h>, <linux/pkt_sched.h> and <linux/pkt_cls.h>
 _TCMSG: Final = struct.Struct("=4xiIII")  # interface, handle, parent, info
-_RTM_NEWQDISC, _RTM_NEWTFILTER = 36, 44
-_TCA_KIND, _TCA_OPTIONS = 1, 2
-_TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_FLAGS = 4, 5, 8
+_RTM_NEWQDISC: Final = 36
+_RTM_NEWTFILTER: Final = 44
+_TCA_KIND: Final = 1
+_TCA_OPTIONS: Final = 2
+_TCA_BPF_OPS_LEN: Final = 4
+_TCA_BPF_OPS: Final = 5
+_TCA_BPF_FLAGS: Final = 8
 _TCA_BPF_FLAG_ACT_DIRECT: Final = 1
-_CLSACT_HANDLE, _TC_H_CLSACT, _INGRESS_HOOK = 0xFFFF_0000, 0xFFFF_FFF1, 0xFFFF_FFF2
-_TC_ACT_UNSPEC, _TC_ACT_SHOT = 0xFFFF_FFFF, 2
+_CLSACT_HANDLE: Final = 0xFFFF_0000
+_TC_H_CLSACT: Final = 0xFFFF_FFF1
+_INGRESS_HOOK: Final = 0xFFFF_FFF2
+_TC_ACT_UNSPEC: Final = 0xFFFF_FFFF
+_TC_ACT_SHOT: Final = 2
 _ETH_P_ALL: Final = 3
 
 # <linux/filter.h>
 _INSTRUCTION: Final = struct.Struct("=HBBI")  # opcode, jump if true, jump if false, operand
-_LOAD_WORD, _LOAD_BYTE, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x30, 0x15, 0x06
+_LOAD_WORD: Final = 0x20
+_LOAD_BYTE: Final = 0x30
+_JUMP_IF_EQUAL: Final = 0x15
+_RETURN: Final = 0x06
 _SKF_NET_OFF: Final = 0xFFF0_0000  # makes an offset relative to the IP header
 
-_PRIORITY, _HANDLE = 100, 1  # fixed, so that a restart replaces the filter
+# The filter's position is fixed, so that a restart replaces it.
+_PRIORITY: Final = 100
+_HANDLE: Final = 1
 
 _OFFSETS: Final = {4: (9, 16, 20), 6: (6, 24, 40)}
 """Where the protocol, the destination address and the UDP ports are, by IP version. WireGuard sends no IP options."""

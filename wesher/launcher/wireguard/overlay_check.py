@@ -1,17 +1,15 @@
-"""Check whether the overlay net fits this host, before anything is made.
+"""Check whether the overlay net fits this host, before anything is created.
 
 These conflicts prevent a start:
 
-    The overlay net is an IPv6 network, and the link will have no IPv6.
-    A configured network is as wide as the overlay net. Then one of them would get all traffic of the other.
-    This node can have no overlay address, because each one is in use on this host, or in a configured network.
+    The overlay net is IPv6, but the link won't have IPv6.
+    A configured network is as wide as the overlay net, so one of the two would get all of the other's traffic.
+    Every address that this node could take is in use on this host, or lies in a configured network. The agent can
+    choose among sixteen that are derived from the node's name, unless `--address` fixes a single one.
 
-Sixteen addresses follow from the node's name, and the agent takes a free one. With `--address`, there is only this one.
-
-Any other network inside the overlay net affects only the members whose address is in it. The Go wesher runs like this
-on many clouds, so there is only a warning.
-
-A network from DHCP or a router never prevents a start, because an attacker nearby may have announced it.
+Any other network inside the overlay net affects only the nodes whose address lies in it. That is how the Go wesher runs
+on many clouds, so it only gets a warning. A network from DHCP or a router never prevents a start, because an attacker
+on the LAN may have advertised it.
 """
 
 from __future__ import annotations
@@ -24,46 +22,46 @@ from privhelper.policy import Pinned, Surroundings, own_address, possible_addres
 
 
 class OverlayConflict(Exception):
-    """The reason why the overlay cannot work on this host, in one line."""
+    """The overlay can't work on this host. The message gives the reason and the fix in one line."""
 
 
 def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: str | None) -> str | None:
     """Return a warning about this host's networks inside the overlay net, or None. Raises OverlayConflict if they
-    prevent a start. `ipv6_remedy` comes from `wireguard_link.find_ipv6_remedy`."""
+    prevent a start. `ipv6_remedy` comes from `link.find_ipv6_remedy`."""
     net = pinned.overlay_net
     if net.version == 6 and ipv6_remedy is not None:
         raise OverlayConflict(
-            f"the overlay net {net} needs IPv6, which is disabled on its interface; enable it ({ipv6_remedy}), or give "
+            f"the overlay net {net} needs IPv6, which is disabled on its interface; enable it ({ipv6_remedy}), or use "
             "an IPv4 --overlay-net"
         )
     found = (*surroundings.networks, *map(ip_network, surroundings.needed), *surroundings.lans)
     if net in surroundings.networks:
-        raise OverlayConflict(f"the overlay net {net} is also a network of this host; give another --overlay-net")
+        raise OverlayConflict(f"the overlay net {net} is also a network of this host; choose a different --overlay-net")
     own = own_address(pinned, 0)
     covering = min((network for network in found if own in network), key=lambda net: net.prefixlen, default=None)
     possible = possible_addresses(pinned, surroundings)
     if covering is not None and not possible:
         raise OverlayConflict(
             f"overlay address {own} of {pinned.node_name} lies in this host's network {covering}; "
-            f"give another {'--overlay-net' if pinned.address is None else '--address'}"
+            f"choose a different {'--overlay-net' if pinned.address is None else '--address'}"
         )
     warnings = []
     if found:
         moves = "" if covering is None or own in possible else f", and this node cannot use its first address, {own}"
         warnings.append(
-            f"networks of this host lie inside the overlay net {net}: {_widest(found)}; members with an address there "
-            f"are refused{moves}"
+            f"networks of this host lie inside the overlay net {net}: {_list_widest(found)}; nodes with an address "
+            f"there are refused{moves}"
         )
     if surroundings.doubtful:
         warnings.append(
             f"networks that probably come from DHCP or a router fill much of the overlay net {net}: "
-            f"{_widest(surroundings.doubtful)}; packets to members there still use the tunnels"
+            f"{_list_widest(surroundings.doubtful)}; packets to nodes there still use the tunnels"
         )
     return "; ".join(warnings) or None
 
 
-def _widest(networks: Iterable[Network]) -> str:
-    """Return the eight widest networks as text, without those that are inside another one."""
+def _list_widest(networks: Iterable[Network]) -> str:
+    """Return the eight widest networks as text, leaving out those that lie inside another."""
     found: list[Network] = []
     for network in sorted(set(networks), key=lambda network: (network.network_address, network.prefixlen)):
         if not found or network.network_address not in found[-1]:

@@ -1,9 +1,8 @@
 """Find wireguard-go, give it a TUN link and a UAPI listener, and start it in a sandbox, without any capability.
 
-wireguard-go reads packets from strangers, and belongs to another project. The launcher makes its link, and the helper
-gives the link an address, an MTU and routes. So wireguard-go needs no privilege. The launcher enters the sandbox before
-the exec, because the program knows nothing of it. So the sandbox also allows what the dynamic linker and the Go runtime
-do at their start.
+wireguard-go parses packets from strangers, and belongs to another project. It needs no privilege, because the launcher
+creates its link, and the helper gives that link an address, an MTU and routes. Since the program knows nothing of the
+sandbox, we enter it before the exec, so it must also allow what the dynamic linker and the Go runtime do at startup.
 """
 
 from __future__ import annotations
@@ -45,12 +44,12 @@ _LAST_RELEASE_WITH_PACKET_INFO: Final = 20230223
 """Up to this release, wireguard-go expects 4 bytes of packet information before each packet of the TUN device. Later
 releases expect none, and accept the flag that lets the kernel pass on large segments."""
 _FLAG_READING_FUNCTION: Final = b"tun.(*NativeTun).initFromFlags"
-"""The function with which later releases read the descriptor's flags. Go keeps its name in stripped programs too. The
-version number does not decide, because 0.0.20231211 of Debian 13 reports 0.0.20230223."""
+"""The function with which later releases read the TUN device's flags. Go keeps its name even in a stripped program. We
+can't rely on the version number alone, because Debian 13's 0.0.20231211 reports itself as 0.0.20230223."""
 _IFREQ: Final = struct.Struct("@16sH22s")
 
 _MAX_OPEN_FDS: Final = 256
-"""wireguard-go needs about 25 open descriptors, and one for each client of its UAPI socket."""
+"""wireguard-go needs about 25 file descriptors, plus one for each client of its UAPI socket."""
 _LIBRARIES: Final = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib")
 _READ_AT_START: Final = (
     "/etc/ld.so.cache",
@@ -66,7 +65,7 @@ def start(
 ) -> tuple[int, socket.socket]:
     """Start wireguard-go for `interface`. Return its pid and a connection to its UAPI. Raises LaunchError."""
     program = find_program()
-    tun = _make_tun(interface, _tun_flags(program))
+    tun = _create_tun(interface, _tun_flags(program))
     listener, connection = _open_uapi(interface, user)
     parent = os.getpid()
 
@@ -75,7 +74,7 @@ def start(
         _confine(program, user, sandbox_mode, with_parent=parent)
 
     fds = [open_dev_null(), log_fd, log_fd, tun, listener]
-    # The helper ends wireguard-go by deleting its link, which the program logs as an error. So its log is mostly off.
+    # The helper stops wireguard-go by deleting its link, which the program would log as an error.
     pid = spawn([program, "--foreground", interface], _environment(logs=log_level == "debug"), fds, before_exec)
     os.close(tun)
     os.close(listener)
@@ -86,7 +85,7 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
     """Become wireguard-go for `interface`, for a helper that is a separate service. Raises LaunchError, NoSandbox. The
     service manager gets READY=1 before the exec, because the link exists and the UAPI listens by then."""
     program = find_program()
-    tun = _make_tun(interface, _tun_flags(program))
+    tun = _create_tun(interface, _tun_flags(program))
     listener, connection = _open_uapi(interface, user)
     os.close(connection)
     ServiceManager(os.environ).ready(f"serving {interface}")
@@ -98,9 +97,8 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
 def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | None = None) -> None:
     """Become `user`, and allow only what `program` needs after the exec. Raises NoSandbox, OSError.
 
-    `with_parent` is the parent's pid, if the process must die with its parent. At its start, wireguard-go sets the MTU
-    of its link, and ends if that fails. The seccomp filter reports success without setting it. Without a filter,
-    wireguard-go needs CAP_NET_ADMIN.
+    `with_parent` is the parent's pid, if the process must die along with it. At startup, wireguard-go sets the MTU of
+    its link, and exits if that fails. The seccomp filter fakes success; without one, wireguard-go needs CAP_NET_ADMIN.
     """
     is_filtered = mode != SANDBOX_OFF and seccomp.is_available()
     user.assume(() if is_filtered else (NET_ADMIN,))
@@ -136,14 +134,14 @@ def find_program() -> str:
 def is_any_running() -> bool:
     """Return whether a wireguard-go runs on this host."""
     for pid in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # the process may have ended
+        with suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # the process may have exited
             if file.read() == b"wireguard-go\n":
                 return True
     return False
 
 
 def find_program_without_loading_tun() -> str:
-    """Do the same as `find_program`, but open no TUN device whose driver is not loaded, because that would load it."""
+    """Like `find_program`, but don't open the TUN device if that would load its driver."""
     if os.path.exists(_TUN_SYSFS_ENTRY) or not os.path.exists(_TUN):
         return find_program()
     return _locate_program()
@@ -163,7 +161,7 @@ def _locate_program() -> str:
 
 
 def check_uapi_directory(user: Credentials) -> None:
-    """Raise LaunchError if this user, who is not root, cannot make the UAPI socket."""
+    """Raise LaunchError if this user, who isn't root, can't create the UAPI socket."""
     if not os.access(UAPI_DIRECTORY, os.W_OK):
         raise LaunchError(
             f"wireguard-go needs {UAPI_DIRECTORY} for its socket; run as root: install -d -o {user.uid} -m 755 "
@@ -177,7 +175,7 @@ def _open_tun() -> int:
     except OSError as error:
         raise LaunchError(
             f"{_TUN} cannot be opened ({error.strerror}), but userspace WireGuard needs it; run: sudo modprobe tun, or "
-            "give this container the device"
+            "pass the device to this container"
         ) from None
 
 
@@ -198,8 +196,8 @@ def _read_version_output(program: str) -> bytes:
     ).stdout
 
 
-def _make_tun(interface: str, flags: int) -> int:
-    """Make a TUN link, and return its descriptor. Raises LaunchError, also if a link of this name exists."""
+def _create_tun(interface: str, flags: int) -> int:
+    """Create a TUN link and return its file descriptor. Raises LaunchError, for example if the name is taken."""
     fd = _open_tun()
     request = _IFREQ.pack(interface.encode("ascii"), flags | _IFF_TUN_EXCL, b"")
     try:
@@ -209,14 +207,14 @@ def _make_tun(interface: str, flags: int) -> int:
             raise LaunchError(str(Fault.INTERFACE_EXISTS(name=interface))) from None
         if error.errno == errno.EPERM:
             raise LaunchError(str(Fault.INTERFACE_REFUSED(name=interface))) from None
-        raise LaunchError(f"interface {interface} cannot be made: {error.strerror}") from None
+        raise LaunchError(f"interface {interface} cannot be created: {error.strerror}") from None
     return fd
 
 
 def _open_uapi(interface: str, helper: Credentials) -> tuple[int, int]:
     """Return a UAPI listener and a connection to it. Only the helper's uid may connect, because a client can read the
-    private key. wg(8) looks for the socket at this path, and wireguard-go ends if the path disappears. Until the socket
-    listens, it has another name, because wg(8) removes a socket that refuses a connection."""
+    private key. wg(8) looks for the socket at this path, and wireguard-go exits if the path disappears. The socket has
+    a temporary name until it listens, because wg(8) removes a socket that refuses a connection."""
     path = locate_uapi_socket(interface)
     unready = f"{path}.new"
     if os.geteuid() == 0:
@@ -230,15 +228,15 @@ def _open_uapi(interface: str, helper: Credentials) -> tuple[int, int]:
     try:
         with suppress(FileNotFoundError):
             os.unlink(unready)
-        # bind sets the mode and follows no link, because the directory may belong to another user.
+        # The directory may belong to another user. Unlike chmod, bind doesn't follow a symbolic link.
         with umask(0o177):
             listener.bind(unready)
         listener.listen(4)
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.connect(unready)  # before the chown: root may lack CAP_DAC_OVERRIDE, and then cannot connect later
-        if helper.uid != os.geteuid():  # else chown is not needed, and a systemd unit may forbid it
+        if helper.uid != os.geteuid():  # a systemd unit may forbid even a chown that changes nothing
             os.chown(unready, helper.uid, helper.gid, follow_symlinks=False)
         os.rename(unready, path)  # this replaces only a dead socket, because the link did not exist
     except OSError as error:
-        raise LaunchError(f"wireguard-go's socket {path} cannot be made: {error.strerror}") from None
+        raise LaunchError(f"wireguard-go's socket {path} cannot be created: {error.strerror}") from None
     return listener.detach(), connection.detach()

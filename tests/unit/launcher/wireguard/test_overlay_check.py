@@ -31,9 +31,9 @@ def check_networks(pinned: Pinned, networks: Iterable[str], *, missing_ipv6: str
 @pytest.mark.parametrize(
     ("net", "networks", "missing_ipv6", "expected"),
     [
-        (NET, ["10.0.0.0/8"], None, "the overlay net 10.0.0.0/8 is also a network of this host; give another"),
+        (NET, ["10.0.0.0/8"], None, "the overlay net 10.0.0.0/8 is also a network of this host; choose a different"),
         (NET, ["10.0.0.0/8", "10.1.0.0/16", f"{OWN}/32"], None, "is also a network of this host"),
-        (NET, ALL, None, f"overlay address {OWN} of self lies in this host's network {OWN}/32; give another --over"),
+        (NET, ALL, None, f"overlay address {OWN} of self lies in this host's network {OWN}/32; choose a different"),
         (NET, [*ALL, str(WIDE)], None, f"in this host's network {WIDE};"),
         (NET, HALVES, None, "lies in this host's network"),
         (NET6, [], "sysctl x=0", "needs IPv6, which is disabled on its interface; enable it (sysctl x=0), or"),
@@ -54,9 +54,9 @@ def test_a_conflict_that_prevents_the_overlay_is_an_error(
 @pytest.mark.parametrize(
     ("networks", "expected"),
     [
-        (["10.0.0.0/24"], "10.0.0.0/8: 10.0.0.0/24; members"),
-        (["10.2.0.0/24", "10.1.0.0/16", "10.1.0.0/16"], "10.1.0.0/16, 10.2.0.0/24; members"),
-        ([f"10.0.{i}.0/24" for i in range(9)], "10.0.7.0/24 …; members"),
+        (["10.0.0.0/24"], "10.0.0.0/8: 10.0.0.0/24; nodes"),
+        (["10.2.0.0/24", "10.1.0.0/16", "10.1.0.0/16"], "10.1.0.0/16, 10.2.0.0/24; nodes"),
+        ([f"10.0.{i}.0/24" for i in range(9)], "10.0.7.0/24 …; nodes"),
     ],
 )
 def test_smaller_networks_inside_the_overlay_net_are_one_warning(networks: list[str], expected: str) -> None:
@@ -91,7 +91,9 @@ def test_if_an_address_is_given_only_this_one_is_checked(address: str) -> None:
     """The address of the node's name does not matter then."""
     given = replace(PINNED, static_addresses=True, address=ip_address(address))
     assert check_networks(given, [f"{OWN}/32"]) is not None
-    with pytest.raises(OverlayConflict, match=f"overlay address {address} of self lies in .*; give another --address$"):
+    with pytest.raises(
+        OverlayConflict, match=f"overlay address {address} of self lies in .*; choose a different --address$"
+    ):
         check_networks(given, [f"{address}/32"])
 
 
@@ -105,7 +107,7 @@ def test_a_network_that_appeared_by_itself_prevents_no_start(networks: list[str]
     """An attacker nearby may have announced it. So it may be as wide as the overlay net."""
     warning = check_overlay(PINNED, Surroundings(doubtful=tuple(map(ip_network, networks))), ipv6_remedy=None)
     assert warning is not None
-    assert f"fill much of the overlay net 10.0.0.0/8: {', '.join(networks)}; packets to members" in warning
+    assert f"fill much of the overlay net 10.0.0.0/8: {', '.join(networks)}; packets to nodes" in warning
 
 
 @pytest.mark.parametrize("covered", [1, 15, 16])

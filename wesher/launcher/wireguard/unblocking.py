@@ -1,0 +1,180 @@
+"""Remove the blocking routes that a helper has left behind (privhelper/routes.py). `sudo wesher leave` does this.
+
+Only an administrator may unblock an address (privhelper/lifetime.py), so nothing here asks the agent. A running helper
+gets SIGTERM first. One that was killed has also left its names in the hosts file, which go before the routes.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import signal
+import time
+from contextlib import closing, suppress
+from typing import Final
+
+from privhelper import routes
+from privhelper.addressing import Network
+from privhelper.host_networks import ALIAS
+from privhelper.netlink import Netlink, raise_for_errno
+from privhelper.policy import Pinned
+from privhelper.sandbox import NET_ADMIN
+from wesher.host.running_helper import find_helper, list_hosts_files
+from wesher.host.users import has_capability
+from wesher.launcher.directories import remove_names
+from wesher.launcher.helper_arguments import parse_arguments
+from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+from wesher.messages import UserError
+
+_STOP_TIMEOUT_S: Final = 60.0
+"""The agent has ten seconds to leave the mesh, after which the helper may have thousands of peers to remove."""
+
+_LINK_TIMEOUT_S: Final = 5.0
+"""How long a starting helper may take to become visible. systemd starts the next one after every leave."""
+
+_POLL_INTERVAL_S: Final = 0.1
+
+
+class UnblockError(UserError):
+    """The addresses can't be unblocked. The message gives the reason and the fix in one line."""
+
+
+def unblock_as_root(interface: str) -> bool:
+    """Stop the helper of `interface` and unblock its addresses. Return False if we lack the privilege, or if nothing
+    was blocked. Raises UnblockError."""
+    blocking_routes, rules = _read_leftovers(interface)
+    # If the helper is process 1, we are in its container, and would be killed along with it.
+    if not (blocking_routes or rules) or not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
+        return False
+    try:
+        _stop_and_unblock(interface)
+    except OSError as error:
+        raise UnblockError(f"cannot unblock the overlay addresses of {interface}: {error.strerror}") from None
+    return bool(blocking_routes)
+
+
+def _stop_and_unblock(interface: str) -> None:
+    deadline = time.monotonic() + _LINK_TIMEOUT_S
+    with closing(open_rtnetlink()) as routing:
+        while True:
+            _stop_helper(interface)
+            link = find_link(routing, interface)
+            if link is None or link.alias != ALIAS:
+                _clear_names(interface)
+                unblock_addresses(routing, interface)
+                # A new helper that has already seen the routes would restore them. One that starts later finds none.
+                if not _find_helper_pid(interface):
+                    return
+            elif time.monotonic() > deadline:
+                raise UnblockError(
+                    f"interface {interface} still exists, but its helper cannot be found; if it runs in a container, "
+                    f"stop the container; otherwise run: sudo ip link del dev {interface}"
+                )
+            time.sleep(_POLL_INTERVAL_S)
+
+
+def _clear_names(interface: str) -> None:
+    """Remove the hosts lines that killed helpers have left, or programs would keep using the unblocked addresses.
+    Raises UnblockError."""
+    pinned = parse_arguments([f"--interface={interface}"], os.environ).pinned
+    for path in dict.fromkeys((*list_hosts_files(interface), pinned.hosts_file)):
+        try:
+            remove_names(path, pinned)
+        except OSError as error:
+            raise UnblockError(
+                f"cannot remove the nodes' names from {path}: {error.strerror}; their addresses stay blocked until you "
+                f"fix that and run: sudo wesher leave --interface {interface}"
+            ) from None
+
+
+def describe_blocked(interface: str) -> list[str]:
+    """Return a line that explains how to unblock the addresses of `interface`, or no line if none is blocked."""
+    if not _read_leftovers(interface)[0]:
+        return []
+    return [
+        "the nodes' overlay addresses stay blocked, so that packets for them aren't sent unencrypted; to unblock them, "
+        f"run: sudo wesher leave --interface {interface} (docs/containers.md has the command for containers)"
+    ]
+
+
+def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
+    """Return the blocking routes and the routing rules of the instance with `interface`."""
+    with closing(open_rtnetlink()) as routing:
+        return _read_blocking_routes(routing, interface, None), _read_rules(routing, interface, None)
+
+
+def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
+    """Unblock the addresses and subnets of the instance with `interface`, and remove its routing rule. The overlay net
+    and the accepted subnets of `kept` are left alone. Raises OSError."""
+    _delete(routing, routes.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
+    _delete(routing, routes.DELETE_RULE, _read_rules(routing, interface, kept))
+
+
+def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
+    """Remove the routes through the link with the index `link` to subnets that are no longer accepted. The previous
+    helper may have left them along with its link. Raises OSError."""
+
+    def select(body: bytes) -> bytes | None:
+        subnet = routes.tunnelled_subnet(body, link)
+        return None if subnet is None or subnet in pinned.accepted_subnets else body
+
+    _delete(routing, routes.DELETE_ROUTE, routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select))
+
+
+def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
+    """Delete routes or rules. The kernel's own descriptions of them are valid requests for that."""
+    for code in routing.attempt(kind, bodies):
+        if code not in (errno.ESRCH, errno.ENOENT):  # gone already
+            raise_for_errno(code)
+
+
+def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
+    def select(body: bytes) -> bytes | None:
+        blocked = routes.blocked_destination(body, interface)
+        if blocked is None:
+            return None
+        if kept is None:
+            return body
+        if isinstance(blocked, Network):
+            return None if blocked in kept.accepted_subnets else body
+        return None if blocked in kept.overlay_net else body
+
+    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select)
+
+
+def _read_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
+    def select(body: bytes) -> bytes | None:
+        if not routes.is_own_rule(body, interface):
+            return None
+        is_kept = kept is not None and routes.destination(body) == kept.overlay_net
+        return None if is_kept else body
+
+    return routing.dump(routes.GET_RULE, routes.EVERYTHING, select)
+
+
+# --- the process -----------------------------------------------------------------------------------------------------
+
+
+def _find_helper_pid(interface: str) -> int:
+    """Return 0 unless a helper is running where this process can signal it."""
+    helper = find_helper(interface)
+    return 0 if helper is None else helper.pid
+
+
+def _stop_helper(interface: str) -> None:
+    """Send SIGTERM to the helper of `interface`, and wait until it has exited. Raises UnblockError, OSError."""
+    pid = _find_helper_pid(interface)
+    if not pid:
+        return
+    with suppress(ProcessLookupError):  # it has exited by itself
+        process = os.pidfd_open(pid)
+        try:
+            if pid == _find_helper_pid(interface):  # the pid may have been reused before we opened it
+                signal.pidfd_send_signal(process, signal.SIGTERM)
+                if not select.select([process], [], [], _STOP_TIMEOUT_S)[0]:
+                    raise UnblockError(
+                        f"the helper of {interface} did not stop within {_STOP_TIMEOUT_S:.0f} s; see its log"
+                    )
+        finally:
+            os.close(process)
