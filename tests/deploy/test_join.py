@@ -20,8 +20,9 @@ from tests.deploy.releases import SCRIPT, Way
 from tests.deploy.test_readme import NETWORKS, has_members, pings
 from tests.lab import Lab, until
 from tests.lab.owner import Owner, as_argument
+from wesher.control import daemon as control
 from wesher.control.answers import AcceptedStatements
-from wesher.control.client import locate_control_socket, post
+from wesher.control.client import post
 from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.wire.extensions import SignedStatement
 
@@ -230,5 +231,5 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
 
 def tell(machine: Machine, statement: SignedStatement) -> None:
     """Give a signed statement to the daemon."""
-    socket = locate_control_socket(f"/proc/{machine.pid}/root/run/wesher", "wgoverlay")
+    socket = control.Daemon(f"/proc/{machine.pid}/root/run/wesher", "wgoverlay").socket_path
     post(socket, AcceptedStatements, {"statements": [as_argument(statement)]})

@@ -11,8 +11,9 @@ from typing import Any, TypeVar
 
 from tests.lab import Daemon, Node, until
 from wesher.bounded_json import to_json
+from wesher.control import daemon as control
 from wesher.control.answers import NodeStatus
-from wesher.control.client import Answer, get, locate_control_socket, post
+from wesher.control.client import Answer, get, post
 from wesher.messages import UserError
 
 USERS = "61001:61002"
@@ -117,7 +118,7 @@ def ask(node: Node, kind: type[Answer], interface: str = INTERFACE) -> dict[str,
 
     Raise AssertionError if the daemon does not answer.
     """
-    path = locate_control_socket(f"{node.inside.root}/run/wesher", interface)
+    path = control.Daemon(f"{node.inside.root}/run/wesher", interface).socket_path
     try:
         answer = to_json(get(path, kind))
     except UserError as error:
@@ -128,7 +129,7 @@ def ask(node: Node, kind: type[Answer], interface: str = INTERFACE) -> dict[str,
 
 def send(node: Node, kind: type[Command], **arguments: Any) -> Command:
     """Send a command to the daemon, and return its answer. Raise CommandError if the daemon refuses it."""
-    return post(locate_control_socket(f"{node.inside.root}/run/wesher", INTERFACE), kind, arguments)
+    return post(control.Daemon(f"{node.inside.root}/run/wesher", INTERFACE).socket_path, kind, arguments)
 
 
 def status(node: Node, interface: str = INTERFACE) -> dict[str, Any]:

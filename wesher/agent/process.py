@@ -20,7 +20,6 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from typing import NoReturn
 
 from privhelper import log as logs
@@ -47,7 +46,8 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     sandbox = Sandbox(**config.prepared_sandbox)
     _warm_up()
     if config.has_owner:
-        import_module("privhelper.signatures")
+        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports
+
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]
     worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")

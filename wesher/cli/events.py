@@ -12,17 +12,18 @@ from datetime import datetime
 import click
 
 from wesher.bounded_json import to_json
-from wesher.cli.options import socket_options
+from wesher.cli.options import pass_daemon
 from wesher.control.answers import Event
-from wesher.control.client import DaemonNotRunning, stream_query
+from wesher.control.client import DaemonNotRunning
+from wesher.control.daemon import Daemon
 
 
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print each event as a line of JSON.")
 @click.option("--no-follow", is_flag=True, help="End after the events of the last hour.")
 @click.option("--new", "is_new_only", is_flag=True, help="Leave out the events of the last hour.")
-@socket_options
-def events(as_json: bool, no_follow: bool, is_new_only: bool, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def events(as_json: bool, no_follow: bool, is_new_only: bool, daemon: Daemon) -> None:
     """Show what happens in the mesh, until Ctrl-C.
 
     The command begins with the events of the last hour. An event is a member that joins, fails, returns, leaves or is
@@ -35,7 +36,7 @@ def events(as_json: bool, no_follow: bool, is_new_only: bool, runtime_dir: str, 
         raise click.UsageError("--new cannot be used with --no-follow; give only one of them")
     selection = "/old" if no_follow else "/new" if is_new_only else ""
     try:
-        for event in stream_query(Event, selection, runtime_dir, interface, is_endless=not no_follow):
+        for event in daemon.stream(Event, selection, is_endless=not no_follow):
             click.echo(json.dumps(to_json(event)) if as_json else format_event(event))
     except KeyboardInterrupt:
         return

@@ -26,14 +26,12 @@ from ipaddress import ip_interface, ip_network
 from typing import Any, Final, NamedTuple, TypeVar
 
 import click
-import segno
 
 from privhelper.addressing import Network
 from wesher.cli.gateway import update_firewall
-from wesher.cli.options import complete_guest, socket_options
-from wesher.control.answers import InvitationData
-from wesher.control.client import send_query
-from wesher.diagnosis.remedies import query_status
+from wesher.cli.options import complete_guest, pass_daemon
+from wesher.control.answers import InvitationData, NodeStatus
+from wesher.control.daemon import Daemon
 from wesher.gateway.exits import is_catch_all
 from wesher.gateway.guests import (
     GUESTS_FILE,
@@ -52,7 +50,6 @@ from wesher.gateway.settings import read_overlays
 from wesher.host.bind_address import is_private
 from wesher.host.files import prepare_file, read_text
 from wesher.host.programs import BASE_ENVIRONMENT, run_program
-from wesher.host.running_helper import ConfiguredSettings
 from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
 from wesher.messages import CommandError, UserError
@@ -65,6 +62,8 @@ _BORDER: Final = 2  # modules; half of what the standard asks for, and phones st
 def draw_qr_code(text: str) -> str:
     """Return the QR code of `text`. Each character has two modules, one above the other. The colours do not depend on
     the terminal's theme."""
+    import segno  # noqa: PLC0415 - slow, and only needed on a terminal
+
     drawn = io.StringIO()
     segno.make(text, error="l").terminal(drawn, border=_BORDER, compact=True)
     return "\n".join(click.style(line, fg="bright_white", bg="black") for line in drawn.getvalue().splitlines())
@@ -265,14 +264,13 @@ def guest() -> None:
     callback=_parse_net,
     help="Give the guests addresses from this network, which nothing else uses. The first guest decides it for all.",
 )
-@socket_options
+@pass_daemon
 def guest_add(
     name: str,
     endpoint: tuple[str, int] | None,
     reach: tuple[Network, ...],
     net: Network | None,
-    runtime_dir: str,
-    interface: str,
+    daemon: Daemon,
 ) -> None:
     """Let a guest in, and print the settings for its WireGuard app.
 
@@ -283,8 +281,8 @@ def guest_add(
         guests = _read(read_guests, before)
         if any(one.name == name for one in guests):
             raise CommandError(f"there is a guest {name} already; for a new key, run: sudo wesher guest remove {name}")
-        host, port = endpoint or (_find_own_host(runtime_dir, interface), 0)
-        networks = _find_networks(runtime_dir, interface)
+        host, port = endpoint or (_find_own_host(daemon), 0)
+        networks = _find_networks(daemon)
         reach = reach or networks
         text = before or _make_first_file(_choose_net(net, reach[0].version, networks), port or _DEFAULT_PORT)
         link = _read(read_link, text)
@@ -310,10 +308,10 @@ def _read(parse: Callable[[str], _T], text: str) -> _T:
         raise CommandError(str(error)) from None
 
 
-def _find_own_host(runtime_dir: str, interface: str) -> str:
+def _find_own_host(daemon: Daemon) -> str:
     """Return the address that this node announces, with brackets around one of IPv6. Raises CommandError if a phone
     cannot reach it."""
-    node = query_status(runtime_dir, interface).node
+    node = daemon.get(NodeStatus).node
     address = node.gossip_addr.ip
     if node.hidden or is_private(address):
         raise CommandError(
@@ -323,12 +321,12 @@ def _find_own_host(runtime_dir: str, interface: str) -> str:
     return f"[{address}]" if address.version == 6 else str(address)
 
 
-def _find_networks(runtime_dir: str, interface: str) -> tuple[Network, ...]:
+def _find_networks(daemon: Daemon) -> tuple[Network, ...]:
     """Return the overlay net, and the networks behind this node and other members that this node reaches."""
-    settings = ConfiguredSettings(interface)
-    overlay_net = settings.get("overlay-net", send_query(InvitationData, runtime_dir, interface).overlay_net)
+    settings = daemon.settings
+    overlay_net = settings.get("overlay-net", daemon.get(InvitationData).overlay_net)
     accepted = settings.get_text("accept-routes")
-    found = [network for one in read_overlays() if one.interface == interface for network in one.networks]
+    found = [network for one in read_overlays() if one.interface == daemon.interface for network in one.networks]
     found += [one.network for one in parse_accepted_routes(accepted)] if accepted else []
     return (overlay_net, *(network for network in dict.fromkeys(found) if network.network_address not in overlay_net))
 

@@ -14,12 +14,12 @@ from functools import partial
 import click
 
 from privhelper.addressing import Address, Network
-from wesher.cli.options import socket_options
+from wesher.cli.options import pass_daemon
 from wesher.control.answers import InvitationData
-from wesher.control.client import send_query
+from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands, use_service
 from wesher.host.bind_address import is_private
-from wesher.host.running_helper import ConfiguredSettings, find_helper_service
+from wesher.host.running_helper import find_helper_service
 from wesher.joining.token import Invitation, TokenContact, encode_token
 from wesher.options import is_dns_name, parse_advertise_addr, parse_owners
 from wesher.text import Name
@@ -29,8 +29,8 @@ from wesher.text import Name
 @click.option(
     "--at", metavar="HOST", default="", help="Put this public address or DNS name of this machine into the token."
 )
-@socket_options
-def invite(runtime_dir: str, interface: str, at: str) -> None:
+@pass_daemon
+def invite(daemon: Daemon, at: str) -> None:
     """Print a token with which another machine joins the mesh.
 
     The token has the cluster key, some members, and the settings that must be the same on all nodes, such as owners. It
@@ -45,9 +45,9 @@ def invite(runtime_dir: str, interface: str, at: str) -> None:
     The settings are those with which the helper was started. If the helper runs in another container, set the same
     variables for this command, such as WESHER_OVERLAY_NET.
     """
-    answer = send_query(InvitationData, runtime_dir, interface)
-    use_service(find_helper_service(interface))
-    configured = ConfiguredSettings(interface)
+    answer = daemon.get(InvitationData)
+    use_service(find_helper_service(daemon.interface))
+    configured = daemon.settings
     overlay_net = configured.get("overlay-net", answer.overlay_net)
     contacts: list[tuple[Name, Address | str]] = [(one.name, one.addr) for one in answer.contacts]
     public_addr = _parse_address(at, overlay_net)

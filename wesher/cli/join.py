@@ -295,7 +295,7 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
             return
         time.sleep(_STATUS_INTERVAL_S)
     try:
-        examiner = TunnelExaminer(service.runtime_dir, service.interface)
+        examiner = TunnelExaminer(service.daemon)
         for line in examiner.explain_status() or _explain_choice(service, examiner):
             click.echo(line, err=True)
     except (DaemonNotRunning, ControlSocketError):
@@ -317,7 +317,7 @@ def _report_approval(service: InstalledService) -> bool:
     status = service.read_status()
     if status is None or status.cluster.size == 1:
         return False
-    status = complete_remedies(status, service.interface)
+    status = complete_remedies(status, service.daemon)
     commands = [one.values["command"] for one in status.problems if "command" in one.values]
     if commands:
         others = status.cluster.size - 1
@@ -333,7 +333,7 @@ def _report_tunnel(service: InstalledService) -> bool:
     status = service.read_status()
     alive = [peer for peer in status.peers if peer.state == "alive"] if status else []
     try:
-        proofs = prove_tunnels(alive[:_MAX_TESTED_TUNNELS], service.runtime_dir, service.interface)
+        proofs = prove_tunnels(alive[:_MAX_TESTED_TUNNELS], service.daemon)
     except UserError:  # the daemon has ended since, or is starting again
         return False
     answering = [name for name, proof in proofs.items() if proof.works]
@@ -349,7 +349,7 @@ def _warn_of_own_firewall(service: InstalledService, member: Name) -> None:
     """Print a warning if this host's firewall drops gossip that comes through the tunnels. Members reach a hidden node
     only there, and would consider it failed."""
     with suppress(UserError):
-        examiner = TunnelExaminer(service.runtime_dir, service.interface)
+        examiner = TunnelExaminer(service.daemon)
         step = examiner.examine_tunnel(examiner.own_name, member).get("way back")
         if step is not None and step.fault is not None:
             click.echo(f"warning: firewall: {step.fault}", err=True)

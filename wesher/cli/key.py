@@ -17,12 +17,11 @@ from typing import Final, Literal
 import click
 
 from wesher.bounded_json import to_json
-from wesher.cli.options import OptionType, socket_options
+from wesher.cli.options import OptionType, pass_daemon
 from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, await_members
 from wesher.control.answers import Key, Keys, ReplacedKey, Rotation, UsedKey
-from wesher.control.client import send_command, send_query
+from wesher.control.daemon import Daemon
 from wesher.host.clock import EPOCH_2020
-from wesher.host.running_helper import ConfiguredSettings
 from wesher.launcher.keys import read_key_file
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
@@ -68,25 +67,25 @@ def key() -> None:
 
 @key.command("show")
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
-@socket_options
-def key_show(as_json: bool, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def key_show(as_json: bool, daemon: Daemon) -> None:
     """Print the cluster key.
 
     The command needs root or the agent's group.
     """
-    answer = to_json(send_query(Key, runtime_dir, interface))
+    answer = to_json(daemon.get(Key))
     click.echo(json.dumps(answer) if as_json else answer["cluster_key"])
 
 
 @key.command("list")
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
-@socket_options
-def key_list(as_json: bool, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def key_list(as_json: bool, daemon: Daemon) -> None:
     """Show which members have which key.
 
     The list has the fingerprints of the keys, and does not reveal them. The command needs root or the agent's group.
     """
-    answer = send_query(Keys, runtime_dir, interface)
+    answer = daemon.get(Keys)
     click.echo(json.dumps(to_json(answer), indent=2) if as_json else "\n".join(format_key_list(answer)))
 
 
@@ -141,7 +140,7 @@ def format_key_list(answer: Keys) -> Iterator[str]:
     metavar="FILE",
     help="Replace the key on this node only, at once, by the one in FILE. If a key has leaked, do this on every node.",
 )
-@socket_options
+@pass_daemon
 def key_rotate(
     grace: float,
     dry_run: bool,
@@ -149,8 +148,7 @@ def key_rotate(
     wait: float,
     owner_key: str | None,
     key_file: str | None,
-    runtime_dir: str,
-    interface: str,
+    daemon: Daemon,
 ) -> None:
     """Replace the cluster key on all members.
 
@@ -169,29 +167,29 @@ def key_rotate(
         if dry_run or without:
             raise click.UsageError("--key-file cannot be used with --dry-run or --without; give only one of them")
         text = base64.b64encode(read_key_file(key_file)).decode("ascii")
-        name = str(send_command(ReplacedKey, {"cluster_key": text}, runtime_dir, interface).fingerprint)
+        name = str(daemon.post(ReplacedKey, {"cluster_key": text}).fingerprint)
         click.echo(f"this node now has only cluster key {name}, and no contact with nodes that do not have it")
         return
-    if owner_key is not None or ConfiguredSettings(interface).get_text("owner"):
-        _order_key(open_mesh(owner_key, runtime_dir, interface), without, wait, dry_run=dry_run)
+    if owner_key is not None or daemon.settings.get_text("owner"):
+        _order_key(open_mesh(owner_key, daemon), without, wait, dry_run=dry_run)
         return
     arguments = {"grace": int(grace), "dry_run": dry_run}
     try:
         for attempts_left in reversed(range(_MAX_ATTEMPTS)):
-            rotation = send_command(Rotation, arguments, runtime_dir, interface)
+            rotation = daemon.post(Rotation, arguments)
             for line in _format_rotation_start(rotation, dry_run=dry_run):
                 click.echo(line)
             if dry_run:
                 return
             name = str(rotation.fingerprint)
             try:
-                _wait_for_members(name, "without", "have the new key", without, wait, runtime_dir, interface)
-                _activate_key(name, without, wait, runtime_dir, interface)
+                _wait_for_members(name, "without", "have the new key", without, wait, daemon)
+                _activate_key(name, without, wait, daemon)
                 break
             except _KeyReplacedError:
                 if not attempts_left:
                     raise
-        _wait_for_members(name, "not_sealing", "use the new key", without, wait, runtime_dir, interface)
+        _wait_for_members(name, "not_sealing", "use the new key", without, wait, daemon)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
     click.echo(f"done: the former key stays valid for {format_duration(rotation.grace)}")
@@ -210,8 +208,9 @@ def _order_key(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_ru
 def await_ordered_key(fingerprint: str, mesh: OwnedMesh, wait: float, without: tuple[str, ...] = ()) -> None:
     """Show the progress until all live members use the cluster key that an owner has ordered. Raises CommandError."""
     click.echo(f"new cluster key {fingerprint}")
-    daemon = mesh.runtime_dir, mesh.interface
-    late = await_members(partial(_find_lagging_members, fingerprint, "not_sealing", *daemon), "use it", wait, without)
+    late = await_members(
+        partial(_find_lagging_members, fingerprint, "not_sealing", mesh.daemon), "use it", wait, without
+    )
     if missing := [one.name for one in mesh.read_members() if one.state == "failed"]:
         click.echo(f"members that are away get it when they are back: {abbreviate_list(missing, MAX_NAMES)}")
     if late:
@@ -233,28 +232,28 @@ def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:
         yield f"failed members: {names}; they get the key if they return within {grace}"
 
 
-def _activate_key(name: str, without: tuple[str, ...], wait: float, runtime_dir: str, interface: str) -> None:
+def _activate_key(name: str, without: tuple[str, ...], wait: float, daemon: Daemon) -> None:
     """Let all members encrypt with the key `name`. If a member without this key has just joined, the daemon refuses. So
     try again for `wait` seconds. Raises CommandError after that, or if another key has replaced this one."""
     deadline = time.monotonic() + wait
     while True:
         try:
-            send_command(UsedKey, {"fingerprint": name, "without": without}, runtime_dir, interface)
+            daemon.post(UsedKey, {"fingerprint": name, "without": without})
             return
         except CommandError:
             if time.monotonic() >= deadline:
                 raise
-            _find_lagging_members(name, "without", runtime_dir, interface)
+            _find_lagging_members(name, "without", daemon)
             time.sleep(POLL_INTERVAL_S)
 
 
 def _wait_for_members(
-    name: str, lacking: _Lacking, what: str, without: tuple[str, ...], wait: float, runtime_dir: str, interface: str
+    name: str, lacking: _Lacking, what: str, without: tuple[str, ...], wait: float, daemon: Daemon
 ) -> None:
     """Show the progress until all members except `without` have the key `name`, or use it. `lacking` is the field of
     GET /keys with the missing members, and `what` the text for users. Raises CommandError after `wait` seconds, or if
     another key has replaced this one."""
-    find_late = partial(_find_lagging_members, name, lacking, runtime_dir, interface)
+    find_late = partial(_find_lagging_members, name, lacking, daemon)
     if missing := await_members(find_late, what, wait, without):
         names = abbreviate_list(missing, MAX_NAMES)
         raise CommandError(
@@ -263,12 +262,10 @@ def _wait_for_members(
         )
 
 
-def _find_lagging_members(
-    name: str, lacking: _Lacking, runtime_dir: str, interface: str
-) -> tuple[int, tuple[Name, ...]]:
+def _find_lagging_members(name: str, lacking: _Lacking, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
     """Return the number of all members, and the names in the field `lacking` of the key `name`. Raises CommandError if
     another key has replaced this one."""
-    answer = send_query(Keys, runtime_dir, interface)
+    answer = daemon.get(Keys)
     for key in answer.keys:
         if key.fingerprint == name and key.part != "going":  # a replaced key is never used again
             return answer.size, key.without if lacking == "without" else key.not_sealing

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import sys
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Final, NoReturn
@@ -195,7 +196,7 @@ def main() -> NoReturn:
 
 def _describe_system_error(error: OSError) -> str:
     """Return the message for an error that no command has handled. All output goes through `click.echo`."""
-    frames = import_module("traceback").walk_tb(error.__traceback__)  # only here, because the import takes time
+    frames = traceback.walk_tb(error.__traceback__)
     if any(frame.f_code is click.echo.__code__ for frame, _ in frames):
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries to write its buffer again at the end
         return f"the output cannot be written: {error.strerror}; write it to another place"

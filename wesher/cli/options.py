@@ -1,17 +1,17 @@
-"""The members, guests, interfaces and services that a shell offers at <Tab>. Commands pass these functions as
-`shell_complete`.
+"""What the commands share in declaring their options: click's view of wesher/options.py, and shell completion.
 
-A completion is quick, and silent if something fails. The shell puts the words into the command line as they are, and
-members choose their names. So a name is left out if it has a character that a shell could interpret.
+A completion has to be quick, and silent when it fails. The shell inserts the words verbatim and nodes choose their own
+names, so any name with a character that a shell could interpret is left out.
 
-The daemon's options as click needs them, for `agent` and `check`. CONTRIBUTING.md explains how to add an option.
+The launcher imports this module as root. Whatever only a client of the daemon needs is therefore imported on use.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import wraps
 from glob import glob
 from typing import Any, Final, NamedTuple
 
@@ -19,10 +19,7 @@ import click
 from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
-from wesher.control.answers import NodeStatus
-from wesher.control.client import get, locate_control_socket
 from wesher.faults import use_interface
-from wesher.gateway.guests import GUESTS_FILE, read_guests
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
 
 _TIMEOUT_S: Final = 1.0
@@ -60,6 +57,8 @@ def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: s
 
 def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Return the names of this node's guests, if this user may read the file."""
+    from wesher.gateway.guests import GUESTS_FILE, read_guests  # noqa: PLC0415
+
     with suppress(OSError, ValueError), open(GUESTS_FILE, encoding="utf-8") as file:
         return _select((guest.name for guest in read_guests(file.read())), incomplete)
     return []
@@ -67,8 +66,12 @@ def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str
 
 def _read_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
     """Return the names of the members in these states. Return none if the daemon does not answer."""
+    from wesher.control.answers import NodeStatus  # noqa: PLC0415
+    from wesher.control.client import get  # noqa: PLC0415
+    from wesher.control.daemon import Daemon  # noqa: PLC0415
+
     with suppress(Exception):  # a message would appear in the middle of the command line
-        socket_path = locate_control_socket(ctx.params["runtime_dir"], ctx.params["interface"])
+        socket_path = Daemon(ctx.params["runtime_dir"], ctx.params["interface"]).socket_path
         peers = get(socket_path, NodeStatus, _TIMEOUT_S).peers
         return [peer.name.raw for peer in peers if peer.state in states]
     return []
@@ -170,9 +173,15 @@ def collect_options(values: Mapping[str, Any]) -> ParsedOptions:
     )
 
 
-def socket_options(command: Any) -> Any:
-    """Add --runtime-dir and --interface to `command`. They decide which daemon gets the request."""
+def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --runtime-dir and --interface to `command`, which receives the Daemon they select as `daemon`."""
+
+    @wraps(command)
+    def call(runtime_dir: str, interface: str, **others: Any) -> None:
+        from wesher.control.daemon import Daemon  # noqa: PLC0415
+
+        command(daemon=Daemon(runtime_dir, interface), **others)
+
     for name, complete in (("runtime-dir", None), ("interface", complete_interface)):
-        settings = get_click_settings(OPTIONS_BY_NAME[name])
-        command = click.option(f"--{name}", **settings, shell_complete=complete)(command)
-    return command
+        click.option(f"--{name}", **get_click_settings(OPTIONS_BY_NAME[name]), shell_complete=complete)(call)
+    return call

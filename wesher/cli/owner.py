@@ -18,9 +18,10 @@ from privhelper.addressing import Address, Network, derive
 from privhelper.policy import revocation_statement
 from wesher import messages
 from wesher.cli.key import await_ordered_key, owner_key_option, wait_option
-from wesher.cli.options import complete_member, socket_options
+from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import await_members
 from wesher.control.answers import ListedMember
+from wesher.control.daemon import Daemon
 from wesher.diagnosis.remedies import describe_given_address, make_approve_command
 from wesher.faults import Fault
 from wesher.messages import CommandError, UserError
@@ -47,7 +48,7 @@ class Candidate(NamedTuple):
 @click.option("--yes", is_flag=True, help="Ask nothing, for scripts.")
 @wait_option
 @owner_key_option
-@socket_options
+@pass_daemon
 def approve(
     name: str | None,
     key: str | None,
@@ -56,8 +57,7 @@ def approve(
     yes: bool,
     wait: float,
     owner_key: str | None,
-    runtime_dir: str,
-    interface: str,
+    daemon: Daemon,
 ) -> None:
     """Let a node into a mesh with an owner.
 
@@ -68,7 +68,7 @@ def approve(
     """
     if is_all == (key is not None) or (name is None) != (key is None):
         raise click.UsageError("give the NAME and the KEY of a node, or --all")
-    mesh = open_mesh(owner_key, runtime_dir, interface)
+    mesh = open_mesh(owner_key, daemon)
     members = mesh.read_members()
     if name is None or key is None:
         candidates, replaced = _choose_members(mesh, members), set[str]()
@@ -176,8 +176,8 @@ def _confirm(question: str, *, yes: bool) -> None:
 @click.argument("node", nargs=-1, required=True, metavar="NAME|KEY", shell_complete=complete_member)
 @wait_option
 @owner_key_option
-@socket_options
-def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, daemon: Daemon) -> None:
     """Evict a node for good, such as a stolen machine.
 
     Members that are online close their tunnels to the node at once, and free its name. Then they get a new cluster key,
@@ -186,7 +186,7 @@ def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, runtime_di
     This needs a mesh with an owner. The node's public key is never accepted again. To let the machine in later, give it
     a new key, and approve that.
     """
-    mesh = open_mesh(owner_key, runtime_dir, interface)
+    mesh = open_mesh(owner_key, daemon)
     members, record = mesh.read_members(), mesh.read_record()
     evicted = {key: word for word in node for key in _find_evicted_keys(mesh, members, record, word)}
     fingerprint, statements = "", [*map(_make_revocation, evicted)]

@@ -12,13 +12,12 @@ import json
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from importlib import import_module
 from typing import Final
 
 import click
 
 from wesher.bounded_json import to_json
-from wesher.cli.options import complete_missing_member, socket_options
+from wesher.cli.options import complete_missing_member, pass_daemon
 from wesher.cli.terminal import make_text, show_text
 from wesher.control.answers import (
     Forgotten,
@@ -30,9 +29,9 @@ from wesher.control.answers import (
     MemberList,
     NodeStatus,
 )
-from wesher.control.client import ControlSocketError, DaemonNotRunning, send_command, send_query
+from wesher.control.client import ControlSocketError, DaemonNotRunning
+from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import is_peer_degraded, is_unused_by_choice, list_stale_tunnels
-from wesher.diagnosis.remedies import query_status
 from wesher.faults import Fault
 from wesher.messages import UserError
 from wesher.text import (
@@ -254,8 +253,8 @@ REDRAW_INTERVAL_S: Final = 2.0  # seconds between two updates of `status --watch
     "--check", is_flag=True, help="Print only the problems, and what to do. If there is one, the exit status is 4."
 )
 @click.option("--watch", is_flag=True, help="Show the status again every two seconds, until Ctrl-C.")
-@socket_options
-def status(as_json: bool, check: bool, watch: bool, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     """Show this node, the mesh and its members.
 
     The command also shows problems, and members that this node refuses.
@@ -267,18 +266,29 @@ def status(as_json: bool, check: bool, watch: bool, runtime_dir: str, interface:
             raise click.UsageError("--watch cannot be used with --check or --json; give only one of them")
         if not sys.stdout.isatty():
             raise click.UsageError("--watch needs a terminal; remove it")
-        _watch(runtime_dir, interface)
+        _watch(daemon)
         return
-    answer = query_status(runtime_dir, interface)
+    answer = _read_status(daemon)
     if check:
-        _print_degraded(answer, runtime_dir, interface, as_json=as_json)
+        _print_degraded(answer, daemon, as_json=as_json)
     else:
         show_text(json.dumps(to_json(answer), indent=2) if as_json else make_text(answer, format_status))
 
 
-def _print_degraded(answer: NodeStatus, runtime_dir: str, interface: str, *, as_json: bool) -> None:
-    examiner = import_module("wesher.diagnosis.examiner")  # only here, because the import takes time
-    findings = examiner.TunnelExaminer(runtime_dir, interface, answer).explain_status()
+def _read_status(daemon: Daemon) -> NodeStatus:
+    """Return the daemon's status, with fixes that suit this host."""
+    status = daemon.get(NodeStatus)
+    if not status.problems and not status.refused:
+        return status
+    from wesher.diagnosis.remedies import complete_remedies  # noqa: PLC0415 - a healthy node doesn't need it
+
+    return complete_remedies(status, daemon)
+
+
+def _print_degraded(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
+    from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+
+    findings = TunnelExaminer(daemon, answer).explain_status()
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:
@@ -287,16 +297,16 @@ def _print_degraded(answer: NodeStatus, runtime_dir: str, interface: str, *, as_
         sys.exit(EXIT_DEGRADED)
 
 
-def _watch(runtime_dir: str, interface: str) -> None:
+def _watch(daemon: Daemon) -> None:
     """Show the status until Ctrl-C. An error of the first query is raised, and later ones are shown."""
-    text = make_text(query_status(runtime_dir, interface), format_status)
+    text = make_text(_read_status(daemon), format_status)
     try:
         while True:
             click.clear()
             show_text(text)
             time.sleep(REDRAW_INTERVAL_S)
             try:
-                text = make_text(query_status(runtime_dir, interface), format_status)
+                text = make_text(_read_status(daemon), format_status)
             except (DaemonNotRunning, ControlSocketError) as error:  # the daemon may be restarting
                 text = str(error)
     except KeyboardInterrupt:
@@ -305,20 +315,20 @@ def _watch(runtime_dir: str, interface: str) -> None:
 
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
-@socket_options
-def members(as_json: bool, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def members(as_json: bool, daemon: Daemon) -> None:
     """Show all members, also those that failed or left.
 
     The list has every member that this node remembers, and the node itself. `kept` means that the tunnel to a failed
     member is retained. The command needs root or the agent's group.
     """
-    answer = send_query(MemberList, runtime_dir, interface)
+    answer = daemon.get(MemberList)
     show_text(json.dumps(to_json(answer), indent=2) if as_json else make_text(answer, format_members))
 
 
 @click.command()
-@socket_options
-def leave(runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def leave(daemon: Daemon) -> None:
     """Leave the mesh and end the daemon.
 
     The command returns when tunnels, routes and names are removed. It needs root or the agent's group. If the leave
@@ -327,11 +337,13 @@ def leave(runtime_dir: str, interface: str) -> None:
     As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
     addresses. It does both even if no daemon answers.
     """
-    addresses = import_module("wesher.launcher.wireguard.unblocking")  # only here, because the import takes time
-    next_boot = import_module("wesher.joining.next_boot").NextBoot.read(runtime_dir, interface)
+    from wesher.joining.next_boot import NextBoot  # noqa: PLC0415 - would slow down `wesher status`
+    from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root  # noqa: PLC0415
+
+    next_boot = NextBoot.read(daemon)
     failure = None
     try:
-        send_command(Left, {}, runtime_dir, interface)
+        daemon.post(Left, {})
         done = "this node has left the mesh: tunnels, routes and hosts lines are removed, and the daemon ends"
     except KeyboardInterrupt:
         raise click.ClickException("interrupted, but the daemon still leaves the mesh; see its log") from None
@@ -339,21 +351,21 @@ def leave(runtime_dir: str, interface: str) -> None:
         failure = error
         done = "no daemon answers; the tunnels are removed, and the members' overlay addresses are open again"
     was_enabled = next_boot.disable_service()
-    was_blocked = addresses.unblock_as_root(interface)
+    was_blocked = unblock_as_root(daemon.interface)
     next_boot.forget_addresses()
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
-    click.echo("\n".join([done, *next_boot.describe(), *addresses.describe_blocked(interface)]))
+    click.echo("\n".join([done, *next_boot.describe(), *describe_blocked(daemon.interface)]))
 
 
 @click.command()
-@socket_options
+@pass_daemon
 @click.argument("name", shell_complete=complete_missing_member)
-def forget(name: str, runtime_dir: str, interface: str) -> None:
+def forget(name: str, daemon: Daemon) -> None:
     """Remove a failed member from the whole mesh.
 
     NAME is a member that has failed or left. Every node removes its tunnel, and no longer looks for it. The command
     needs root or the agent's group.
     """
-    send_command(Forgotten, {"name": name}, runtime_dir, interface)
+    daemon.post(Forgotten, {"name": name})
     click.echo(f"this node has forgotten {escape_name(name)}; the other members will do the same")

@@ -9,11 +9,11 @@ from ipaddress import ip_address
 
 import click
 
-from wesher.cli.options import complete_member, socket_options
+from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.status import EXIT_DEGRADED
 from wesher.cli.terminal import show_text, style_line
 from wesher.control.answers import ListedMember, ListedPeer, MemberList, NodeStatus
-from wesher.control.client import send_query
+from wesher.control.daemon import Daemon
 from wesher.diagnosis.examiner import TunnelExaminer, examine_service, examine_target, resolve
 from wesher.diagnosis.health import is_unused_by_choice
 from wesher.diagnosis.proof import Proof, measure_round_trip, prove_tunnels
@@ -28,8 +28,8 @@ from wesher.text import Name, abbreviate_list
 @click.argument("node", shell_complete=complete_member)
 @click.argument("other", required=False, shell_complete=complete_member)
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
-@socket_options
-def why(node: str, other: str | None, as_json: bool, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     """Find the reason why this node cannot talk to NODE.
 
     The command follows the chain from gossip to the tunnel, and also asks NODE. It ends with the remedy for the first
@@ -39,13 +39,13 @@ def why(node: str, other: str | None, as_json: bool, runtime_dir: str, interface
 
     This takes a few seconds. The command needs root or the agent's group. If a step is broken, the exit status is 4.
     """
-    status = send_query(NodeStatus, runtime_dir, interface)
-    daemon = TunnelExaminer(runtime_dir, interface, status)
+    status = daemon.get(NodeStatus)
+    examiner = TunnelExaminer(daemon, status)
     if other is None:
-        near, (far, steps) = daemon.own_name, _examine(daemon, status, node, runtime_dir, interface)
+        near, (far, steps) = examiner.own_name, _examine(examiner, status, node, daemon)
     else:
         near, far = Name(node), Name(other)
-        steps = _examine_tunnel(daemon, near, far)
+        steps = _examine_tunnel(examiner, near, far)
     cause = find_cause(steps)
     remedy = None if cause is None else cause.remedy
     if as_json:
@@ -62,31 +62,29 @@ def why(node: str, other: str | None, as_json: bool, runtime_dir: str, interface
         sys.exit(EXIT_DEGRADED)
 
 
-def _examine(
-    daemon: TunnelExaminer, status: NodeStatus, target: str, runtime_dir: str, interface: str
-) -> tuple[Name, dict[str, Step]]:
+def _examine(examiner: TunnelExaminer, status: NodeStatus, target: str, daemon: Daemon) -> tuple[Name, dict[str, Step]]:
     """Return the name of `target` and the steps from this node to it. It is a member, a host in a subnet, or neither,
     and may have a port."""
-    members = send_query(MemberList, runtime_dir, interface).members
+    members = daemon.get(MemberList).members
     by_name = {member.name.raw: member for member in members}
     host, port = (target, 0) if target in by_name else _split_port(target)
     member, steps = by_name.get(host), {}
     if member is None and (address := resolve(host)) is not None:
         endpoint = Endpoint(ip_address(address), port)
-        member, steps = _find_member(members, endpoint), examine_target(daemon, status, members, endpoint)
+        member, steps = _find_member(members, endpoint), examine_target(examiner, status, members, endpoint)
     far = Name(target) if member is None else member.name
-    if steps and far != daemon.own_name:
+    if steps and far != examiner.own_name:
         return far, steps
-    steps = _examine_tunnel(daemon, daemon.own_name, far)
+    steps = _examine_tunnel(examiner, examiner.own_name, far)
     if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
         steps["connection"] = examine_service(far, Endpoint(member.overlay_addr, port))
     return far, steps
 
 
-def _examine_tunnel(daemon: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
+def _examine_tunnel(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
     if near == far:
         raise CommandError(f"{far} has no tunnel to itself; name another member")
-    return daemon.examine_tunnel(near, far)
+    return examiner.examine_tunnel(near, far)
 
 
 def _split_port(target: str) -> tuple[str, int]:
@@ -106,13 +104,13 @@ def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMem
 
 @click.command()
 @click.argument("node", required=False, shell_complete=complete_member)
-@socket_options
-def ping(node: str | None, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def ping(node: str | None, daemon: Daemon) -> None:
     """Test the tunnel to NODE, and the path outside it. Without NODE, test the tunnels to all members.
 
     The command needs root or the agent's group. If a tunnel does not work, the exit status is 1.
     """
-    status = send_query(NodeStatus, runtime_dir, interface)
+    status = daemon.get(NodeStatus)
     wanted = node and Name(node)
     refused = {one.name for one in status.refused if one.peer_reason}
     named = [peer for peer in status.peers if peer.name == wanted and wanted not in refused]
@@ -121,7 +119,7 @@ def ping(node: str | None, runtime_dir: str, interface: str) -> None:
         raise CommandError(f"{wanted} has no tunnel here; to find out why, run: sudo wesher why {wanted.argument}")
     if not peers:
         raise CommandError("this node has no tunnel to test; see: sudo wesher status")
-    proofs = prove_tunnels(peers, runtime_dir, interface)
+    proofs = prove_tunnels(peers, daemon)
     for peer in peers:
         click.echo(f"{peer.name} through the tunnel ({peer.overlay_addr}): {_describe_proof(proofs.get(peer.name))}")
     if wanted and peers[0].gossip_addr and not peers[0].is_hidden:

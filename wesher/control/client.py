@@ -6,21 +6,17 @@ counted, and both have a limit. The caller gets only typed values (wesher/contro
 the answer ends when the connection closes.
 
 A stream of events can last for ever. Its limits are for each line.
-
-Send requests to a running daemon: find its control socket, and report if the daemon does not run.
 """
 
 from __future__ import annotations
 
 import errno
 import json
-import os
 import re
 import socket
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from importlib import import_module
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from wesher.bounded_json import WrongForm, parse_json
@@ -28,10 +24,6 @@ from wesher.control.answers import Failure
 from wesher.control.socket import connect_control_socket
 from wesher.faults import get_interface_option
 from wesher.messages import CommandError, UserError
-from wesher.options import OPTIONS_BY_NAME
-
-_HELPER_DIRECTORY: Final = "/run/wesher-priv"
-"""The directory of the helpers' sockets. It is not the runtime directory of a daemon for an interface called `priv`."""
 
 _REQUEST_TIMEOUT_S: Final = 10.0  # seconds for a whole query: connection, request and answer
 
@@ -67,15 +59,6 @@ class DaemonNotRunning(UserError):
 
 class ControlSocketError(UserError):
     """The control socket cannot be used, or the answer is invalid. The text gives the reason in one line."""
-
-
-def locate_control_socket(runtime_dir: str, interface: str) -> str:
-    """Return the path of the control socket of the daemon for `interface`. A service such as `wesher@lab` has its
-    own runtime directory, `RUNTIME_DIR-INTERFACE`. If it exists, only its socket is used, because another agent could
-    have made a socket with the same name in the common directory."""
-    own_directory = f"{runtime_dir}-{interface}"
-    has_own_directory = os.path.isdir(own_directory) and own_directory != _HELPER_DIRECTORY
-    return f"{own_directory if has_own_directory else runtime_dir}/{interface}.sock"
 
 
 def get(socket_path: str, kind: type[_T], timeout_s: float | None = None) -> _T:
@@ -218,40 +201,3 @@ def _parse_status(head: bytes | bytearray) -> int:
     if match is None:
         raise ValueError("not HTTP")
     return int(match[1])
-
-
-def send_query(kind: type[_T], runtime_dir: str, interface: str) -> _T:
-    """Return the daemon's answer to a query, which is a `kind`. Raises DaemonNotRunning, ControlSocketError."""
-    with _find_daemon(runtime_dir, interface) as socket_path:
-        return get(socket_path, kind)
-
-
-def stream_query(kind: type[_T], selection: str, runtime_dir: str, interface: str, *, is_endless: bool) -> Iterator[_T]:
-    """Yield each `kind` of the daemon's answer to a query. `selection` is the end of the query's path. Raises
-    DaemonNotRunning, ControlSocketError."""
-    with _find_daemon(runtime_dir, interface) as socket_path:
-        yield from stream(socket_path, kind, selection, is_endless=is_endless)
-
-
-def send_command(kind: type[_T], arguments: Mapping[str, Any], runtime_dir: str, interface: str) -> _T:
-    """Return the daemon's answer to a command, which is a `kind`. Raises DaemonNotRunning, ControlSocketError,
-    CommandError."""
-    with _find_daemon(runtime_dir, interface) as socket_path:
-        return post(socket_path, kind, arguments)
-
-
-@contextmanager
-def _find_daemon(runtime_dir: str, interface: str) -> Iterator[str]:
-    """Yield the path of the control socket. If no daemon runs, and there is a service for it, the error names it."""
-    socket_path = locate_control_socket(runtime_dir, interface)
-    try:
-        yield socket_path
-    except DaemonNotRunning:
-        if runtime_dir != OPTIONS_BY_NAME["runtime-dir"].default:
-            raise
-        instance = "" if interface == OPTIONS_BY_NAME["interface"].default else interface
-        module = import_module("wesher.host.systemd")  # only here, because the import takes time
-        service = module.describe_stopped_service(instance)
-        if not service:
-            raise
-        raise DaemonNotRunning(f"no daemon answers on {socket_path}: {service}") from None

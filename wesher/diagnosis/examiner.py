@@ -35,7 +35,7 @@ from wesher.control.answers import (
     NodeStatus,
     TunnelEnds,
 )
-from wesher.control.client import locate_control_socket, send_command, send_query
+from wesher.control.daemon import Daemon
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_contacts_as_agent
 from wesher.diagnosis.firewall import suggest_commands
 from wesher.diagnosis.health import (
@@ -63,7 +63,6 @@ from wesher.diagnosis.steps import (
 )
 from wesher.faults import Diagnosis, Fault
 from wesher.host.addresses import find_source_address
-from wesher.host.running_helper import ConfiguredSettings
 from wesher.host.users import Credentials
 from wesher.launcher.wireguard.link import find_rules_in_front
 from wesher.messages import CommandError, UserError
@@ -83,13 +82,11 @@ _DEFAULT_MTU: Final = 1420
 
 
 class TunnelExaminer:
-    """Examines tunnels for the daemon whose control socket belongs to `runtime_dir` and `interface`.
+    """Examines the tunnels of `daemon`. `status` is its answer to GET /status."""
 
-    `status` is its answer to GET /status."""
-
-    def __init__(self, runtime_dir: str, interface: str, status: NodeStatus | None = None) -> None:
-        self._place = runtime_dir, interface
-        self._status = complete_remedies(status or send_query(NodeStatus, *self._place), interface)
+    def __init__(self, daemon: Daemon, status: NodeStatus | None = None) -> None:
+        self._daemon = daemon
+        self._status = complete_remedies(status or daemon.get(NodeStatus), daemon)
         self._proofs: Mapping[Name, Proof] = {}  # of `explain_status`, so that no tunnel is waited for twice
         self.own_name = self._status.node.name
 
@@ -103,7 +100,7 @@ class TunnelExaminer:
             self._query_status()
         errors, found = [], [*self._find_rules_in_front()]
         try:
-            self._proofs = proofs = prove_tunnels(list_tunnels(self._status).values(), *self._place)
+            self._proofs = proofs = prove_tunnels(list_tunnels(self._status).values(), self._daemon)
             if not all(proof.works for proof in proofs.values()):
                 self._query_status()  # a member may have failed meanwhile
                 found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._get_open_command())
@@ -122,7 +119,7 @@ class TunnelExaminer:
         ]
 
     def _query_status(self) -> None:
-        self._status = complete_remedies(send_query(NodeStatus, *self._place), self._place[1])
+        self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
 
     def _examine(self, name: Name) -> Mapping[str, Step]:
         try:
@@ -142,7 +139,7 @@ class TunnelExaminer:
         if is_own and peer is not None and peer.gossip_addr is not None:
             tests = self._test_tunnel(peer)
         # Only now, because the far end knows whether the packets of the tests have arrived.
-        ends = send_command(TunnelEnds, {"name": far.raw, "other": near.raw}, *self._place).ends
+        ends = self._daemon.post(TunnelEnds, {"name": far.raw, "other": near.raw}).ends
         ends = replace(ends[0], name=near), replace(ends[1], name=far)
         if not is_own and ends[0].addr is None and not is_ignoring(ends[1]):
             raise CommandError(f"this node does not know {near}; see: sudo wesher members")
@@ -171,7 +168,7 @@ class TunnelExaminer:
         """Return a hidden member that the `public` one reaches right now, which it does through their tunnel."""
 
         def is_reached(hidden: Name) -> bool:
-            report = send_command(TunnelEnds, {"name": public.raw, "other": hidden.raw}, *self._place).ends[1].tunnel
+            report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": hidden.raw}).ends[1].tunnel
             return report is not None and report.is_tcp_open is True
 
         hidden = [peer for peer in self._status.peers if peer.is_hidden and peer.state != "left"]
@@ -190,14 +187,14 @@ class TunnelExaminer:
             return None
         tunnelled = self._probe_contact(Contact(str(found.overlay_addr), self._read_ports()[0])).best_result
         is_dropped = tunnelled is not None and tunnelled.is_udp_answered is False
-        return Fault.TUNNELLED_DROPPED(name=relay, interface=self._place[1]) if is_dropped else None
+        return Fault.TUNNELLED_DROPPED(name=relay, interface=self._daemon.interface) if is_dropped else None
 
     def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
         """Test the tunnel to a peer. This takes some seconds if the peer does not answer."""
         overlay, mtu = peer.overlay_addr, self._read_mtu()
         with ThreadPoolExecutor(2) as pool:
             through = [pool.submit(measure_round_trip, overlay, size) for size in (None, mtu)] if overlay else []
-            proofs = self._proofs if peer.name in self._proofs else prove_tunnels([peer], *self._place)
+            proofs = self._proofs if peer.name in self._proofs else prove_tunnels([peer], self._daemon)
             tunnel_ms, full_size_ms = [answer.result() for answer in through] or (None, None)
             return LocalTests(
                 route_source=find_source_address(overlay) if overlay else None,
@@ -218,7 +215,7 @@ class TunnelExaminer:
         control socket."""
         own = self._status.node.gossip_addr
         settings = ProbeSettings(
-            keys=(send_query(Key, *self._place).cluster_key,),
+            keys=(self._daemon.get(Key).cluster_key,),
             bind_addr=own.ip,
             advertised_addr=own.ip,
             gossip_port=own.port,
@@ -226,7 +223,7 @@ class TunnelExaminer:
             overlay_mtu=self._read_mtu(),
         )
         try:
-            owner = os.lstat(locate_control_socket(*self._place))
+            owner = os.lstat(self._daemon.socket_path)
             agent = Credentials(owner.st_uid, owner.st_gid)
         except OSError:  # the daemon has ended since
             agent = None
@@ -235,7 +232,7 @@ class TunnelExaminer:
     def _read_mtu(self) -> int:
         """Return the MTU of the overlay interface, or the default one if it is unknown."""
         try:
-            with open(f"/sys/class/net/{self._place[1]}/mtu", encoding="ascii") as file:
+            with open(f"/sys/class/net/{self._daemon.interface}/mtu", encoding="ascii") as file:
                 return int(file.read())
         except (OSError, ValueError):
             return _DEFAULT_MTU
@@ -259,7 +256,7 @@ class TunnelExaminer:
             has_public_member=any(one.state == "alive" and not one.is_hidden for one in self._status.peers),
             hosts_refusal=next(hosts_refusals, None),
             rule_in_front=next((finding.fault for finding in self._find_rules_in_front()), None),
-            interface=self._place[1],
+            interface=self._daemon.interface,
             gossip_port=gossip_port,
             wireguard_port=wireguard_port,
             open_ports_command=self._get_open_command(),
@@ -287,12 +284,12 @@ class TunnelExaminer:
         """Yield a finding for each routing rule that takes packets for members away from the tunnels."""
         version = self._status.node.overlay_addr.version
         members = [peer.overlay_addr for peer in self._status.peers if peer.overlay_addr and peer.state == "alive"]
-        for number in find_rules_in_front(self._place[1], [ip for ip in members if ip.version == version]):
-            yield StatusFault(Fault.RULE_IN_FRONT(interface=self._place[1], version=version, number=number))
+        for number in find_rules_in_front(self._daemon.interface, [ip for ip in members if ip.version == version]):
+            yield StatusFault(Fault.RULE_IN_FRONT(interface=self._daemon.interface, version=version, number=number))
 
     def _read_ports(self) -> tuple[int, int]:
         """Return the ports of gossip and of WireGuard. The user opens them, so they do not come from the agent."""
-        node, configured = self._status.node, ConfiguredSettings(self._place[1])
+        node, configured = self._status.node, self._daemon.settings
         return (
             configured.get("cluster-port", node.gossip_addr.port),
             configured.get("wireguard-port", node.wireguard_port),

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
 from wesher.control.answers import ListedPeer, NodeStatus, Tunnel, TunnelEnds
-from wesher.control.client import send_command, send_query
+from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis
 from wesher.host.programs import run_program
 from wesher.messages import CommandError
@@ -99,12 +99,12 @@ class Proof(NamedTuple):
         return self.answer_ms is not None or (self.comes_back is True and self.arrives is not False)
 
 
-def prove_tunnels(peers: Iterable[ListedPeer], runtime_dir: str, interface: str) -> dict[Name, Proof]:
+def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Proof]:
     """Test the tunnels to `peers`, and return the results by name. If all answer, this takes ANSWER_TIMEOUT_S at most,
     and otherwise about six seconds. It takes up to twice MAX_SILENCE_S if a member does not report what it receives.
 
     If very many are silent, some of them are left out. Raise CommandError if the interface cannot be seen from here."""
-    by_name = {peer.name: peer for peer in peers}
+    interface, by_name = daemon.interface, {peer.name: peer for peer in peers}
     tunnels = {
         name: Endpoint(peer.overlay_addr, peer.gossip_addr.port)
         for name, peer in by_name.items()
@@ -114,14 +114,14 @@ def prove_tunnels(peers: Iterable[ListedPeer], runtime_dir: str, interface: str)
         raise CommandError(f"no interface {interface} here; if a container has the tunnels, run the command there")
     answers = find_answers(tunnels, interface)
     # A firewall of this host can refuse a connection too, and a proxy can accept it.
-    received = {peer.name: peer.rx_bytes for peer in send_query(NodeStatus, runtime_dir, interface).peers}
+    received = {peer.name: peer.rx_bytes for peer in daemon.get(NodeStatus).peers}
     answers = {name: answer for name, answer in answers.items() if received.get(name) != by_name[name].rx_bytes}
     proofs = {name: Proof(answers.get(name)) for name in by_name}
     silent = [name for name in tunnels if name not in answers and by_name[name].state != "failed"]
     deadline = time.monotonic() + MAX_SILENCE_S
 
     def watch(name: Name) -> Proof | None:
-        return _watch_ends(by_name[name], tunnels[name], runtime_dir, interface, deadline)
+        return _watch_ends(by_name[name], tunnels[name], daemon, deadline)
 
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
         watched = dict(zip(silent, pool.map(watch, silent), strict=True))
@@ -154,14 +154,14 @@ def find_answers(members: Mapping[Name, Endpoint], interface: str) -> dict[Name,
     return answers
 
 
-def _watch_ends(peer: ListedPeer, member: Endpoint, runtime_dir: str, interface: str, deadline: float) -> Proof | None:
+def _watch_ends(peer: ListedPeer, member: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
     """Send packets to a silent peer until it answers, or until both ends show whether packets arrive. Return None if
     there is no time for this."""
     near: list[ListedPeer | Tunnel | None] = [peer]
     far: list[Tunnel | None] = []
     answer, is_repeated = None, False
     while far or time.monotonic() < deadline:
-        ends = send_command(TunnelEnds, {"name": peer.name.raw}, runtime_dir, interface).ends
+        ends = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends
         near.append(ends[0].tunnel)
         far.append(ends[1].tunnel)
         refusal = ends[1].tunnel and ends[1].tunnel.refusal
@@ -178,7 +178,7 @@ def _watch_ends(peer: ListedPeer, member: Endpoint, runtime_dir: str, interface:
             near, deadline, is_repeated = near[-1:], deadline + MAX_SILENCE_S, True
         with suppress(CommandError):  # the program ping may be missing
             answer = measure_round_trip(member.ip, max_seconds=1)
-        answer = answer or find_answers({peer.name: member}, interface).get(peer.name)
+        answer = answer or find_answers({peer.name: member}, daemon.interface).get(peer.name)
     return None
 
 

@@ -14,24 +14,22 @@ from dataclasses import replace
 
 from privhelper.addressing import Address, Network, is_derived
 from wesher.control.answers import NodeStatus
-from wesher.control.client import (
-    send_query,
-)
+from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
-from wesher.host.running_helper import ConfiguredSettings, find_helper_service
+from wesher.host.running_helper import find_helper_service
 from wesher.launcher.keys import locate_node_key
 from wesher.options import parse_overlay_net
 from wesher.text import Name
 
 
-def complete_remedies(status: NodeStatus, interface: str) -> NodeStatus:
-    """Return `status` with remedies that fit this host. `interface` is that of the daemon, as the user has given it."""
-    use_service(find_helper_service(interface))
-    return replace(status, problems=tuple(_complete(problem, status, interface) for problem in status.problems))
+def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
+    """Return `status` with remedies that fit this host."""
+    use_service(find_helper_service(daemon.interface))
+    return replace(status, problems=tuple(_complete(problem, status, daemon) for problem in status.problems))
 
 
-def _complete(problem: Diagnosis, status: NodeStatus, interface: str) -> Diagnosis:
-    settings = ConfiguredSettings(interface)
+def _complete(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
+    settings, interface = daemon.settings, daemon.interface
     if problem.fault is Fault.EVICTED_HERE:
         file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), interface)
         return Fault.EVICTED_WITH_KEY(file=shlex.quote(file))
@@ -55,11 +53,3 @@ def describe_given_address(net: Network, name: Name, address: Address) -> str:
 def make_approve_command(name: Name, public_key: str, address: str) -> str:
     """Return the command with which the owner signs a node. `address` is empty if it follows from the name."""
     return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, public_key, address))))
-
-
-def query_status(runtime_dir: str, interface: str) -> NodeStatus:
-    """Return the daemon's answer to GET /status. Its remedies fit this host. Raises the errors of `send_query`."""
-    status = send_query(NodeStatus, runtime_dir, interface)
-    if not status.problems and not status.refused:
-        return status
-    return complete_remedies(status, interface)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
+from wesher.control.daemon import Daemon
 from wesher.host.running_helper import find_helper
 from wesher.host.systemd import systemctl
 from wesher.joining.service import InstalledService
@@ -23,16 +24,16 @@ class NextBoot:
     service: InstalledService | None
 
     @classmethod
-    def read(cls, runtime_dir: str, interface: str) -> NextBoot:
+    def read(cls, daemon: Daemon) -> NextBoot:
         """Call this before leaving, while the helper can still be asked for its --key-dir."""
-        service, helper = _find_service(runtime_dir, interface), find_helper(interface)
+        service, helper = _find_service(daemon), find_helper(daemon.interface)
         if helper is not None and "key-dir" in helper.settings:
             key_dir = helper.settings["key-dir"]
         elif service is not None:
             key_dir = service.get_value(KEY_DIR_OPTION.env_var)
         else:
             key_dir = os.environ.get(KEY_DIR_OPTION.env_var) or KEY_DIR_OPTION.default
-        return cls(interface, key_dir, service)
+        return cls(daemon.interface, key_dir, service)
 
     def disable_service(self) -> bool:
         """If this is root, disable and stop the service. Return whether that disabled it. Raises UserError."""
@@ -73,12 +74,12 @@ def _is_enabled(service: InstalledService) -> bool:
     return bool(service.unit.settings["UnitFileState"] == "enabled")
 
 
-def _find_service(runtime_dir: str, interface: str) -> InstalledService | None:
+def _find_service(daemon: Daemon) -> InstalledService | None:
     """Return the service with this control socket. A daemon that was started by hand next to it has another."""
-    directories = (runtime_dir, f"{runtime_dir}-{interface}")
-    for name in ("wesher", f"wesher@{interface}"):
+    instance = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
+    for name in ("wesher", f"wesher@{daemon.interface}"):
         with suppress(CommandError):
             service = InstalledService.read(name)
-            if service.unit.helper and service.interface == interface and service.runtime_dir in directories:
+            if service.unit.helper and service.daemon in (daemon, instance):
                 return service
     return None

@@ -15,7 +15,8 @@ import click
 
 from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
-from wesher.control.client import ControlSocketError, DaemonNotRunning, get, locate_control_socket
+from wesher.control.client import ControlSocketError, DaemonNotRunning, get
+from wesher.control.daemon import Daemon
 from wesher.host.files import prepare_file
 from wesher.host.programs import run_program
 from wesher.host.systemd import NoUnit, Service, extract_option, has_systemd, read_service, systemctl
@@ -66,9 +67,8 @@ class InstalledService:
         return self.get_option(variable) or _DEFAULTS[variable]
 
     @property
-    def runtime_dir(self) -> str:
-        """The directory of the control socket."""
-        return self.get_value("WESHER_RUNTIME_DIR")
+    def daemon(self) -> Daemon:
+        return Daemon(self.get_value("WESHER_RUNTIME_DIR"), self.interface)
 
     @property
     def interface(self) -> str:
@@ -83,7 +83,7 @@ class InstalledService:
     def read_status(self) -> NodeStatus | None:
         """Return the answer to `wesher status`, or None if the daemon does not answer."""
         try:
-            return get(locate_control_socket(self.runtime_dir, self.interface), NodeStatus)
+            return get(self.daemon.socket_path, NodeStatus)
         except (DaemonNotRunning, ControlSocketError):
             return None
 

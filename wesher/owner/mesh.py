@@ -17,10 +17,10 @@ from privhelper.policy import approval_statement
 from privhelper.protocol import Peer
 from privhelper.signatures import is_signed
 from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, NewKey, NodeStatus
-from wesher.control.client import send_command, send_query
+from wesher.control.daemon import Daemon
 from wesher.faults import use_service
 from wesher.host.clock import seconds_since_2020
-from wesher.host.running_helper import ConfiguredSettings, find_helper_service
+from wesher.host.running_helper import find_helper_service
 from wesher.mesh.statements import make_key_order
 from wesher.messages import CommandError
 from wesher.options import parse_node_name, parse_owners
@@ -38,19 +38,18 @@ compromised agent could otherwise have the owner sign one that outranks the orde
 
 @dataclass(frozen=True, slots=True)
 class OwnedMesh:
-    """The mesh of the daemon for `interface`. `key` belongs to one of its `owners`."""
+    """The mesh of `daemon`. `key` belongs to one of its `owners`."""
 
     key: OwnerKey
     net: Network
     owners: tuple[bytes, ...]
     own_name: str
     own_key: str
-    runtime_dir: str
-    interface: str
+    daemon: Daemon
 
     def read_members(self) -> tuple[ListedMember, ...]:
         """Return the members that this node remembers, and this node."""
-        return send_query(MemberList, self.runtime_dir, self.interface).members
+        return self.daemon.get(MemberList).members
 
     def read_record(self) -> OwnerRecord:
         """Return what was signed with this key before."""
@@ -82,12 +81,12 @@ class OwnedMesh:
         """Give signed statements to the daemon. Return when it has applied them. Raises CommandError."""
         for start in range(0, len(signed), _MAX_STATEMENTS):
             arguments = {"statements": signed[start : start + _MAX_STATEMENTS]}
-            send_command(AcceptedStatements, arguments, self.runtime_dir, self.interface)
+            self.daemon.post(AcceptedStatements, arguments)
 
     def make_key_order(self, revoking: Iterable[str] = ()) -> tuple[str, bytes]:
         """Let the daemon make a new cluster key. Return its fingerprint, and the order to use it, which the owner must
         sign. `revoking` has the public keys that the owner revokes at the same time. Raises CommandError."""
-        new = send_command(NewKey, {"revoking": list(revoking)}, self.runtime_dir, self.interface)
+        new = self.daemon.post(NewKey, {"revoking": list(revoking)})
         if new.epoch > seconds_since_2020() + _MAX_CLOCK_ERROR_S:
             raise CommandError(
                 "the cluster key stays, because the time of the new one is in the future; set the clocks of all members"
@@ -95,11 +94,11 @@ class OwnedMesh:
         return new.digest[:8], make_key_order(new.epoch, bytes.fromhex(new.digest), new.revocations)
 
 
-def open_mesh(owner_key: str | None, runtime_dir: str, interface: str) -> OwnedMesh:
+def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
     """Return the mesh of this daemon, for the owner with this key file. Raises CommandError."""
-    reported_net = send_query(InvitationData, runtime_dir, interface).overlay_net
-    use_service(find_helper_service(interface))
-    settings = ConfiguredSettings(interface)
+    reported_net = daemon.get(InvitationData).overlay_net
+    use_service(find_helper_service(daemon.interface))
+    settings = daemon.settings
     owners = settings.get_text("owner")
     if not owners and settings.find("interface") is None:
         raise CommandError(
@@ -120,9 +119,9 @@ def open_mesh(owner_key: str | None, runtime_dir: str, interface: str) -> OwnedM
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")
     if name is None or public_key is None:
-        node = send_query(NodeStatus, runtime_dir, interface).node
+        node = daemon.get(NodeStatus).node
         name, public_key = node.name.raw, node.public_key
-    return OwnedMesh(key, net, parse_owners(owners), name, public_key, runtime_dir, interface)
+    return OwnedMesh(key, net, parse_owners(owners), name, public_key, daemon)
 
 
 def make_certificate(net: Network, name: str, public_key: str, address: Address) -> bytes:

@@ -248,7 +248,7 @@ def test_another_system_error_is_not_blamed_on_the_output(ask_daemon, monkeypatc
     def fail(*_: object) -> None:
         raise PermissionError(13, "Permission denied", "/etc/default/wesher")
 
-    monkeypatch.setattr("wesher.cli.status.query_status", fail)
+    monkeypatch.setattr("wesher.control.daemon.Daemon.get", fail)
     error = "wesher: error: unexpected system error: /etc/default/wesher: Permission denied\n"
     assert ask_daemon("status") == (1, "", error)
 
@@ -403,7 +403,7 @@ def test_an_interrupted_leave_says_that_the_daemon_continues(run, monkeypatch):
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("wesher.cli.status.send_command", interrupted)
+    monkeypatch.setattr("wesher.control.daemon.Daemon.post", interrupted)
     error = "wesher: error: interrupted, but the daemon still leaves the mesh; see its log\n"
     assert run("leave") == (1, "", error)
 

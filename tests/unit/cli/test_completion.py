@@ -13,7 +13,6 @@ import pytest
 
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
-from wesher.cli import options
 from wesher.cli.options import complete_guest, complete_member
 
 
@@ -109,7 +108,7 @@ def test_the_guests_are_offered_if_this_user_may_read_their_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "guests.conf"
-    monkeypatch.setattr(options, "GUESTS_FILE", str(file))
+    monkeypatch.setattr("wesher.gateway.guests.GUESTS_FILE", str(file))
     context, argument = click.Context(click.Command("remove")), click.Argument(["name"])
     assert complete_guest(context, argument, "") == []
     names = ("phone", "tablet", "ph;reboot")

@@ -14,7 +14,8 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.key_answers import answer, entry
 from tests.unit.cli.shown import read
 from tests.unit.command_line import Run
-from wesher.cli import key, terminal
+from wesher.cli import terminal
+from wesher.control import daemon as daemon_module
 from wesher.faults import Fault
 
 KEY_TEXT = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="
@@ -104,7 +105,7 @@ def test_a_rotation_installs_a_new_key_and_then_uses_it(run: Run, daemon: Daemon
             answer(entry(NEW, "seals")),
         )
     )
-    monkeypatch.setattr(key, "send_query", lambda kind, *_: read(kind, next(key_lists)))
+    monkeypatch.setattr(daemon_module.Daemon, "get", lambda _, kind: read(kind, next(key_lists)))
     code, out, err = run("key", "rotate", "--grace", "2h")
     assert (code, err) == (0, "")
     assert out.splitlines() == [
@@ -143,20 +144,20 @@ def test_a_rotation_begins_again_if_its_key_is_replaced_before_its_use(run: Run,
     """An attacker may have sent keys just before, and each member has received other ones."""
     replaced = answer(entry(OTHER, "seals"), entry(NEW, "going"))
     key_lists = iter((answer(entry(NEW, "coming")), *[replaced] * 2, *[answer(entry(NEW, "coming"))] * 2))
-    monkeypatch.setattr(key, "send_query", lambda kind, *_: read(kind, next(key_lists)))
+    monkeypatch.setattr(daemon_module.Daemon, "get", lambda _, kind: read(kind, next(key_lists)))
     daemon.refusals["/key/use"] = ["a newer key is used already; see: sudo wesher key list"]
     assert run("key", "rotate", "--wait", "2")[0] == 0
     assert [path.removeprefix("/key/") for path, _ in daemon.requests] == ["rotate", "use", "rotate", "rotate", "use"]
 
 
-@pytest.mark.parametrize("step", ["send_command", "send_query"])
+@pytest.mark.parametrize("step", ["post", "get"])
 def test_an_interrupted_rotation_says_how_to_continue(run: Run, daemon: Daemon, monkeypatch, step: str) -> None:
     """The status is 1, because the usage was right."""
 
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(key, step, interrupted)
+    monkeypatch.setattr(daemon_module.Daemon, step, interrupted)
     code, _, err = run("key", "rotate")
     assert (code, err) == (1, "wesher: error: interrupted; to continue, run the command again on any node\n")
 

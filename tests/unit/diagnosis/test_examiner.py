@@ -15,6 +15,7 @@ from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import DESK, OUTER, REPORT, make_hidden
 from wesher.cli.status import format_status
 from wesher.control.answers import End, ListedPeer, NodeStatus, TunnelEnds
+from wesher.control.daemon import Daemon
 from wesher.diagnosis import examiner as tunnel_examiner
 from wesher.diagnosis.contacts import ContactResult
 from wesher.diagnosis.examiner import TunnelExaminer
@@ -35,20 +36,18 @@ def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
         found = read(NodeStatus, answer)
         addresses = {peer.name: peer.gossip_addr for peer in found.peers} | {found.node.name: found.node.gossip_addr}
 
-        def report_ends(_: object, names: Mapping[str, str], *__: str) -> TunnelEnds:
+        def report_ends(_: Daemon, __: object, names: Mapping[str, str]) -> TunnelEnds:
             near, far = (
                 End(name=name, addr=addresses[name], failure=read_reason(""), state="alive", tunnel=REPORT)
                 for name in (Name(names["other"]), Name(names["name"]))
             )
             return TunnelEnds(ends=(near, far))
 
-        def prove(peers: Iterable[ListedPeer], *_: str) -> dict[Name, Proof]:
+        def prove(peers: Iterable[ListedPeer], _: Daemon) -> dict[Name, Proof]:
             return {peer.name: proof for peer in peers}
 
         for name, fake in {
             "HEALING_S": 0,
-            "send_query": lambda *_: found,
-            "send_command": report_ends,
             "prove_tunnels": prove,
             "measure_round_trip": lambda *_: proof.answer_ms,
             "find_source_address": lambda _: ip_address("10.9.9.9"),
@@ -58,7 +57,9 @@ def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
         }.items():
             monkeypatch.setattr(tunnel_examiner, name, fake)
         monkeypatch.setattr(TunnelExaminer, "_probe_contact", lambda *_: ContactResult(endpoint_results=(outer,)))
-        return TunnelExaminer("/nowhere", "wgoverlay", found)
+        monkeypatch.setattr(Daemon, "get", lambda *_: found)
+        monkeypatch.setattr(Daemon, "post", report_ends)
+        return TunnelExaminer(Daemon("/nowhere", "wgoverlay"), found)
 
     return examine
 

@@ -15,6 +15,7 @@ from tests.unit.cli.shown import read
 from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import REPORT
 from wesher.control.answers import NodeStatus, Tunnel
+from wesher.control.daemon import Daemon
 from wesher.diagnosis.proof import find_answers, has_arrived, prove_tunnels
 from wesher.messages import CommandError
 from wesher.swim.io import Endpoint
@@ -54,7 +55,7 @@ def test_no_packet_leaves_through_another_interface():
 def test_without_the_interface_nothing_is_proven():
     """The user gave the command next to a container that has the tunnels."""
     with pytest.raises(CommandError, match="if a container has the tunnels, run the command there"):
-        prove_tunnels(read(NodeStatus, status(peer())).peers, "/none", "none")
+        prove_tunnels(read(NodeStatus, status(peer())).peers, Daemon("/none", "none"))
 
 
 @pytest.mark.parametrize("received", [0, 60])
@@ -67,7 +68,7 @@ def test_an_answer_counts_only_if_the_tunnel_has_received_something(tmp_path, re
         answers = {"/status": status(peer(**there, rx_bytes=received))}
         with serving(tmp_path, answers, {"/tunnel": lambda _: ""}, {"/tunnel": {"ends": [end, end]}}):
             os.link(tmp_path / "wgoverlay.sock", tmp_path / "lo.sock")
-            (proof,) = prove_tunnels([before], str(tmp_path), "lo").values()
+            (proof,) = prove_tunnels([before], Daemon(str(tmp_path), "lo")).values()
     assert proof.works == (received > 0)
 
 

@@ -9,10 +9,10 @@ import click
 from wesher.bounded_json import to_json
 from wesher.cli.graph.dot import format_graph_as_dot
 from wesher.cli.graph.text import format_graph_as_text
-from wesher.cli.options import socket_options
+from wesher.cli.options import pass_daemon
 from wesher.cli.terminal import make_text, show_text
 from wesher.control.answers import GraphReport
-from wesher.control.client import send_query
+from wesher.control.daemon import Daemon
 
 
 @click.command()
@@ -25,8 +25,8 @@ from wesher.control.client import send_query
     show_default=True,
     help="Show the result as text, or as a file for Graphviz: wesher graph --format dot | dot -Tsvg.",
 )
-@socket_options
-def graph(as_json: bool, form: str, runtime_dir: str, interface: str) -> None:
+@pass_daemon
+def graph(as_json: bool, form: str, daemon: Daemon) -> None:
     """Show which members see each other.
 
     This node asks the members which others they see by gossip, and when their tunnels had the last handshake. This
@@ -34,7 +34,7 @@ def graph(as_json: bool, form: str, runtime_dir: str, interface: str) -> None:
     """
     if as_json and form != "text":
         raise click.UsageError("--json and --format exclude each other; give one of them")
-    answer = send_query(GraphReport, runtime_dir, interface)
+    answer = daemon.get(GraphReport)
     if as_json:
         click.echo(json.dumps(to_json(answer), indent=2))
     elif form == "dot":

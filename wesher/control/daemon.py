@@ -1,0 +1,78 @@
+"""The running daemon that a command talks to."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from wesher.control import client
+from wesher.control.client import Answer, DaemonNotRunning
+from wesher.options import OPTIONS_BY_NAME
+
+if TYPE_CHECKING:
+    from wesher.host.running_helper import ConfiguredSettings
+
+_HELPER_DIRECTORY: Final = "/run/wesher-priv"
+"""Holds the helpers' sockets, and must not be mistaken for the runtime directory of an interface called `priv`."""
+
+_T = TypeVar("_T", bound=Answer)
+
+
+@dataclass(frozen=True, slots=True)
+class Daemon:
+    """The daemon that --runtime-dir and --interface select, whether or not it is running.
+
+    Every request may raise DaemonNotRunning or ControlSocketError.
+    """
+
+    runtime_dir: str
+    interface: str
+
+    @property
+    def socket_path(self) -> str:
+        """An instance such as wesher@lab has a runtime directory of its own, RUNTIME_DIR-INTERFACE. If that exists, it
+        is the only place we look, because another agent could have put a socket of the same name in the shared one."""
+        own_directory = f"{self.runtime_dir}-{self.interface}"
+        has_own_directory = os.path.isdir(own_directory) and own_directory != _HELPER_DIRECTORY
+        return f"{own_directory if has_own_directory else self.runtime_dir}/{self.interface}.sock"
+
+    @property
+    def settings(self) -> ConfiguredSettings:
+        """What the administrator has configured, read afresh and without relying on the agent."""
+        from wesher.host.running_helper import ConfiguredSettings  # noqa: PLC0415 - most commands never need it
+
+        return ConfiguredSettings(self.interface)
+
+    def get(self, kind: type[_T]) -> _T:
+        """Send the query that `kind` answers."""
+        with self._explain_absence():
+            return client.get(self.socket_path, kind)
+
+    def post(self, kind: type[_T], arguments: Mapping[str, Any]) -> _T:
+        """Send the command that `kind` answers. Raises CommandError if the daemon refuses it."""
+        with self._explain_absence():
+            return client.post(self.socket_path, kind, arguments)
+
+    def stream(self, kind: type[_T], subpath: str, *, is_endless: bool) -> Iterator[_T]:
+        """Yield the lines of a streamed answer as they arrive. See `client.stream`."""
+        with self._explain_absence():
+            yield from client.stream(self.socket_path, kind, subpath, is_endless=is_endless)
+
+    @contextmanager
+    def _explain_absence(self) -> Iterator[None]:
+        """If the daemon isn't running but is installed as a service, add the service's state to the error."""
+        try:
+            yield
+        except DaemonNotRunning:
+            if self.runtime_dir != OPTIONS_BY_NAME["runtime-dir"].default:
+                raise
+            from wesher.host.systemd import describe_stopped_service  # noqa: PLC0415 - slow, and only needed here
+
+            instance = "" if self.interface == OPTIONS_BY_NAME["interface"].default else self.interface
+            service = describe_stopped_service(instance)
+            if not service:
+                raise
+            raise DaemonNotRunning(f"no daemon answers on {self.socket_path}: {service}") from None
