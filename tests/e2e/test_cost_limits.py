@@ -29,8 +29,15 @@ IDLE_S = 20
 @pytest.mark.parametrize(
     ("imports", "most", "never"),
     [
-        pytest.param(COMMAND.format("status"), 160, {"asyncio", "cryptography", "landlockpy"}, id="status"),
-        pytest.param(COMMAND.format("agent"), 260, {"asyncio", "h11", "msgpack", "privhelper.server"}, id="launcher"),
+        pytest.param(
+            COMMAND.format("status"), 160, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
+        ),
+        pytest.param(
+            COMMAND.format("agent"),
+            260,
+            {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
+            id="launcher",
+        ),
         pytest.param(AGENT, 340, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )

@@ -42,9 +42,7 @@ class CheckCommand(GroupedCommand):
 
 
 def _run_check(as_json: bool, **values: Any) -> None:
-    """Check whether the daemon can start on this host.
-
-    Give the options of the start, or --unit for an installed service. With --listen, the command checks the start of
+    """Give the options of the start, or --unit for an installed service. With --listen, the command checks the start of
     wesher-privhelper. It changes nothing. Each line of the output is ok, a warning or an error, and says what to do.
 
     The exit status is 1 if the start would fail.

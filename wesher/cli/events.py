@@ -24,10 +24,8 @@ from wesher.control.daemon import Daemon
 @click.option("--new", "is_new_only", is_flag=True, help="Leave out the events of the last hour.")
 @pass_daemon
 def events(as_json: bool, no_follow: bool, is_new_only: bool, daemon: Daemon) -> None:
-    """Show what happens in the mesh, until Ctrl-C.
-
-    The command begins with the events of the last hour. An event is a member that joins, fails, returns, leaves or is
-    forgotten. It can also be a node that an owner has signed or evicted, a new cluster key, another gateway for a
+    """The command begins with the events of the last hour. An event is a member that joins, fails, returns, leaves or
+    is forgotten. It can also be a node that an owner has signed or evicted, a new cluster key, another gateway for a
     network, or a problem of this node.
 
     The command needs root or the agent's group. The exit status is 3 if no daemon runs, or if the daemon ends.

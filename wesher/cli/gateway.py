@@ -38,11 +38,9 @@ from wesher.options import OPTIONS_BY_NAME, Route
 @click.option("--remove", is_flag=True, help="Forward nothing any more, and remove the rules.")
 @click.option("--watch", is_flag=True, help="Keep running, and restore the rules if another program removes them.")
 def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool, watch: bool) -> None:
-    """Let members and guests reach the networks behind this host.
-
-    The command switches forwarding on, and replaces the table `wesher` of nftables. It also names whatever else keeps
-    the packets from being forwarded, such as another firewall. If there is nothing to forward, it removes the table. It
-    needs root.
+    """The command switches forwarding on, and replaces the table `wesher` of nftables. It also names whatever else
+    keeps the packets from being forwarded, such as another firewall. If there is nothing to forward, it removes the
+    table. It needs root.
 
     The service wesher-gateway runs this command without options at each start of wesher, and `wesher guest` does so at
     each change. So write WESHER_ROUTES into /etc/default/wesher. The service wesher-gateway-watch runs it with --watch

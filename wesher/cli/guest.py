@@ -237,10 +237,7 @@ def _parse_net(ctx: click.Context, param: click.Parameter, text: str | None) -> 
 
 @click.group()
 def guest() -> None:
-    """Let phones and laptops with the WireGuard app into the mesh.
-
-    This node serves them. The commands need root.
-    """
+    """This node serves them. The commands need root."""
 
 
 @guest.command("add")

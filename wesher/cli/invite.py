@@ -31,10 +31,8 @@ from wesher.text import Name
 )
 @pass_daemon
 def invite(daemon: Daemon, at: str) -> None:
-    """Print a token with which another machine joins the mesh.
-
-    The token has the cluster key, some members, and the settings that must be the same on all nodes, such as owners. It
-    can be used any number of times, until the cluster key is replaced. The command needs root or the agent's group.
+    """The token has the cluster key, some members, and the settings that must be the same on all nodes, such as owners.
+    It can be used any number of times, until the cluster key is replaced. The command needs root or the agent's group.
 
     If all these members have private addresses, the command asks for the public address of this machine. Without a
     terminal, it does not ask. Then give --at if machines in other networks shall join.

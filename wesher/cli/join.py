@@ -66,11 +66,9 @@ AGENT_UID_IN_IMAGES: Final = 61001  # from dist/container/Containerfile
 )
 @click.option("--files", metavar="DIR", help="Only write the settings for containers into this directory.")
 def join(target: str | None, unit: str, files: str | None) -> None:
-    """Join a mesh, and start the installed service.
-
-    The command asks for the token that `wesher invite` prints on a member. If you give HOST, the name or address of a
-    member, it asks for the cluster key instead. The input is not shown. It can also come from a pipe. A token
-    works as the argument too, but there other users and your shell's history can see it.
+    """The command asks for the token that `wesher invite` prints on a member. If you give HOST, the name or address of
+    a member, it asks for the cluster key instead. The input is not shown. It can also come from a pipe. A token works
+    as the argument too, but there other users and your shell's history can see it.
 
     The command first looks at the mesh, and checks this machine. If it finds an error, nothing is changed. If the
     machine is a member already, nothing is changed either. The exit status is 0 only if a member answers through its

@@ -62,7 +62,7 @@ class _KeyReplacedError(CommandError):
 
 @click.group()
 def key() -> None:
-    """Show or replace the cluster key."""
+    """The cluster key encrypts the gossip, and all nodes of a mesh share it."""
 
 
 @key.command("show")

@@ -13,8 +13,10 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from importlib import import_module
-from typing import Final, NoReturn
+from inspect import cleandoc
+from typing import Final, NamedTuple, NoReturn
 
 import click
 from click.shell_completion import CompletionItem
@@ -77,42 +79,49 @@ def restart_without_key() -> None:
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 
-_MODULES: Final = {
-    "agent": "run",
-    "approve": "owner",
-    "check": "check",
-    "events": "events",
-    "forget": "status",
-    "gateway": "gateway",
-    "graph": "graph.command",
-    "guest": "guest",
-    "invite": "invite",
-    "join": "join",
-    "key": "key",
-    "leave": "status",
-    "members": "status",
-    "ping": "why",
-    "revoke": "owner",
-    "service": "service",
-    "status": "status",
-    "why": "why",
-    "wireguard-go": "run",
+
+class _Entry(NamedTuple):
+    module: str  # in wesher.cli
+    summary: str  # the command's line in `wesher --help`, and the first line of its own help; empty if it is hidden
+
+
+_COMMANDS: Final = {
+    "agent": _Entry("run", "Start the daemon. This is the default command."),
+    "approve": _Entry("owner", "Admit a node to a mesh that has an owner."),
+    "check": _Entry("check", "Check whether the daemon can start on this host."),
+    "events": _Entry("events", "Follow what happens in the mesh."),
+    "forget": _Entry("status", "Remove a failed node from the whole mesh."),
+    "gateway": _Entry("gateway", "Forward traffic to the subnets that this node advertises."),
+    "graph": _Entry("graph.command", "Show which nodes can see each other."),
+    "guest": _Entry("guest", "Connect phones and laptops that run the WireGuard app."),
+    "invite": _Entry("invite", "Print a token that lets another node join the mesh."),
+    "join": _Entry("join", "Join a mesh and start the installed service."),
+    "key": _Entry("key", "Show or rotate the cluster key."),
+    "leave": _Entry("status", "Leave the mesh and stop the daemon."),
+    "members": _Entry("status", "List all nodes, including those that failed or left."),
+    "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
+    "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
+    "service": _Entry("service", ""),
+    "status": _Entry("status", "Show this node, its tunnels and any problems."),
+    "why": _Entry("why", "Explain why this node cannot reach another."),
+    "wireguard-go": _Entry("run", "Run userspace WireGuard for a separate helper."),
 }
-"""The module of wesher.cli that has the command."""
 
 
 class CommandTable(Mapping[str, click.Command]):
-    """The commands by name. A command's module is imported when the command is looked up, because imports are slow."""
+    """The commands by name. Imports dominate the start-up time, so a module is only loaded when it is looked up."""
 
     def __getitem__(self, name: str) -> click.Command:
-        command: click.Command = getattr(import_module(f"wesher.cli.{_MODULES[name]}"), name.replace("-", "_"))
+        module, summary = _COMMANDS[name]
+        command: click.Command = copy(getattr(import_module(f"wesher.cli.{module}"), name.replace("-", "_")))
+        command.help = f"{summary}\n\n{cleandoc(command.help or '')}".strip()
         return command
 
     def __iter__(self) -> Iterator[str]:
-        return iter(_MODULES)
+        return iter(_COMMANDS)
 
     def __len__(self) -> int:
-        return len(_MODULES)
+        return len(_COMMANDS)
 
 
 class DefaultAgentGroup(click.Group):
@@ -131,6 +140,11 @@ class DefaultAgentGroup(click.Group):
         if not args or (args[0].startswith("-") and args[0] not in _GROUP_OPTIONS):
             args = ["agent", *args]
         return super().parse_args(ctx, args)
+
+    def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands from the table, without importing any of them."""
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, entry.summary) for name, entry in _COMMANDS.items() if entry.summary])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Return the completions of the first word: commands, and options of the daemon."""
@@ -206,7 +220,7 @@ def _describe_system_error(error: OSError) -> str:
 
 def _get_command_name(words: Sequence[str]) -> str:
     """Return the first word if it is a command, or an option such as --help. Otherwise return `agent`."""
-    return words[0] if words and words[0] in (*_MODULES, *_GROUP_OPTIONS) else "agent"
+    return words[0] if words and words[0] in (*_COMMANDS, *_GROUP_OPTIONS) else "agent"
 
 
 def _open_outputs() -> None:

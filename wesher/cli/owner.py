@@ -59,9 +59,7 @@ def approve(
     owner_key: str | None,
     daemon: Daemon,
 ) -> None:
-    """Let a node into a mesh with an owner.
-
-    The owner signs the name and the public key of the node. `wesher status` on that node shows the whole command.
+    """The owner signs the name and the public key of the node. `wesher status` on that node shows the whole command.
     ADDRESS is necessary only if the node has the option --address.
 
     With --all, the command shows the names and keys of the members, and asks before it signs them.
@@ -178,10 +176,8 @@ def _confirm(question: str, *, yes: bool) -> None:
 @owner_key_option
 @pass_daemon
 def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, daemon: Daemon) -> None:
-    """Evict a node for good, such as a stolen machine.
-
-    Members that are online close their tunnels to the node at once, and free its name. Then they get a new cluster key,
-    which the node does not get. You can evict several nodes together.
+    """Members that are online close their tunnels to the node at once, and free its name. Then they get a new cluster
+    key, which the node does not get. You can evict several nodes together.
 
     This needs a mesh with an owner. The node's public key is never accepted again. To let the machine in later, give it
     a new key, and approve that.

@@ -16,9 +16,7 @@ _WIREGUARD_GO_OPTIONS: Final = ("interface", "user", "sandbox")
 
 
 def _run_agent(**values: Any) -> None:
-    """Start the daemon. This is the default command.
-
-    The daemon joins the mesh, makes a tunnel to each member, and writes the members' names to the hosts file. Ctrl-C
+    """The daemon joins the mesh, makes a tunnel to each member, and writes the members' names to the hosts file. Ctrl-C
     or SIGTERM ends it. The daemon needs root, or a running helper (--helper-socket).
 
     Each option is also an environment variable. For example, --log-level is WESHER_LOG_LEVEL.
@@ -35,9 +33,7 @@ def _run_agent(**values: Any) -> None:
 
 
 def _run_wireguard_go(interface: str, user: str, sandbox: str) -> None:
-    """Run the userspace WireGuard for a separate helper.
-
-    If the kernel has no WireGuard, start this command before wesher-privhelper. It needs root and the program
+    """If the kernel has no WireGuard, start this command before wesher-privhelper. It needs root and the program
     wireguard-go. It makes the interface, and then runs as the user HELPER of --user.
 
     Without --helper-socket, the daemon starts wireguard-go itself.

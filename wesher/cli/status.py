@@ -255,9 +255,7 @@ REDRAW_INTERVAL_S: Final = 2.0  # seconds between two updates of `status --watch
 @click.option("--watch", is_flag=True, help="Show the status again every two seconds, until Ctrl-C.")
 @pass_daemon
 def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
-    """Show this node, the mesh and its members.
-
-    The command also shows problems, and members that this node refuses.
+    """The command also shows problems, and members that this node refuses.
 
     The command needs root or the agent's group. The exit status is 3 if no daemon runs.
     """
@@ -317,9 +315,7 @@ def _watch(daemon: Daemon) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
 @pass_daemon
 def members(as_json: bool, daemon: Daemon) -> None:
-    """Show all members, also those that failed or left.
-
-    The list has every member that this node remembers, and the node itself. `kept` means that the tunnel to a failed
+    """The list has every member that this node remembers, and the node itself. `kept` means that the tunnel to a failed
     member is retained. The command needs root or the agent's group.
     """
     answer = daemon.get(MemberList)
@@ -329,9 +325,7 @@ def members(as_json: bool, daemon: Daemon) -> None:
 @click.command()
 @pass_daemon
 def leave(daemon: Daemon) -> None:
-    """Leave the mesh and end the daemon.
-
-    The command returns when tunnels, routes and names are removed. It needs root or the agent's group. If the leave
+    """The command returns when tunnels, routes and names are removed. It needs root or the agent's group. If the leave
     fails, the exit status is 1.
 
     As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
@@ -362,9 +356,7 @@ def leave(daemon: Daemon) -> None:
 @pass_daemon
 @click.argument("name", shell_complete=complete_missing_member)
 def forget(name: str, daemon: Daemon) -> None:
-    """Remove a failed member from the whole mesh.
-
-    NAME is a member that has failed or left. Every node removes its tunnel, and no longer looks for it. The command
+    """NAME is a member that has failed or left. Every node removes its tunnel, and no longer looks for it. The command
     needs root or the agent's group.
     """
     daemon.post(Forgotten, {"name": name})

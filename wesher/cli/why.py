@@ -30,12 +30,10 @@ from wesher.text import Name, abbreviate_list
 @click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
 @pass_daemon
 def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
-    """Find the reason why this node cannot talk to NODE.
-
-    The command follows the chain from gossip to the tunnel, and also asks NODE. It ends with the remedy for the first
-    broken step. With OTHER, it looks at the tunnel between these two members. NODE can also be the address of a
-    machine that is no member, or that is in a network behind one. With NODE:PORT, the command also connects to that
-    TCP port.
+    """The command follows the chain from gossip to the tunnel, and also asks NODE. It ends with the remedy for the
+    first broken step. With OTHER, it looks at the tunnel between these two members. NODE can also be the address of a
+    machine that is no member, or that is in a network behind one. With NODE:PORT, the command also connects to that TCP
+    port.
 
     This takes a few seconds. The command needs root or the agent's group. If a step is broken, the exit status is 4.
     """
@@ -106,7 +104,7 @@ def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMem
 @click.argument("node", required=False, shell_complete=complete_member)
 @pass_daemon
 def ping(node: str | None, daemon: Daemon) -> None:
-    """Test the tunnel to NODE, and the path outside it. Without NODE, test the tunnels to all members.
+    """With NODE, the path outside the tunnel is tested too.
 
     The command needs root or the agent's group. If a tunnel does not work, the exit status is 1.
     """

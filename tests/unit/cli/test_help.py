@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 import pytest
@@ -78,3 +81,23 @@ def test_the_helpers_help_has_the_same_groups(capsys: pytest.CaptureFixture[str]
     text = capsys.readouterr().out
     assert [group for group in OptionGroup if group is not OptionGroup.GOSSIP] == read_headings(text)[1:]
     assert "[default: 51820]" in " ".join(text.split())
+
+
+def test_the_list_of_commands_imports_none_of_them() -> None:
+    """Otherwise `wesher --help` would take several times as long as `wesher --version`."""
+    script = (
+        "import sys; from wesher.cli.main import cli; cli.main(sys.argv[1:], standalone_mode=False); "
+        "print(*sorted(name for name in sys.modules if name.startswith(('wesher', 'privhelper'))))"
+    )
+    version, listing = (
+        subprocess.check_output([sys.executable, "-c", script, option], text=True, cwd=Path(__file__).parents[3])
+        for option in ("--version", "--help")
+    )
+    assert "  status  " in listing
+    assert "  service  " not in listing
+    assert version.splitlines()[-1] == listing.splitlines()[-1]
+
+
+def test_the_help_of_a_command_begins_with_its_line_in_the_list() -> None:
+    summary = format_help("wesher leave").splitlines()[2].strip()
+    assert ["leave", *summary.split()] in map(str.split, format_help("wesher").splitlines())

@@ -27,9 +27,7 @@ from wesher.control.daemon import Daemon
 )
 @pass_daemon
 def graph(as_json: bool, form: str, daemon: Daemon) -> None:
-    """Show which members see each other.
-
-    This node asks the members which others they see by gossip, and when their tunnels had the last handshake. This
+    """This node asks the members which others they see by gossip, and when their tunnels had the last handshake. This
     takes a few seconds. The command needs root or the agent's group.
     """
     if as_json and form != "text":
