@@ -151,7 +151,7 @@ def test_a_local_network_that_covers_the_first_address_is_a_warning(node: Node) 
     plug_in(node, "10.59.73.1/24")
     checked = check(node, "--user", USERS)
     assert (checked.code, set(checked.of("warning"))) == (0, {"overlay"})
-    assert "10.59.73.0/24; members with" in checked.of("warning")["overlay"]
+    assert "10.59.73.0/24; nodes with" in checked.of("warning")["overlay"]
     assert "this node cannot use its first address, 10.59.73.60" in checked.of("warning")["overlay"]
 
 
@@ -163,7 +163,7 @@ def test_a_fault_that_does_not_prevent_a_start_is_a_warning(node: Node) -> None:
 
     assert checked.code == 0
     assert set(checked.of("warning")) == {"environment", "overlay", "hosts file"}
-    assert "inside the overlay net 10.0.0.0/8: 10.1.2.0/24; members with" in checked.of("warning")["overlay"]
+    assert "inside the overlay net 10.0.0.0/8: 10.1.2.0/24; nodes with" in checked.of("warning")["overlay"]
 
 
 def test_wrong_usage_gives_one_line(node: Node) -> None:
