@@ -10,13 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import NOW, SCRIPT, WAYS, Way, make_releases
+from tests.deploy.releases import NOW, SCRIPT, WAYS, Layers, Way, make_releases
 from tests.lab.ci import skip_but_in_ci
-
-Layers = tuple[Path, ...]
-
-on_each_debian = pytest.mark.parametrize("factory", SUITES, indirect=True)
-"""Marks a test whose result depends on the version of Python, systemd or dpkg. All others run on Debian 12 only."""
 
 
 @pytest.fixture(scope="session")

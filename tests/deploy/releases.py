@@ -10,7 +10,9 @@ import subprocess
 from pathlib import Path
 from typing import Final, Protocol
 
-from tests.deploy.machine import CHECKOUT, Machine, MachineFactory, Result
+import pytest
+
+from tests.deploy.machine import CHECKOUT, SUITES, Machine, MachineFactory, Result
 
 NOW: Final = "0.1.0"
 LATER: Final = "99.0.1"
@@ -136,3 +138,8 @@ class Package:
 SCRIPT: Final = Script()
 PACKAGE: Final = Package()
 WAYS: Final[dict[str, Way]] = {"script": SCRIPT, "package": PACKAGE}
+
+Layers = tuple[Path, ...]
+
+on_each_debian = pytest.mark.parametrize("factory", SUITES, indirect=True)
+"""Marks a test whose result depends on the version of Python, systemd or dpkg. All others run on Debian 12 only."""

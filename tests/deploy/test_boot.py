@@ -8,16 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.conftest import Layers, on_each_debian
+from tests.deploy.lan import ADDRESS, BRIDGE, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, public_key, status
-from tests.deploy.releases import SCRIPT
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
+from tests.deploy.releases import SCRIPT, Layers, on_each_debian
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, start, states
 from tests.lab import Lab, Node, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
-
-ADDRESS = "192.168.77.100"
 
 
 @pytest.fixture
@@ -33,17 +31,6 @@ def member(lan: Lab) -> Node:
     node = lan.nodes[1]
     start(node)
     return node
-
-
-# Make docker0 as docker does, with a container on it.
-BRIDGE = """
-ip link add docker0 type bridge
-ip address add 172.17.0.1/16 dev docker0
-ip link add veth3f9c2a1 type veth peer name inside
-ip link set inside up
-ip link set veth3f9c2a1 master docker0 up
-ip link set docker0 up
-"""
 
 
 # Like sshd with ListenAddress, it fails without the overlay address.
@@ -98,20 +85,6 @@ WantedBy=multi-user.target
 """
 
 SUBNET = "172.20.7.0/24"
-
-
-def plug_in(machine: Machine, lan: Lab, port: str) -> None:
-    """Connect the machine to the network, and give it an address."""
-    lan.lan.ip(f"link add name {port} type veth peer name host0 netns {machine.pid}", f"link set {port} master lan up")
-    machine.run_ok("ip", "address", "add", f"{ADDRESS}/24", "dev", "host0")
-    machine.run_ok("ip", "link", "set", "host0", "up")
-
-
-def await_mesh(machine: Machine, member: Node, what: str) -> None:
-    """Wait until the machine is a member, and each node pings the other by its name."""
-    until(lambda: [peer["state"] for peer in status(machine)["peers"]] == ["alive"], 30, f"{what}: a member")
-    until(lambda: machine.run("ping", "-n", "-c1", "-W1", member.name).status == 0, 10, f"{what}: it pings")
-    until(lambda: member.ping(managed_names(member)["node1"]), 10, f"{what}: it is pinged")
 
 
 def test_a_machine_with_dockers_bridge_announces_the_address_at_which_others_reach_it(

@@ -15,8 +15,8 @@ from typing import Final
 import pytest
 
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
+from tests.deploy.quick_start import NETWORKS, has_members, pings
 from tests.deploy.releases import LATER, NOW, SCRIPT, WHEELS
-from tests.deploy.test_readme import NETWORKS, has_members, pings
 from tests.lab import Lab, until
 from tests.lab.ci import skip_but_in_ci
 

@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.conftest import Layers
+from tests.deploy.lan import ADDRESS, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.releases import SCRIPT
-from tests.deploy.test_boot import ADDRESS, await_mesh, plug_in
+from tests.deploy.releases import SCRIPT, Layers
 from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 from tests.lab import Lab, until

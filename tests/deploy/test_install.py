@@ -6,7 +6,6 @@ import subprocess
 
 import pytest
 
-from tests.deploy.conftest import on_each_debian
 from tests.deploy.machine import Machine, differences
 from tests.deploy.mesh import (
     AGENT,
@@ -21,7 +20,7 @@ from tests.deploy.mesh import (
     start_peer,
     status,
 )
-from tests.deploy.releases import LATER, NOW, PACKAGE, Way
+from tests.deploy.releases import LATER, NOW, PACKAGE, Way, on_each_debian
 from tests.lab import until
 from tests.lab.owner import Owner
 

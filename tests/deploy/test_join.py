@@ -13,11 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.deploy.conftest import Layers
-from tests.deploy.machine import Machine, MachineFactory, Result
+from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, main_pid, public_key
-from tests.deploy.releases import SCRIPT, Way
-from tests.deploy.test_readme import NETWORKS, has_members, pings
+from tests.deploy.quick_start import NETWORKS, has_members, join, pings
+from tests.deploy.releases import SCRIPT, Layers, Way
 from tests.lab import Lab, until
 from tests.lab.owner import Owner, as_argument
 from wesher.control import daemon as control
@@ -49,11 +48,6 @@ def machines(
         first.run_ok("sh", "-c", f"echo WESHER_OVERLAY_NET={NET} >>{SETTINGS}")
         first.run_ok("systemctl", "enable", "--now", "wesher")
         yield first, second
-
-
-def join(machine: Machine, token: str, *words: str) -> Result:
-    """Run `wesher join`, and type the token."""
-    return machine.run("wesher", "join", *words, stdin=f"{token}\n")
 
 
 @pytest.mark.guards("F-77", "F-78")

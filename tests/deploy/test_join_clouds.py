@@ -12,12 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.deploy.conftest import Layers
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
-from tests.deploy.releases import SCRIPT, Way
-from tests.deploy.test_join import join
-from tests.deploy.test_readme import pings
+from tests.deploy.quick_start import join, pings
+from tests.deploy.releases import SCRIPT, Layers, Way
 from tests.e2e.firewall import ONLY_ANSWERS
 from tests.lab import Cloud, Lab, Router, until
 from wesher.joining.token import decode_token

@@ -12,10 +12,9 @@ from typing import Final
 
 import pytest
 
-from tests.deploy.conftest import Layers
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.releases import SCRIPT, Way
-from tests.deploy.test_readme import NETWORKS, SUDO, has_members, pings, read_quick_start, run
+from tests.deploy.quick_start import NETWORKS, SUDO, has_members, pings, read_quick_start, run
+from tests.deploy.releases import SCRIPT, Layers, Way
 from tests.lab import Lab, Router, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]

@@ -3,44 +3,18 @@
 from __future__ import annotations
 
 import json
-import re
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
-from typing import Final
 
 import pytest
 
-from tests.deploy.conftest import on_each_debian
-from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.mesh import status
-from tests.deploy.releases import NOW, WHEELS, copy_sources
-from tests.deploy.test_boot import BRIDGE
+from tests.deploy.lan import BRIDGE
+from tests.deploy.machine import MachineFactory
+from tests.deploy.quick_start import NETWORKS, SUDO, has_members, pings, read_quick_start, run
+from tests.deploy.releases import copy_sources, on_each_debian
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
-
-README: Final = Path(__file__).parent.parent.parent / "README.md"
-NETWORKS: Final = """
-hostname {name}
-ip address add 192.168.77.{number}/24 dev host0
-ip -6 address add 2001:db8:77::{number}/64 dev host0 nodad
-ip link set host0 up
-ip link add office type veth peer name cable
-ip link set cable up
-ip address add 10.20.30.{number}/24 dev office
-ip link set office up
-"""
-"""Two networks and an IPv6 address of the provider. The second network is inside the default overlay net, so the server
-needs the README's step for that."""
-
-SUDO: Final = '#!/bin/sh\nexec "$@"\n'
-
-
-def read_quick_start() -> list[str]:
-    """Return the blocks of commands, in order."""
-    section = README.read_text().partition("\n## Quick start\n")[2].partition("\n## ")[0]
-    return re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
 @on_each_debian
@@ -73,16 +47,3 @@ def test_the_quick_start_of_the_readme_makes_a_mesh(factory: MachineFactory) -> 
             assert machine.run("wesher", "status", "--check").out == ""
             for peer in json.loads(machine.run_ok("wesher", "status", "--json"))["peers"]:
                 assert peer["gossip_addr"].startswith("192.168.77.")
-
-
-def has_members(machine: Machine, number: int) -> bool:
-    return [peer["state"] for peer in status(machine)["peers"]] == ["alive"] * number
-
-
-def pings(machine: Machine, name: str) -> bool:
-    return machine.run("ping", "-n", "-c1", "-W1", name).status == 0
-
-
-def run(machine: Machine, commands: str, typed: str = "") -> str:
-    """Run a block in the directory of the sources, and return its output."""
-    return machine.run_ok("sh", "-ec", f"cd /srv/{NOW}\n{commands}", stdin=typed, environment=WHEELS)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from tests.deploy.machine import MachineFactory
+from tests.deploy.quick_start import SUDO
 from tests.deploy.releases import HANDED_OVER, LATER, NOW, WHEELS, copy_sources, read_files
-from tests.deploy.test_readme import SUDO
 from tests.matrix.pages import find_commands
 
 SUITE: Final = "bookworm"
