@@ -465,7 +465,6 @@ def has_rules() -> bool:
     return rule in run("nft", "list", "ruleset")
 
 
-@pytest.mark.nightly  # the CI runs the matrix row office/firewall-reload/gw1
 def test_a_restart_of_the_agent_applies_the_networks_behind_this_machine(peer: Node) -> None:
     """Nobody has to enable the service for that. nftables.service removes the rules of all programs, and gets those of
     wesher back."""
