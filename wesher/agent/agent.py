@@ -56,9 +56,10 @@ from wesher.agent.tunnels.helper_protocol import GetActivePeers
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import OwnHandshakes, TunnelReporter
 from wesher.agent.tunnels.session import HelperSession
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
 from wesher.host.addresses import InterfaceReader, read_index
-from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden, is_same_node

@@ -37,9 +37,10 @@ from wesher.agent.address.members import MemberAddresses
 from wesher.agent.config import AgentConfig
 from wesher.agent.keys.statements import REQUEST_INTERVAL_S
 from wesher.agent.local_node import LocalNode
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, list_names
 from wesher.host.addresses import is_of_this_host
-from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, Backoff, RetrySchedule
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden

@@ -19,9 +19,10 @@ from privhelper.addressing import Address
 from wesher.agent.state import StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, list_names
 from wesher.host.bind_address import encode_address
-from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
 from wesher.mesh.known_nodes import KnownNodes

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
-from contextlib import suppress
 from typing import Final
 
 EPOCH_2020: Final = 1_577_836_800
@@ -19,10 +17,3 @@ def monotonic() -> float:
 def seconds_since_2020() -> int:
     """Return the wall clock's seconds since 2020, or 0 if it shows an earlier time."""
     return max(0, int(time.time()) - EPOCH_2020)
-
-
-async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> None:
-    """Return when `event` is set, but after `timeout_s` seconds in any case. None means no limit."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()

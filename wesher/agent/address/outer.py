@@ -37,9 +37,10 @@ from wesher.agent.config import AgentConfig
 from wesher.agent.discovery import list_endpoints
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
+from wesher.agent.waiting import wait_for_event
 from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.bind_address import is_private
-from wesher.host.clock import monotonic, wait_for_event
+from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import has_claim, is_hidden
 from wesher.mesh.saved_state import LastState, SavedLocalNode

@@ -22,8 +22,9 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import OpenBox, OpenedBox
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault
-from wesher.host.clock import monotonic, wait_for_event
+from wesher.host.clock import monotonic
 from wesher.mesh.key_holders import find_key_holders
 from wesher.mesh.metadata import FINGERPRINT_SIZE
 from wesher.mesh.ordered_keys import find_ordered_key, find_recipient, may_evicted_node_have_key

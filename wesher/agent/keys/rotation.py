@@ -28,8 +28,9 @@ from typing import Any, Final
 
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.local_node import LocalNode
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, list_names, read_fault
-from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh import cluster_keys as rotation
 from wesher.mesh import ordered_keys
 from wesher.mesh.cluster_keys import (

@@ -23,8 +23,9 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import OperationFailure, Revoke
 from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, list_names, read_fault
-from wesher.host.clock import monotonic, wait_for_event
+from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
 from wesher.mesh.statements import Statements

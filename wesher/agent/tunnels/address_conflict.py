@@ -22,8 +22,9 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import OwnAddress, SetAddr
 from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
-from wesher.host.clock import monotonic, seconds_since_2020, wait_for_event
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
 from wesher.mesh.own_address import MoveBackoff, find_better_claimant, find_free_attempts

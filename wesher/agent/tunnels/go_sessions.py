@@ -23,7 +23,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.host.clock import wait_for_event
+from wesher.agent.waiting import wait_for_event
 from wesher.mesh.metadata import has_claim
 from wesher.options import DISCARD_PORT
 from wesher.swim.event import (

@@ -21,8 +21,9 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
 from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.waiting import wait_for_event
 from wesher.host.bind_address import is_private
-from wesher.host.clock import monotonic, wait_for_event
+from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_overlay_addr
 from wesher.mesh.paths import Path, Paths, Reach, RelayPeer

@@ -23,8 +23,9 @@ from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.helper_protocol import HostsWritten, OperationFailure, Reply, Verdicts, build_set_requests
 from wesher.agent.tunnels.paths import TunnelPaths
+from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
-from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020, wait_for_event
+from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
