@@ -165,8 +165,8 @@ def memory(machine: Machine, node: Node) -> Iterator[str]:
         if kept > most:
             yield f"{kept} {what}, and {most} are the most"
     agent = machine.agent
-    if agent is not None and len(agent._peer_sync.active_peers) > 2 * node.config.max_members:
-        yield f"{len(agent._peer_sync.active_peers)} peers remembered"
+    if agent is not None and len(agent.tunnels.peer_sync.active_peers) > 2 * node.config.max_members:
+        yield f"{len(agent.tunnels.peer_sync.active_peers)} peers remembered"
 
 
 # --- completeness
@@ -211,7 +211,7 @@ def _problems(
         if name != machine.name and (peer is None or in_force.get(name) != peer):
             yield f"does not have {name} in force as it is"
     extra = in_force.keys() - wanted.keys()
-    if strays := extra - {peer.name for peer in agent._peer_sync.retained}:
+    if strays := extra - {peer.name for peer in agent.tunnels.peer_sync.retained}:
         yield f"has {sorted(strays)} in force for no reason"
     if left := extra & gone:
         yield f"still has {sorted(left)}, who left"
@@ -245,7 +245,13 @@ def _expected_peer(machine: Machine) -> Peer | None:
     address = machine.overlay_addr
     if helper is None or helper.is_down or address is None or agent is None:
         return None
-    return Peer(helper.tunnels.public_key, machine.at.ip, address, machine.name, agent._ownership.certificate or b"")
+    return Peer(
+        helper.tunnels.public_key,
+        machine.at.ip,
+        address,
+        machine.name,
+        agent.core.local_node.ownership.certificate or b"",
+    )
 
 
 def _has_line(peer: Peer, machine: Machine) -> bool:

@@ -37,7 +37,7 @@ from tests.sim.underlay import START, TODAY, Underlay
 from wesher.agent.address.advertised import replace_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.config import AgentConfig
-from wesher.agent.leave import StopRequest
+from wesher.agent.leave import Signals
 from wesher.agent.process import _open_session_unless_stopped
 from wesher.agent.state import StartError, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
@@ -158,7 +158,7 @@ class Machine:
     @property
     def node(self) -> Node | None:
         """Return the agent's node, while it runs."""
-        return self.agent._node if self.agent is not None else None
+        return self.agent.core.node if self.agent is not None else None
 
     @property
     def agent(self) -> Agent | None:
@@ -274,12 +274,12 @@ class Machine:
     @property
     def known_names(self) -> set[str]:
         """Return the names of all members that the running agent remembers."""
-        return {node.name for node in self.agent._known_nodes.nodes} if self.agent is not None else set()
+        return {node.name for node in self.agent.core.known_nodes.nodes} if self.agent is not None else set()
 
     @property
     def keys(self) -> ClusterKeys | None:
         """Return the cluster keys of the running agent."""
-        return self.agent._local_node.keys if self.agent is not None else None
+        return self.agent.core.local_node.keys if self.agent is not None else None
 
     # --- events outside the program
 
@@ -404,24 +404,24 @@ class Machine:
         disk: Any = self.disk
         sockets: Any = (life.ports.udp, None)
         interfaces: Any = SimpleNamespace(read=self._list_interfaces)
-        stop = StopRequest()
-        helper = HelperClient(line, stop.on_helper_event)
+        signals = Signals()
+        helper = HelperClient(line, signals.on_helper_event)
         saved = read_state(config, disk)
-        helper_session = await _open_session_unless_stopped(config, saved, helper, stop)
+        helper_session = await _open_session_unless_stopped(config, saved, helper, signals)
         if helper_session is None:
             return 0
         if self.follows_addresses:
             config = await replace_advertised_address(config, interfaces, saved)
         state = prepare_state(config, disk, saved)
-        agent = Agent(config, disk, state, helper, helper_session, stop, ServiceManager({}), sockets, interfaces)
+        agent = Agent(config, disk, state, helper, helper_session, signals, ServiceManager({}), sockets, interfaces)
         life.agent = agent
-        life.first = life.highest = agent._node.me.incarnation
+        life.first = life.highest = agent.core.node.me.incarnation
         own = saved.get_local_node(self.name)
         if own is not None:
             life.saved, life.previous_highest = own.incarnation, self._highest
-        self._watch(agent._node)
-        helper.on_event = agent.on_helper_event
-        return await agent.run()
+        self._watch(agent.core.node)
+        await agent.run()
+        return 0
 
     def _watch(self, node: Node) -> None:
         """Report a node that asks for a timer in the past. After the timer has run, no deadline may be due."""

@@ -93,7 +93,7 @@ def test_a_falling_incarnation_is_a_fault(monkeypatch):
 def test_a_restart_with_the_saved_incarnation_is_a_fault(monkeypatch):
     """The other members would take the new announcement for a repetition of an old one."""
     monkeypatch.setattr(
-        "wesher.agent.agent.choose_first_incarnation",
+        "wesher.agent.core.choose_first_incarnation",
         lambda saved, name, now: own.incarnation if (own := saved.get_local_node(name)) is not None else now,
     )
     assert ends_with_fault("a new life begins at", "some_crash")

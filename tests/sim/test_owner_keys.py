@@ -48,7 +48,7 @@ def get_key(machine: Machine) -> bytes:
 def have_one_key(machines: Sequence[Machine]) -> bool:
     """Return whether all machines encrypt with the same key, and know the same statements."""
     agents = [machine.agent for machine in machines]
-    known = {frozenset(agent._ownership.revoked) for agent in agents if agent is not None}
+    known = {frozenset(agent.core.local_node.ownership.revoked) for agent in agents if agent is not None}
     return len({get_key(machine) for machine in machines}) == len(known) == 1
 
 
@@ -56,7 +56,7 @@ def ask_everybody(thief: Machine, members: Sequence[Machine]) -> None:
     """Let the agent of an evicted machine ask all members for the newest key, for ever."""
     assert thief.life is not None
     assert thief.agent is not None
-    exchange = thief.agent._key_exchange
+    exchange = thief.agent.keys.exchange
 
     async def ask(endpoint: Endpoint) -> None:
         while True:
@@ -109,7 +109,7 @@ def test_evicted_nodes_lose_the_cluster_key_whatever_is_cut(seed: int, size: int
         if any(map(has_newest_key, thieves)):
             for member in members:
                 assert member.agent is not None
-                assert Fault.KEY_BEFORE_EVICTION.encode() in member.agent._get_problems()
+                assert Fault.KEY_BEFORE_EVICTION.encode() in member.agent.list_problems()
         before = get_key(members[0])
         members[0].order_key()
         cluster.run(CLOSE_DELAY_S)

@@ -126,7 +126,7 @@ _EVERYWHERE: Final = {
 """The replacements for these names in all modules of _PACKAGES, so that a new use cannot reach the real system."""
 
 _IN_ONE_MODULE: Final = {
-    "agent.RelayIndexFile": _RelayIndexFile,
+    "tunnels.tunnels.RelayIndexFile": _RelayIndexFile,
     "subnets._read_verdict": lambda *_: Fault.ACCEPTED,
     "tunnels.first_packets.random": _Random,
     "tunnels.session.VERSION": "0",

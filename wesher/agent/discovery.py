@@ -35,6 +35,7 @@ from typing import Final
 from privhelper.addressing import Address
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.config import AgentConfig
+from wesher.agent.core import Core
 from wesher.agent.keys.statements import REQUEST_INTERVAL_S
 from wesher.agent.local_node import LocalNode
 from wesher.agent.waiting import wait_for_event
@@ -46,7 +47,15 @@ from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.options import Contact
-from wesher.swim.event import PushPullFinished
+from wesher.swim.event import (
+    Event,
+    MemberEvicted,
+    MemberForgotten,
+    MemberGone,
+    MemberJoined,
+    MemberUpdated,
+    PushPullFinished,
+)
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
 from wesher.swim.node import Node
@@ -363,6 +372,11 @@ class MemberDiscovery:
             node, local_node, known_nodes, RetrySchedule(rng), seconds_since_2020, self._list_addresses
         )
 
+    @classmethod
+    def from_core(cls, core: Core, ask_address: Callable[[], Awaitable[None]]) -> MemberDiscovery:
+        addresses = MemberAddresses(core.node.identity, core.local_node.session.pinned.accepted_subnets)
+        return cls(core.config, core.node, core.local_node, core.known_nodes, core.rng, addresses, ask_address)
+
     def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
         """Return the faults of the contacts. `is_refusal_explained`: another fault is the reason why the members do not
         accept this node."""
@@ -387,14 +401,12 @@ class MemberDiscovery:
                     found.append(Fault.CONTACT_MISSING.encode(escape_name(host)))
         return found
 
-    def on_members_changed(self) -> None:
-        """Wake the search for missing members, because the membership has changed."""
-        self._reconnector.on_members_changed()
-
-    def on_member_gone(self, member: Member) -> None:
-        """Resolve the contacts again soon if one of them led to `member`, because its DNS name may have moved on."""
-        if not self._cluster_join.resolved.isdisjoint(list_endpoints(member)):
-            self._cluster_join.retry_now()
+    def on_event(self, event: Event) -> None:
+        """Wake the search for missing members after any change of membership."""
+        if isinstance(event, MemberJoined | MemberUpdated | MemberGone | MemberEvicted | MemberForgotten):
+            self._reconnector.on_members_changed()
+        if isinstance(event, MemberGone) and not self._cluster_join.resolved.isdisjoint(list_endpoints(event.member)):
+            self._cluster_join.retry_now()  # a contact resolved to this member, and its DNS name may have moved on
 
     def retry_now(self) -> None:
         """Try all contacts and missing members at once, and again soon."""

@@ -152,10 +152,10 @@ _LEVELS: Final = {
 
 
 class MemberLog:
-    """Reports to `events` and to the log. The number of events without a line is logged within a minute."""
+    """Reports to `history` and to the log. The number of events without a line is logged within a minute."""
 
-    def __init__(self, events: EventHistory) -> None:
-        self._events = events
+    def __init__(self, history: EventHistory) -> None:
+        self.history = history
         self._failed: set[str] = set()
         self._this_minute: Counter[str] = Counter()
 
@@ -172,7 +172,7 @@ class MemberLog:
     def report(self, kind: str, name: str, member: Member | None = None) -> None:
         """Report that something happens to the member `name`. `kind` is one of _LEVELS."""
         address = None if member is None else str(member.endpoint.ip)
-        self._events.add(kind, member=name, address=address)
+        self.history.add(kind, member=name, address=address)
         self._failed.discard(name)
         if kind == "failed":
             if len(self._failed) >= MAX_REMEMBERED_FAILURES:

@@ -15,60 +15,66 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-from privhelper.protocol import Event
+from privhelper.protocol import Event as HelperEvent
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.helper_protocol import Bye, OperationFailure
 from wesher.faults import CommandRefused, Fault, read_fault
 from wesher.host.clock import monotonic
+from wesher.swim.event import Event, LeaveFinished
 from wesher.swim.node import Node
 
 _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
-class StopRequest:
-    """The request to stop this process. This class handles its signals, also those that came before the agent began."""
+class Signals:
+    """What signals, the helper and `wesher leave` ask of this process, including before the agent has started.
+
+    `notices` queues the requests that don't stop the process: RELOAD and REPAIRED.
+    """
 
     def __init__(self) -> None:
-        self.requested_by_helper = asyncio.Event()
-        self.requested = asyncio.Event()
+        self.stop_requested = asyncio.Event()
+        self.helper_stopping = asyncio.Event()
         self.is_leave_requested = False
-        self.on_reload: Callable[[], None] = lambda: None  # there is no agent yet that could reload
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, self.requested.set)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self.request_leave)  # KillSignal= of the unit
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, self._reload)
+        self.notices = asyncio.Queue[HelperEvent]()
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTERM, self.stop_requested.set)
+        loop.add_signal_handler(signal.SIGINT, self.stop_requested.set)
+        loop.add_signal_handler(signal.SIGUSR1, self.request_leave)  # the unit's KillSignal=
+        loop.add_signal_handler(signal.SIGHUP, self._request_reload)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _BLOCKED_SIGNALS)  # the launcher has blocked them
 
-    def _reload(self) -> None:
-        self.on_reload()
-
-    def on_helper_event(self, event: Event) -> None:
-        """Request the stop if the helper asks for it. Ignore its other events."""
-        if event is Event.TERMINATE:
-            self.requested_by_helper.set()
-            self.requested.set()
+    def on_helper_event(self, event: HelperEvent) -> None:
+        if event is HelperEvent.TERMINATE:
+            self.helper_stopping.set()
+            self.stop_requested.set()
+        else:
+            self.notices.put_nowait(event)
 
     def request_leave(self) -> None:
-        """Request the agent to leave the mesh and stop. After a signal, it may keep its tunnels instead (agent.py)."""
+        """Ask the agent to leave the mesh and stop. After a plain stop request it may detach instead (agent.py)."""
         self.is_leave_requested = True
-        self.requested.set()
+        self.stop_requested.set()
+
+    def _request_reload(self) -> None:
+        self.notices.put_nowait(HelperEvent.RELOAD)
 
 
 log = logging.getLogger("agent")
 
 
 class LeaveCommand:
-    """Takes `node` out of the mesh, once. `on_leave_finished` must be called for its LeaveFinished event."""
+    """Takes `node` out of the mesh, once."""
 
-    def __init__(self, node: Node, gossip: GossipTransport, helper: HelperClient, stop: StopRequest) -> None:
+    def __init__(self, node: Node, gossip: GossipTransport, helper: HelperClient, signals: Signals) -> None:
         self._node = node
         self._gossip = gossip
         self._helper = helper
-        self._stop = stop
+        self._signals = signals
         self._is_announced = asyncio.Event()
         self._ended = asyncio.Event()
         self._failure: str | None = Fault.LEAVE_INTERRUPTED.encode()
@@ -76,7 +82,7 @@ class LeaveCommand:
     async def handle_request(self, _: Mapping[str, Any]) -> dict[str, bool]:
         """Leave the mesh for `wesher leave`, and return when that is done. Raise CommandRefused if it fails."""
         log.info("leaving the mesh after wesher leave")
-        self._stop.request_leave()
+        self._signals.request_leave()
         await self._ended.wait()
         if self._failure is not None:
             raise CommandRefused(self._failure)
@@ -92,9 +98,9 @@ class LeaveCommand:
         if self._helper.gone in done:
             raise HelperGone(self._helper.gone.result())
 
-    def on_leave_finished(self) -> None:
-        """Let `announce_leave` return, because gossip has sent the leave."""
-        self._is_announced.set()
+    def on_event(self, event: Event) -> None:
+        if isinstance(event, LeaveFinished):
+            self._is_announced.set()
 
     async def take_down_tunnels(self) -> None:
         """Let the helper take everything down. If it cannot, log that, and let a waiting `wesher leave` fail. Raise

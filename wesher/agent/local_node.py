@@ -87,7 +87,8 @@ class LocalNode:
     ownership    this node's certificate, and the statements of the owners
     networks     the networks behind this node
 
-    `node` and `gossip` announce all this. `file` stores it, together with `known_nodes`.
+    `node` and `gossip` announce all this. `file` stores it, together with `known_nodes`. In a mesh with an
+    owner, `fetch_key` asks a node for the newest cluster key and returns whether it got one (keys/exchange.py).
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class LocalNode:
         keys: ClusterKeys,
         meta_format: MetaFormatSelector,
         ownership: Ownership,
+        fetch_key: Callable[[Endpoint], Awaitable[bool]],
     ) -> None:
         self.session = session
         self.ownership = ownership
@@ -110,13 +112,11 @@ class LocalNode:
         self._node = node
         self._gossip = gossip
         self._file = file
+        self._fetch_key = fetch_key
         self._known_nodes = known_nodes
         self._recorded: set[tuple[str, Address]] = set()
         self._changed = asyncio.Event()
         self._format_timer: asyncio.TimerHandle | None = None
-        self.fetch_key: Callable[[Endpoint], Awaitable[bool]] | None = None
-        """Asks a node that understands no key of this node for the newest one (agent/keys/exchange.py). Returns whether
-        this node has a new key then. None in a mesh without an owner."""
         self._set_keys(keys, keys.open_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
 
@@ -248,7 +248,7 @@ class LocalNode:
             if not result.is_unreadable:
                 break
             result = await self._gossip.push_pull(endpoint, key)
-        if result.is_unreadable and self.fetch_key is not None and await self.fetch_key(endpoint):
+        if result.is_unreadable and self.ownership.has_owner and await self._fetch_key(endpoint):
             result = await self._gossip.push_pull(endpoint, self.keys.primary.key)
         return result
 

@@ -18,13 +18,26 @@ for its clock may ignore all members at first. Only a few are named, because an 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Iterable
 from math import inf
 from typing import Final
 
-from wesher.faults import Fault, list_names
+from wesher.agent.core import Core
+from wesher.agent.events import LogRateLimit
+from wesher.faults import Fault, list_names, read_fault
+from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden
 from wesher.mesh.saved_state import SavedState
+from wesher.swim.event import (
+    ClockSkewDetected,
+    Event,
+    LocalNodeSuspected,
+    MemberSuspected,
+    NameConflictDetected,
+    NamesakeRefuted,
+    PushPullFinished,
+)
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
 from wesher.text import escape_name
@@ -43,6 +56,81 @@ MIN_SUSPICION_SPAN_S: Final = 10.0  # seconds between the first and the last of 
 
 MIN_ABSENCE_S: Final = 10.0
 """Seconds after which a missing public member or relay is a problem. A restart takes less."""
+
+
+log = logging.getLogger("agent")
+
+
+class ProblemMonitor:
+    """Watches gossip for the problems that belong to no other part: names, reachability and clocks.
+
+    Each problem is an encoded fault, or an empty string if all is well.
+    """
+
+    def __init__(self, core: Core, saved: SavedState, log_limit: LogRateLimit) -> None:
+        self.name_problem = ""  # set while the members know another node by this node's name
+        self.clock_skew = ClockSkewMonitor()
+        self._reachability = ReachabilityMonitor()
+        self._node = core.node
+        self._pinned = core.local_node.session.pinned
+        self._last_run = find_last_run(saved) if self._pinned.owners else 0  # without an owner, each run has a new key
+        self._log_limit = log_limit
+
+    @property
+    def clock_skew_problem(self) -> str:
+        return self.clock_skew.describe_problem(monotonic())
+
+    @property
+    def clock_lag_problem(self) -> str:
+        return describe_lag(self._last_run, seconds_since_2020())
+
+    def list_reachability_problems(self, peer_names: Collection[str] | None) -> list[str]:
+        """`peer_names` are the members that have a tunnel, or None until the helper has accepted the first set."""
+        identity, members = self._node.identity, self._node.members()
+        neighbours = [member.name for member in members if self._node.locate(member) != member.endpoint]
+        problems = [
+            self._reachability.describe_problem(identity, monotonic()),
+            find_missing_relay(identity, members, neighbours, monotonic()),
+        ]
+        if self._pinned.chooses_peers and peer_names is not None:
+            problems.append(find_missing_public_peer(identity, members, peer_names))
+        return problems
+
+    def on_event(self, event: Event) -> None:
+        match event:
+            case MemberSuspected(member):
+                log.debug("member %s does not answer", ascii(member.name))
+            case LocalNodeSuspected():
+                self._reachability.on_local_node_suspected(self._node.identity.endpoint, monotonic())
+            case NamesakeRefuted():
+                self._reachability.on_namesake_refuted(monotonic())
+            case NameConflictDetected(member, rival) if self._may_log(("conflict", member.name)):
+                log.warning(
+                    "two nodes have the name %s, at %s and at %s; rename one of them",
+                    ascii(member.name),
+                    member.endpoint,
+                    rival,
+                )
+            case PushPullFinished() if not event.failure:
+                self._check_own_name(event.name_owner)
+            case ClockSkewDetected(name):
+                self.clock_skew.on_clock_skew_detected(name, monotonic())
+                if self._may_log(("ahead", name)):
+                    log.warning(
+                        "member %s is ignored, because its clock is more than a day ahead of this node's; set the "
+                        "wrong clock",
+                        ascii(name),
+                    )
+
+    def _check_own_name(self, holder: Endpoint | None) -> None:
+        """The node that came first keeps a name. This one carries on, because `holder` may be its own old address."""
+        name = escape_name(self._node.identity.name)
+        self.name_problem = "" if holder is None else Fault.NAME_TAKEN.encode(holder.ip, name)
+        if self.name_problem and self._may_log(self.name_problem):
+            log.error("%s", read_fault(self.name_problem))
+
+    def _may_log(self, what: object) -> bool:
+        return self._log_limit.allow(what, monotonic())
 
 
 class ReachabilityMonitor:

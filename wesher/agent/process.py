@@ -30,7 +30,7 @@ from wesher.agent.address.advertised import AddressGone, replace_advertised_addr
 from wesher.agent.agent import Agent
 from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
-from wesher.agent.leave import StopRequest
+from wesher.agent.leave import Signals
 from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
@@ -90,7 +90,8 @@ async def _run_and_exit(config: AgentConfig) -> NoReturn:
     """Run the agent, and exit here: asyncio.run would start a thread at its end, which the sandbox forbids."""
     status = 1
     try:
-        status = await _run(config)
+        await _run(config)
+        status = 0
     except (StartError, NoSandbox, SessionError) as error:
         messages.error(str(error))
         status = 2 if isinstance(error, SessionError) and error.is_usage_error else 1
@@ -103,8 +104,8 @@ async def _run_and_exit(config: AgentConfig) -> NoReturn:
     os._exit(status)
 
 
-async def _run(config: AgentConfig) -> int:
-    """Open everything, enter the sandbox, and then run the agent. Return the exit status."""
+async def _run(config: AgentConfig) -> None:
+    """Open everything, enter the sandbox, and then run the agent."""
     connection = socket.socket(fileno=HELPER_FD)
     notify = ServiceManager(os.environ)
     for name in ServiceManager.VARIABLES:
@@ -117,47 +118,46 @@ async def _run(config: AgentConfig) -> int:
     except OSError as error:
         raise StartError(f"control socket in {config.runtime_dir} cannot be made: {error.strerror}") from None
     interfaces = InterfaceReader(config.guest_interfaces, config.interface)
-    stop = StopRequest()
+    signals = Signals()
     try:
         for remark in enter_sandbox(config):
             log.warning("%s", remark)
-        helper = HelperClient(connection, stop.on_helper_event)
+        helper = HelperClient(connection, signals.on_helper_event)
         await control.start(listener)
         file = StateFile(config.state_file)
         saved = read_state(config, file)
         if config.no_address_error:
-            await _open_session_unless_stopped(config, saved, helper, stop)
+            await _open_session_unless_stopped(config, saved, helper, signals)
             raise StartError(config.no_address_error)
         config = await replace_advertised_address(config, interfaces, saved)
-        session = await _open_session_unless_stopped(config, saved, helper, stop)
+        session = await _open_session_unless_stopped(config, saved, helper, signals)
         if session is None:
-            return 0
+            return
         state = prepare_state(config, file, saved)
-        agent = Agent(config, file, state, helper, session, stop, notify, (udp, tcp), interfaces)
-        helper.on_event = agent.on_helper_event
-        control.routes.update(agent.api.get_routes())
-        control.commands.update(agent.api.get_commands())
+        agent = Agent(config, file, state, helper, session, signals, notify, (udp, tcp), interfaces)
+        routes = agent.api.get_routes()
+        control.add_handlers(routes, agent.api.get_commands())
         for metrics_listener in metrics_listeners:
             # It has a server of its own, because strangers must not use up the connections of the control socket.
             targets = partial(agent.api.get_metrics_targets, metrics_listener.getsockname()[1])
-            server = ControlServer("", {"/metrics": control.routes["/metrics"], "/targets": targets})
+            server = ControlServer("", {"/metrics": routes["/metrics"], "/targets": targets})
             await server.start(metrics_listener, session.pinned.overlay_net if config.has_metrics_for_overlay else None)
-        return await agent.run()
+        await agent.run()
     finally:
         await control.finish_commands()
         control.stop()
 
 
 async def _open_session_unless_stopped(
-    config: AgentConfig, saved: SavedState, helper: HelperClient, stop: StopRequest
+    config: AgentConfig, saved: SavedState, helper: HelperClient, signals: Signals
 ) -> HelperSession | None:
     """Return the session with the helper. Return None if a signal stops this process before a separate helper has
     answered. If the helper is not separate, always wait for its answer."""
     opening = asyncio.create_task(open_session(config, saved, helper))
-    stopping = asyncio.create_task(stop.requested.wait())
+    stopping = asyncio.create_task(signals.stop_requested.wait())
     await asyncio.wait((opening, stopping), return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
-    if config.has_separate_helper and not opening.done() and not stop.requested_by_helper.is_set():
+    if config.has_separate_helper and not opening.done() and not signals.helper_stopping.is_set():
         opening.cancel()
         return None
     return await opening

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from privhelper.addressing import Network
 from privhelper.policy import AcceptedSubnet, matches_name
+from wesher.agent.core import Core
 from wesher.agent.events import EventHistory
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.faults import Fault, list_names, read_fault
@@ -41,6 +42,24 @@ INTERVAL_S: Final = 1.0  # seconds between two questions to a host, and the long
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)  # struct linger
 
 log = logging.getLogger("agent")
+
+
+class Subnets:
+    """Subnet routes, in both directions.
+
+    probe      checks the subnets that this node routes to, and advertises their health
+    gateways   chooses the gateway for each subnet that this node accepts
+    report     describes both for `wesher status`, `wesher events` and the log
+    """
+
+    def __init__(self, core: Core, history: EventHistory) -> None:
+        pinned, routes = core.local_node.session.pinned, core.config.routes
+        self.probe = SubnetProbe(pinned.interface, routes, core.local_node.set_networks)
+        self.gateways = SubnetGateways(core.node, core.known_nodes, pinned.accept_routes, routes, self._on_switched)
+        self.report = SubnetReport(core.node, self.gateways, self.probe, history)
+
+    def _on_switched(self, subnet: Network, former: str | None, present: str | None) -> None:
+        self.report.on_switched(subnet, former, present)
 
 
 class SubnetProbe:
@@ -144,9 +163,8 @@ class SubnetReport:
         self._events = events
         self._started_at = monotonic()
         self._lost_at: dict[Network, float] = {}
-        gateways.on_switched = self._on_switched
 
-    def _on_switched(self, network: Network, former: str | None, present: str | None) -> None:
+    def on_switched(self, network: Network, former: str | None, present: str | None) -> None:
         names = [escape_name(name) for name in (former, present) if name is not None]
         fault = Fault.NETWORK_SWITCHED if len(names) > 1 else Fault.NETWORK_LOST if former else Fault.NETWORK_REACHED
         detail = fault.encode(network, *names)

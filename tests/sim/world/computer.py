@@ -56,7 +56,7 @@ class Computer(Machine):
         if self.life is None or self.agent is None:
             return ["the agent does not run"]
         with self.life.loop._as_running():
-            return self.agent._get_problems()
+            return self.agent.list_problems()
 
     def describe_path(self, other: Computer) -> str:
         """Return where WireGuard sends the packets for `other`."""

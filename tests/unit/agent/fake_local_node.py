@@ -74,6 +74,10 @@ def make_session(address: str = "10.0.0.7", owner: Owner | None = None) -> Any:
     return SimpleNamespace(pinned=pinned, address=IPv4Address(address), claim=AddressClaim(0, TODAY), active_peers={})
 
 
+async def fetch_no_key(_: object) -> bool:
+    return False
+
+
 def make_local_node(
     node: Node,
     gossip: Any,
@@ -87,4 +91,6 @@ def make_local_node(
     file: Any = disk
     session, saved = make_session(owner=owner), SavedState(None, (), None)
     ownership = Ownership(session.pinned, session.pinned.public_key, session.address, saved)
-    return LocalNode(node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership)
+    return LocalNode(
+        node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, fetch_no_key
+    )

@@ -66,7 +66,7 @@ def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch
     assert reporting.get_problems() == []
     reporting.clock += MISSING_AFTER_S
     assert reporting.get_problems() == [f"{OFFICE}: {problem}"]
-    reporting.gateways.on_switched(OFFICE, "gw1", None)
+    reporting.report.on_switched(OFFICE, "gw1", None)
     assert reporting.get_problems() == []
     reporting.clock += MISSING_AFTER_S
     assert len(reporting.get_problems()) == 1

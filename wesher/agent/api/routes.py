@@ -12,8 +12,7 @@ from __future__ import annotations
 import base64
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -22,27 +21,22 @@ from wesher.agent.api import status as report
 from wesher.agent.api.metrics import MetricsPage, format_metrics
 from wesher.agent.api.server import CommandHandler, QueryHandler
 from wesher.agent.api.topology import TopologyQuery, build_graph
+from wesher.agent.core import Core
 from wesher.agent.discovery import list_endpoints
 from wesher.agent.events import EventHistory
-from wesher.agent.keys.rotation import KeyRotation
-from wesher.agent.keys.statements import StatementExchange
+from wesher.agent.keys.keys import Keys
 from wesher.agent.leave import LeaveCommand
-from wesher.agent.local_node import LocalNode
-from wesher.agent.subnets import SubnetReport
-from wesher.agent.transport import GossipTransport
+from wesher.agent.subnets import Subnets
 from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.agent.tunnels.reports import OwnHandshakes
+from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.faults import CommandRefused, Fault
 from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden
-from wesher.options import Contact, describe_value, is_dns_name
+from wesher.options import describe_value, is_dns_name
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import MIN_VALID_TIME_S
-from wesher.swim.node import Node
 from wesher.text import escape_name
 from wesher.wire.messages import NodeState
 
@@ -52,26 +46,32 @@ MAX_DNS_NAMES: Final = 2
 log = logging.getLogger("agent")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ControlApi:
-    """The handlers of the requests, and the parts of the agent that they use."""
+    """The handlers of the control socket's requests. `list_problems` returns this node's encoded faults."""
 
-    node: Node
-    gossip: GossipTransport
-    local_node: LocalNode
-    helper: HelperClient
-    peer_sync: PeerSync
-    known_nodes: KnownNodes
-    topology_query: TopologyQuery
-    handshakes: OwnHandshakes
-    key_rotation: KeyRotation
-    leave_command: LeaveCommand
-    statement_exchange: StatementExchange
-    get_problems: Callable[[], list[str]]
-    events: EventHistory
-    network_report: SubnetReport
-    started_at: float
-    contacts: Sequence[Contact] = ()  # those of --join
+    def __init__(
+        self,
+        core: Core,
+        helper: HelperClient,
+        tunnels: Tunnels,
+        keys: Keys,
+        subnets: Subnets,
+        leave: LeaveCommand,
+        history: EventHistory,
+        list_problems: Callable[[], list[str]],
+    ) -> None:
+        self._core = core
+        self._node = core.node
+        self._local_node = core.local_node
+        self._helper = helper
+        self._tunnels = tunnels
+        self._keys = keys
+        self._subnets = subnets
+        self._leave = leave
+        self._history = history
+        self._list_problems = list_problems
+        self._topology = TopologyQuery(core.node, core.gossip, tunnels.reporter, core.rng)
+        self._started_at = monotonic()
 
     def get_routes(self) -> dict[str, QueryHandler]:
         """Return the handler of each query by its path."""
@@ -80,7 +80,7 @@ class ControlApi:
             "/members": self.get_members,
             "/graph": self.get_graph,
             "/key": self.get_cluster_key,
-            "/keys": self.key_rotation.list_keys,
+            "/keys": self._keys.rotation.list_keys,
             "/invitation": self.get_invitation,
             "/events": self.get_events,
             "/events/old": partial(self.get_events, new=False),
@@ -91,13 +91,13 @@ class ControlApi:
     def get_commands(self) -> dict[str, CommandHandler]:
         """Return the handler of each command by its path."""
         return {
-            "/leave": self.leave_command.handle_request,
+            "/leave": self._leave.handle_request,
             "/forget": self.forget_member,
-            "/key/rotate": self.key_rotation.rotate_key,
-            "/key/use": self.key_rotation.use_key,
-            "/key/order": self.key_rotation.order_key,
-            "/key/replace": self.key_rotation.replace_keys,
-            "/statements": self.statement_exchange.add_statements,
+            "/key/rotate": self._keys.rotation.rotate_key,
+            "/key/use": self._keys.rotation.use_key,
+            "/key/order": self._keys.rotation.order_key,
+            "/key/replace": self._keys.rotation.replace_keys,
+            "/statements": self._keys.statements.add_statements,
             "/tunnel": self.get_tunnel_ends,
         }
 
@@ -107,20 +107,20 @@ class ControlApi:
 
     async def _build_status(self, unix_time: float) -> dict[str, Any]:
         return report.build_status(
-            session=self.local_node.session,
-            me=self.node.me,
-            uptime=monotonic() - self.started_at,
-            health_score=self.node.health_score,
+            session=self._local_node.session,
+            me=self._node.me,
+            uptime=monotonic() - self._started_at,
+            health_score=self._node.health_score,
             members=self._list_members(),
-            refused=self.peer_sync.refused,
-            tunnels=await self.helper.read_status(),
-            round_trips=self.node.round_trips,
-            missed_pings=self.node.missed_pings,
-            failed_dials=self.gossip.failed_dials,
+            refused=self._tunnels.peer_sync.refused,
+            tunnels=await self._helper.read_status(),
+            round_trips=self._node.round_trips,
+            missed_pings=self._node.missed_pings,
+            failed_dials=self._core.gossip.failed_dials,
             unix_time=unix_time,
-            problems=self.get_problems(),
-            networks=self.network_report.list_networks(),
-            routes=self.network_report.list_routes(),
+            problems=self._list_problems(),
+            networks=self._subnets.report.list_networks(),
+            routes=self._subnets.report.list_routes(),
         )
 
     async def get_members(self) -> dict[str, Any]:
@@ -128,42 +128,48 @@ class ControlApi:
         return {"members": self._list_members()}
 
     def _list_members(self) -> list[dict[str, Any]]:
-        ownership = self.local_node.ownership
+        ownership = self._local_node.ownership
         return report.build_members(
-            me=self.node.me,
-            members=self.node.members(),
+            me=self._node.me,
+            members=self._node.members(),
             now=monotonic(),
             seconds_since_2020=seconds_since_2020(),
-            retained=self.peer_sync.retained,
-            known_nodes=self.known_nodes.nodes,
+            retained=self._tunnels.peer_sync.retained,
+            known_nodes=self._core.known_nodes.nodes,
             is_certified=ownership.is_certified if ownership.has_owner else None,
             revoked=ownership.revoked,
         )
 
     async def get_graph(self) -> dict[str, Any]:
         """Return the answer to `wesher graph --json`. Ask members which members they see. This changes nothing."""
-        own = await self.handshakes.read_latest()
-        views = await self.topology_query.query_members()
-        return build_graph(me=self.node.me, members=self.node.members(), own_handshakes=own, views=views)
+        own = await self._tunnels.handshakes.read_latest()
+        views = await self._topology.query_members()
+        return build_graph(me=self._node.me, members=self._node.members(), own_handshakes=own, views=views)
 
     async def get_cluster_key(self) -> dict[str, str]:
         """Return the answer to `wesher key show`."""
-        return {"cluster_key": base64.b64encode(self.node.keyring.keys()[0]).decode("ascii")}
+        return {"cluster_key": base64.b64encode(self._node.keyring.keys()[0]).decode("ascii")}
 
     async def get_invitation(self) -> dict[str, Any]:
         """Return the answer to `wesher invite`: the cluster key, the settings that all nodes share, and some members to
         join. Those have a tunnel, because `wesher join` refuses a token with an invalid name."""
-        pinned, identity, active = self.local_node.session.pinned, self.node.identity, self.peer_sync.active_peers
-        others = [member for member in self.node.members() if member.state is NodeState.ALIVE and member.name in active]
+        pinned, identity, active = (
+            self._local_node.session.pinned,
+            self._node.identity,
+            self._tunnels.peer_sync.active_peers,
+        )
+        others = [
+            member for member in self._node.members() if member.state is NodeState.ALIVE and member.name in active
+        ]
+        joined = self._core.config.join
+        dns_names = [host for host, port in joined if is_dns_name(host) and port in (0, identity.port)]
         return await self.get_cluster_key() | {
             "name": identity.name,
             "hidden": identity.is_hidden,
             "contacts": [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, others)],
-            "dns_names": [host for host, port in self.contacts if is_dns_name(host) and port in (0, identity.port)][
-                :MAX_DNS_NAMES
-            ],
+            "dns_names": dns_names[:MAX_DNS_NAMES],
             "overlay_net": str(pinned.overlay_net),
-            "cluster_port": self.node.identity.port,
+            "cluster_port": self._node.identity.port,
             "wireguard_port": pinned.wireguard_port,
             "hosts_suffix": pinned.hosts_suffix,
             "owner": describe_value(pinned.owners),
@@ -173,40 +179,40 @@ class ControlApi:
         """Return how two members reach each other, for `wesher why`. By default, `other` is this node.
 
         This is a command only because it has arguments. It changes nothing."""
-        name, other = arguments.get("name"), arguments.get("other", self.node.identity.name)
+        name, other = arguments.get("name"), arguments.get("other", self._node.identity.name)
         if not isinstance(name, str) or not isinstance(other, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        return await self.topology_query.query_ends(other, name)
+        return await self._topology.query_ends(other, name)
 
     async def get_events(self, *, old: bool = True, new: bool = True) -> Iterator[object]:
         """Return the lines of `wesher events --json`: those of the last hour if `old`, and later ones if `new`."""
-        return self.events.read(old=old, new=new)
+        return self._history.read(old=old, new=new)
 
     async def make_metrics(self) -> bytes:
         """Return the metrics for Prometheus."""
         unix_time = time.time()
-        relay = self.gossip.relay
+        relay = self._core.gossip.relay
         return format_metrics(
             await self._build_status(unix_time),
             unix_time=unix_time,
-            active_names=self.peer_sync.active_peers.keys(),
-            max_peers=self.local_node.session.pinned.max_peers,
-            queued_broadcasts=self.node.queued_broadcasts,
-            gossip_errors=self.node.counters,
-            helper_requests=self.helper.request_count,
-            helper_request_bytes=self.helper.request_bytes,
+            active_names=self._tunnels.peer_sync.active_peers.keys(),
+            max_peers=self._local_node.session.pinned.max_peers,
+            queued_broadcasts=self._node.queued_broadcasts,
+            gossip_errors=self._node.counters,
+            helper_requests=self._helper.request_count,
+            helper_request_bytes=self._helper.request_bytes,
             relayed_packets=relay.packets if relay else 0,
             relayed_bytes=relay.bytes if relay else 0,
-            ignored_nodes=len(self.statement_exchange.ignored_names),
+            ignored_nodes=len(self._keys.statements.ignored_names),
         )
 
     async def get_metrics_targets(self, port: int) -> list[dict[str, Any]]:
         """Return this node and its peers as targets for Prometheus (http_sd_configs). Their metrics are at the same
         port as those of this node. Go nodes have none."""
-        peers = self.peer_sync.active_peers
-        metas = {member.name: decode_or_none(member.meta) for member in self.node.members() if member.name in peers}
+        peers = self._tunnels.peer_sync.active_peers
+        metas = {member.name: decode_or_none(member.meta) for member in self._node.members() if member.name in peers}
         addresses = {name: peers[name].overlay_addr for name, meta in metas.items() if meta and meta.claim}
-        addresses[self.node.identity.name] = self.local_node.session.address
+        addresses[self._node.identity.name] = self._local_node.session.address
         return [
             {"targets": [str(Endpoint(address, port))], "labels": {"instance": name}}
             for name, address in sorted(addresses.items())
@@ -219,24 +225,24 @@ class ControlApi:
         name = arguments.get("name")
         if not isinstance(name, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        known = {member.name: member for member in self.node.members()}
-        if name == self.node.identity.name:
+        known = {member.name: member for member in self._node.members()}
+        if name == self._node.identity.name:
             raise CommandRefused(Fault.IS_THIS_NODE.encode(escape_name(name)))
         if name in known and known[name].is_live:
             raise CommandRefused(Fault.IS_ALIVE.encode(escape_name(name)))
         gone = {
             *known,
-            *(node.name for node in self.known_nodes.nodes),
-            *(peer.name for peer in self.peer_sync.retained),
+            *(node.name for node in self._core.known_nodes.nodes),
+            *(peer.name for peer in self._tunnels.peer_sync.retained),
         }
         if name not in gone:
             raise CommandRefused(Fault.NOT_KNOWN.encode(escape_name(name)))
         if seconds_since_2020() < MIN_VALID_TIME_S:
             raise CommandRefused(Fault.CLOCK_NOT_SET.encode())
         log.info("forgetting %s after wesher forget", ascii(name))
-        self.node.forget(name, monotonic())
-        self.gossip.process_output()
-        await self.local_node.save()
+        self._node.forget(name, monotonic())
+        self._core.gossip.process_output()
+        await self._local_node.save()
         return {"forgotten": name}
 
 

@@ -61,13 +61,18 @@ class ControlServer:
     ) -> None:
         self._path = path
         self._served_net: Network | None = None
-        self.routes = dict(routes)
-        self.commands = dict(commands or {})
+        self._routes = dict(routes)
+        self._commands = dict(commands or {})
         self._running_commands: set[asyncio.Task[Any]] = set()
         self._server: asyncio.Server | None = None
         self._open_connections = 0
         self._waiting: dict[asyncio.StreamWriter, None] = {}  # connections that wait for their client, longest first
         self._open_streams = 0
+
+    def add_handlers(self, routes: Mapping[str, QueryHandler], commands: Mapping[str, CommandHandler]) -> None:
+        """Start serving these paths. Until the first call, clients are told that the daemon is starting."""
+        self._routes.update(routes)
+        self._commands.update(commands)
 
     def listen(self) -> socket.socket:
         """Create the socket and return it, after removing an old one of the same name. Raise OSError."""
@@ -133,7 +138,7 @@ class ControlServer:
         if request is None:
             return
         path = request.target.decode("ascii", "replace").partition("?")[0]
-        if request.method == b"POST" and path in self.commands:
+        if request.method == b"POST" and path in self._commands:
             arguments = await _read_arguments(connection, reader)
             self._waiting.pop(writer, None)
             deadline.reschedule(asyncio.get_running_loop().time() + _COMMAND_TIMEOUT_S)
@@ -181,11 +186,11 @@ class ControlServer:
             self._open_streams -= 1
 
     async def _handle_query(self, request: h11.Request, path: str) -> tuple[int, object]:
-        if not self.routes:
+        if not self._routes:
             return 503, {"error": Fault.STARTING.encode()}
-        if path in self.commands:
+        if path in self._commands:
             return 405, {"error": "only POST is answered here: it is a command"}
-        handler = self.routes.get(path)
+        handler = self._routes.get(path)
         if handler is None:
             return 404, {"error": "no such path"}
         if request.method != b"GET":
@@ -200,7 +205,7 @@ class ControlServer:
         self._running_commands.add(task)
         task.add_done_callback(self._running_commands.discard)
         try:
-            return 200, await self.commands[path](arguments)
+            return 200, await self._commands[path](arguments)
         except CommandRefused as why:
             return 409, {"error": str(why)}
 

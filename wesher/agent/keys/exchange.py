@@ -68,8 +68,6 @@ class KeyExchange:
         self._order_seen_at = monotonic()
         self._newer_holders = asyncio.Queue[Endpoint](maxsize=1)  # an attacker can pretend to have a newer key
         self._changed = asyncio.Event()
-        if self._ownership.has_owner:
-            local_node.fetch_key = self.fetch_key
 
     @property
     def problem(self) -> str:

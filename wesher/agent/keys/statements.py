@@ -43,7 +43,7 @@ log = logging.getLogger("agent")
 
 
 class StatementExchange:
-    """The task that applies new statements to the state file, gossip and the helper."""
+    """The task that applies new statements to the state file, gossip and the helper. Each calls `on_changed`."""
 
     def __init__(
         self,
@@ -54,6 +54,7 @@ class StatementExchange:
         helper: HelperClient,
         peer_sync: PeerSync,
         member_log: MemberLog,
+        on_changed: Callable[[], None],
         rng: Random,
     ) -> None:
         self._node = node
@@ -66,7 +67,7 @@ class StatementExchange:
         self._member_log = member_log
         self._rng = rng
         self._revoked_in_helper: set[bytes] = set()
-        self.on_changed: Callable[[], None] = lambda: None  # called for each new statement
+        self._on_changed = on_changed
         self._helper_error = 0  # the errno of the last revocation that the helper could not store
         self._logged_problem = ""
         self._ignored: dict[str, tuple[float, bytes | None]] = {}  # the time and the public key, by name
@@ -126,7 +127,7 @@ class StatementExchange:
         before, in_any_order = self._ownership.statements, self._rng.sample(statements, len(statements))
         if self._ownership.merge(in_any_order, self._node.members()):
             self._changed.set()
-            self.on_changed()
+            self._on_changed()
             self._report_changes(before, self._ownership.statements)
 
     def _report_changes(self, before: Statements, now: Statements) -> None:

@@ -28,10 +28,11 @@ class SubnetGateways:
         known_nodes: KnownNodes,
         accepted: Sequence[AcceptedSubnet] = (),
         routes: Sequence[Route] = (),
+        on_switched: Callable[[Network, str | None, str | None], None] = lambda *_: None,
     ) -> None:
         self.accepted = accepted
         self.ranked: Sequence[Sequence[Gateway]] = [()] * len(accepted)
-        self.on_switched: Callable[[Network, str | None, str | None], None] = lambda *_: None
+        self._on_switched = on_switched
         self._node = node
         self._known_nodes = known_nodes
         self._own_networks = [route.network for route in routes]
@@ -49,7 +50,7 @@ class SubnetGateways:
         for one, old, new in zip(self.accepted, before, self.ranked, strict=True):
             former, present = (gateways[0].name if gateways else None for gateways in (old, new))
             if former != present:
-                self.on_switched(one.network, former, present)
+                self._on_switched(one.network, former, present)
         bits = get_network_bits(self.ranked)
         return tuple(replace(peer, subnets=bits.get(peer.name, 0)) for peer in peers)
 

@@ -27,12 +27,12 @@ class HelperGone(Exception):
 
 
 class HelperClient:
-    """The client on `connection`, a SEQPACKET socket. It calls `on_event`, which may be replaced, for each event."""
+    """The client on `connection`, a SEQPACKET socket. It calls `on_event` for each event."""
 
     def __init__(self, connection: socket.socket, on_event: Callable[[Event], None]) -> None:
         connection.setblocking(False)
         self._connection = connection
-        self.on_event = on_event
+        self._on_event = on_event
         self._request_lock = asyncio.Lock()
         self._status_lock = asyncio.Lock()
         self._sequence = 0
@@ -115,7 +115,7 @@ class HelperClient:
 
     def _dispatch(self, sequence: int, reply: Reply | Event) -> None:
         if isinstance(reply, Event):
-            self.on_event(reply)
+            self._on_event(reply)
             return
         if self._pending_reply is None or self._pending_reply.done() or sequence != self._sequence:
             raise Violation(ViolationCode.SEQUENCE)

@@ -340,7 +340,7 @@ def test_a_daemon_that_is_starting_answers_that_it_is_not_ready(tmp_path):
         await server.start(server.listen())
         with pytest.raises(ControlSocketError, match="is not ready: wesher is starting"):
             await asyncio.to_thread(get, path, Answer)
-        server.routes["/status"] = _status
+        server.add_handlers({"/status": _status}, {})
         assert await asyncio.to_thread(get, path, Answer) == READ
         server.stop()
 

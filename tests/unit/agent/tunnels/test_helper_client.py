@@ -167,20 +167,6 @@ def test_events_may_arrive_at_any_time():
     run_scenario(scenario)
 
 
-def test_the_listener_for_events_can_be_replaced():
-    """The client is made before the agent that gets the events later."""
-
-    async def scenario(client: HelperClient, helper: Helper, events: list[Event]) -> None:
-        later: list[Event] = []
-        client.on_event = later.append
-        helper.connection.send(encode_event(Event.TERMINATE))
-        while not later:
-            await asyncio.sleep(0)
-        assert (events, later) == ([], [Event.TERMINATE])
-
-    run_scenario(scenario)
-
-
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [

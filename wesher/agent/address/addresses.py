@@ -1,0 +1,58 @@
+"""The parts of the agent that decide which underlay address this node advertises."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from wesher.agent.address.advertised import AddressAdvertiser
+from wesher.agent.address.outer import OuterAddress
+from wesher.agent.core import Core
+from wesher.host.addresses import InterfaceReader
+from wesher.swim.event import (
+    Event,
+    LocalNodeSuspected,
+    MemberEvicted,
+    MemberGone,
+    MemberJoined,
+    MemberUpdated,
+    PingsMissed,
+    PushPullFinished,
+    ReportRequested,
+)
+from wesher.wire.extensions import AddressRequest
+
+
+class Addresses:
+    """This node's address, seen from both sides. `on_moved` is called when the host's own address has changed.
+
+    advertiser   follows the addresses of the host's interfaces
+    outer        asks other nodes how they reach this one, which detects NAT and firewalls
+    """
+
+    def __init__(self, core: Core, interfaces: InterfaceReader, on_moved: Callable[[], None]) -> None:
+        config, node, gossip, local_node = core.config, core.node, core.gossip, core.local_node
+        self._on_moved = on_moved
+        self.outer = OuterAddress(config, node, gossip, local_node, core.known_nodes, core.rng)
+        self.advertiser = AddressAdvertiser(
+            config, interfaces, node, gossip, local_node, core.known_nodes, self._on_host_address_changed, core.rng
+        )
+
+    def tasks(self) -> list[Coroutine[Any, Any, None]]:
+        return [self.advertiser.run(), self.outer.run()]
+
+    def on_event(self, event: Event) -> None:
+        """Check the outer address again when it may be wrong, or when there is a better member to ask."""
+        match event:
+            case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
+                self.outer.on_member_changed(event.member)
+            case LocalNodeSuspected() | PingsMissed():
+                self.outer.ask_soon()
+            case PushPullFinished() if not event.failure and event.responder:
+                self.outer.on_joined(event.endpoint.ip)
+            case ReportRequested(AddressRequest() as request):
+                self.outer.on_address_request(request)
+
+    def _on_host_address_changed(self) -> None:
+        self.outer.ask_soon()
+        self._on_moved()

@@ -1,0 +1,117 @@
+"""What every part of the agent builds on: the gossip node, its transport, and what is known about each node."""
+
+from __future__ import annotations
+
+import random
+import secrets
+import socket
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from wesher.agent.config import AgentConfig
+from wesher.agent.local_node import LocalNode, encode_own_metadata
+from wesher.agent.state import StateFile
+from wesher.agent.transport import GossipTransport
+from wesher.agent.tunnels.session import HelperSession
+from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.mesh.cluster_keys import ClusterKeys
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden, is_same_node
+from wesher.mesh.metadata_format_selection import MetaFormatSelector
+from wesher.mesh.own_address import choose_first_incarnation
+from wesher.mesh.ownership import Ownership
+from wesher.mesh.saved_state import SavedState
+from wesher.swim.config import SwimConfig
+from wesher.swim.event import (
+    AddressesChanged,
+    Event,
+    MemberEvicted,
+    MemberForgotten,
+    MemberGone,
+    MemberJoined,
+    MemberUpdated,
+    PushPullFinished,
+)
+from wesher.swim.io import Endpoint
+from wesher.swim.member import Identity
+from wesher.swim.node import Node
+from wesher.wire.keyring import Keyring
+
+
+class Core:
+    """The objects that all parts share, restored from the `saved` state.
+
+    node          the SWIM state machine, which does no I/O
+    gossip        runs `node` on the UDP and TCP `sockets`, and passes its events to `on_event`
+    local_node    what this node advertises and saves
+    known_nodes   the other nodes, including those that gossip has dropped
+    """
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        file: StateFile,
+        saved: SavedState,
+        session: HelperSession,
+        sockets: tuple[socket.socket, socket.socket],
+        on_event: Callable[[Event], None],
+        fetch_key: Callable[[Endpoint], Awaitable[bool]],
+    ) -> None:
+        assert saved.cluster_key is not None  # noqa: S101 - prepare_state sets it
+        name, today = session.pinned.node_name, seconds_since_2020()
+        # This node, its peers, and as many members again without a tunnel, so that `wesher status` can name them.
+        max_members = 1 + 2 * session.pinned.max_peers
+        keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
+        fixed_format = None if config.meta_format == "auto" else MetaFormat(config.meta_format)
+        meta_format = MetaFormatSelector(fixed_format, saved.meta_format)
+        ownership = Ownership(session.pinned, session.pinned.public_key, session.address, saved)
+        meta = encode_own_metadata(
+            session, meta_format.current, keys.fingerprints, ownership.certificate, is_relay=config.is_relay
+        )
+        own = saved.get_local_node(name)
+        self._is_claim_saved = own is not None and AddressClaim(own.attempt, own.claim_time) == session.claim
+
+        self.config = config
+        self.rng = random.Random(secrets.randbits(128))  # noqa: S311 - it picks members and delays, never a secret
+        self.known_nodes = KnownNodes(
+            saved.nodes, own_name=name, forget_after=config.forget_after, max_nodes=max_members, now=today
+        )
+        self.node = Node(
+            replace(SwimConfig.profile(config.profile), max_members=max_members),
+            Keyring(keys.open_keys),
+            Identity(name, config.advertised_addr, config.cluster_port),
+            meta=meta,
+            incarnation=choose_first_incarnation(saved, name, today),
+            now=monotonic(),
+            seconds_since_2020=today,
+            rng=self.rng,
+            nonce=lambda: secrets.token_bytes(12),
+            ended_incarnations=saved.ended_incarnations,
+            seniority=self.known_nodes.seniority,
+            is_admitted=ownership.is_admitted,
+            is_hidden=is_hidden,
+            is_same_node=is_same_node,
+        )
+        self.gossip = GossipTransport(self.node, *sockets, on_event)
+        self.local_node = LocalNode(
+            self.node, self.gossip, file, self.known_nodes, session, keys, meta_format, ownership, fetch_key
+        )
+
+    async def save_new_claim(self) -> None:
+        """Save the claim to the overlay address if it is new. It must be on disk before gossip advertises it."""
+        if not self._is_claim_saved:
+            await self.local_node.save()
+
+    def on_event(self, event: Event) -> None:
+        """Keep the known nodes and the state file up to date."""
+        match event:
+            case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
+                self.local_node.on_members_changed()
+            case MemberForgotten(name):
+                self.known_nodes.forget(name)
+                self.local_node.on_members_changed()
+            # With no live members, some are about to join, and a save now would postpone the one that records them.
+            case AddressesChanged() if self.node.get_live_others():
+                self.local_node.save_soon()
+            case PushPullFinished() if not event.failure and event.responder:
+                self.known_nodes.record_addresses({event.responder: event.endpoint.ip})

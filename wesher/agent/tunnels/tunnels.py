@@ -1,0 +1,125 @@
+"""The parts of the agent that turn members into working WireGuard tunnels."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+from wesher.agent.core import Core
+from wesher.agent.relay import PacketRelay
+from wesher.agent.relay_indexes import RelayIndexFile
+from wesher.agent.tunnels.address_conflict import AddressConflictResolver
+from wesher.agent.tunnels.gateways import SubnetGateways
+from wesher.agent.tunnels.go_sessions import GoSessionRenewal
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.agent.tunnels.reports import OwnHandshakes, TunnelReporter
+from wesher.host.addresses import read_index
+from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.mesh.own_address import MoveBackoff
+from wesher.mesh.retention import RetainedPeers, restore_saved_peers
+from wesher.mesh.saved_state import SavedNode
+from wesher.swim.event import (
+    AddressesChanged,
+    Event,
+    LocalNodeSuspected,
+    MemberEvicted,
+    MemberForgotten,
+    MemberGone,
+    MemberJoined,
+    MemberSuspected,
+    MemberUpdated,
+    PingMissed,
+    PushPullFinished,
+    ReportRequested,
+)
+from wesher.wire.extensions import HandshakeRequest, TunnelRequest
+
+
+class Tunnels:
+    """This node's tunnels. They start with the `saved_nodes` and the helper's peers, before gossip confirms either.
+
+    peer_sync    chooses the peers and their paths, and sends them to the helper
+    conflicts    moves this node to another overlay address if a member has a better claim to it
+    handshakes   reads the latest handshakes from the helper
+    reporter     describes the tunnels to members that run `wesher why` or `wesher graph`
+    """
+
+    def __init__(
+        self,
+        core: Core,
+        helper: HelperClient,
+        saved_nodes: Sequence[SavedNode],
+        gateways: SubnetGateways,
+        explain_absence: Callable[[str], str],
+    ) -> None:
+        config, node, gossip, local_node = core.config, core.node, core.gossip, core.local_node
+        session, subnets = local_node.session, [route.network for route in config.routes]
+        alive_since = seconds_since_2020() - config.retain_failed
+        self._core = core
+        self._retained = RetainedPeers(config.retain_failed, node.is_takeover_pending)
+        self._retained.adopt(restore_saved_peers(saved_nodes, session.pinned, alive_since=alive_since))
+        self._retained.adopt(session.active_peers.values())
+        self.peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, core.known_nodes)
+        self.conflicts = AddressConflictResolver(
+            helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
+        )
+        self.handshakes = OwnHandshakes(helper, self.peer_sync)
+        self.reporter = TunnelReporter(node, gossip, local_node, self.peer_sync, self.handshakes, explain_absence)
+        self._go_sessions = GoSessionRenewal(node, gossip, local_node, helper, self.peer_sync)
+        self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
+
+    def start_relay(self) -> None:
+        """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
+        gossip, session, indexes = self._core.gossip, self._core.local_node.session, self._relay_indexes
+        relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
+        gossip.start_relay(relay, read_index(session.pinned.interface))
+        gossip.set_relay_clients(session.active_peers.values())
+
+    def tasks(self) -> list[Coroutine[Any, Any, None]]:
+        return [
+            self.peer_sync.run(),
+            self.peer_sync.paths.run(),
+            self.conflicts.run(),
+            self._go_sessions.run(),
+            self._relay_indexes.keep_saving(),
+        ]
+
+    def on_event(self, event: Event) -> None:
+        """Choose the peers again after any change of membership, and recheck the paths that `event` puts in doubt."""
+        peer_sync, paths = self.peer_sync, self.peer_sync.paths
+        self._go_sessions.on_event(event)
+        match event:
+            case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
+                peer_sync.request_sync()
+                self.conflicts.on_members_changed()
+                if isinstance(event, MemberJoined):
+                    paths.doubt(event.member.name)
+            case MemberForgotten(name):
+                self._retained.forget(name)
+                peer_sync.request_sync()
+            case MemberSuspected(member):
+                peer_sync.on_member_suspected(member)
+            case LocalNodeSuspected():
+                paths.reopen()
+            case PingMissed(name):
+                paths.doubt(name)
+            case AddressesChanged():
+                peer_sync.request_sync()
+            case PushPullFinished() if not event.failure:
+                if event.responder:
+                    paths.doubt(event.responder)
+                self._retained.on_push_pull(monotonic())
+                peer_sync.request_sync()
+            case ReportRequested(HandshakeRequest() | TunnelRequest() as request):
+                self.reporter.on_report_requested(request)
+
+    def on_host_moved(self) -> None:
+        """Choose the paths again, because this host has a new address."""
+        self.peer_sync.paths.reopen()
+        self.peer_sync.request_sync()
+
+    def on_interface_repaired(self) -> None:
+        """Send all peers again, because the helper has repaired the interface."""
+        self.peer_sync.paths.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
+        self.peer_sync.request_sync(resend=True)
