@@ -27,7 +27,7 @@ from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim
 from wesher.swim.members import MAX_VALID_TIME_S, MIN_VALID_TIME_S
 
 MAX_HANDSHAKE_AGE_S: Final = 180.0
-"""Seconds. WireGuard does not use the keys of an older handshake, so the tunnel may no longer work."""
+"""WireGuard does not use the keys of an older handshake, so the tunnel may no longer work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,8 @@
-"""The networks behind a node, as its metadata announce them (field kind 5 in metadata.py).
+"""The subnets that a gateway advertises, as encoded in its metadata (field kind 5 in metadata.py).
 
-    silent u8: a bit for each network | each network: prefix length u8 | the first (length + 7) / 8 bytes of its address
+    silent u8: a bit for each subnet | each subnet: prefix length u8 | the first (length + 7) / 8 bytes of its address
 
-All networks have the IP version of the overlay. If a network is cut off or invalid, reading ends there.
-"""
+All subnets share the overlay's IP version. Decoding stops at the first one that is truncated or invalid."""
 
 from __future__ import annotations
 
@@ -17,16 +16,16 @@ MAX_ADVERTISED_SUBNETS: Final = 8
 
 
 class AdvertisedSubnet(NamedTuple):
-    """A network behind a node. `is_silent`: its health check fails, or the node does not forward to it."""
+    """`is_silent`: the health check is failing, or the gateway does not forward to this subnet."""
 
     network: Network
     is_silent: bool = False
 
 
-def encode_subnets(networks: Sequence[AdvertisedSubnet]) -> bytes:
-    """Return the content of the field for 1 to MAX_ADVERTISED_SUBNETS networks."""
-    silent = sum(one.is_silent << number for number, one in enumerate(networks))
-    return bytes([silent]) + b"".join(_encode_network(one.network) for one in networks)
+def encode_subnets(subnets: Sequence[AdvertisedSubnet]) -> bytes:
+    """Return the field's content for 1 to MAX_ADVERTISED_SUBNETS subnets."""
+    silent = sum(one.is_silent << number for number, one in enumerate(subnets))
+    return bytes([silent]) + b"".join(_encode_network(one.network) for one in subnets)
 
 
 def _encode_network(network: Network) -> bytes:
@@ -34,7 +33,7 @@ def _encode_network(network: Network) -> bytes:
 
 
 def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
-    """Return the networks in the content of the field. `version` is the IP version of the overlay."""
+    """Parse the field's content. `version` is the overlay's IP version."""
     rest = data[1:]
     found: list[AdvertisedSubnet] = []
     while rest and len(found) < MAX_ADVERTISED_SUBNETS:
@@ -50,7 +49,7 @@ def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
 
 
 def _build_network(packed: bytes, length: int, version: int) -> Network | None:
-    """Return the network, or None if the length is too high or a bit of the host is set."""
+    """Return None if the prefix is too long or a host bit is set."""
     try:
         if version == 4:
             return IPv4Network((IPv4Address(packed.ljust(4, b"\0")), length))

@@ -1,8 +1,8 @@
-"""The times for new tries to reach missing nodes: exponential backoff with jitter, without an end.
+"""When to retry missing nodes: exponential backoff with jitter, forever.
 
-The first steps are those of the Go wesher (0.5 s, times 1.5), but this node never gives up. The delay is limited, so
-that a peer that comes back is reached within half a minute. A member that has left is tried less and less often. It is
-tried at all because an attacker can forge a leave."""
+The first steps match the Go wesher's (0.5 s, times 1.5), but we never give up, and the delay is capped so that a node
+that comes back is reached within half a minute. A member that has left is retried less and less often. It is retried at
+all because an attacker can forge a leave."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ if TYPE_CHECKING:
 INITIAL_DELAY_S: Final = 0.5
 DELAY_FACTOR: Final = 1.5
 MAX_DELAY_S: Final = 8.0
-"""Seconds from the beginning of one try to the beginning of the next, up to 12 with jitter."""
+"""From the start of one attempt to the start of the next; up to 12 s with jitter."""
 
 MAX_DELAY_AFTER_LEAVE_S: Final = 300.0
-"""Seconds. A quarter of an hour after its leave, a member is tried about every five minutes."""
+"""A quarter of an hour after it left, a member is retried about every five minutes."""
 
 _Target = TypeVar("_Target")
 
 
 class Backoff:
-    """The delays before tries to reach one node, in seconds. They grow up to `max_delay`, and vary by up to half."""
+    """The delays between attempts to reach one node, in seconds. They grow to `max_delay`, with +/-50 % jitter."""
 
     def __init__(self, rng: Random, max_delay: float = MAX_DELAY_S) -> None:
         self._rng = rng
@@ -33,13 +33,12 @@ class Backoff:
         self._delay = INITIAL_DELAY_S
 
     def get_next_delay(self) -> float:
-        """Return the delay before the next try, and increase the delays after it."""
+        """Return the delay before the next attempt, and lengthen the following one."""
         wait = self._delay * self._rng.uniform(0.5, 1.5)
         self._delay = min(self._max_delay, self._delay * DELAY_FACTOR)
         return wait
 
     def reset(self) -> None:
-        """Make the next delay as short as the first."""
         self._delay = INITIAL_DELAY_S
 
 
@@ -58,10 +57,10 @@ class RetrySchedule(Generic[_Target]):
     def take_due(
         self, max_delays: Mapping[_Target, float], in_progress: Collection[_Target], limit: int, now: float
     ) -> list[_Target]:
-        """Return at most `limit` members to try now, in the order of `max_delays`. Schedule their next tries.
+        """Return at most `limit` members to try now, in the order of `max_delays`, and schedule their next attempts.
 
-        `max_delays` has all absent members, each with its longest delay. If a member was not in it at the last call,
-        its delays begin with the shortest. A try that is still `in_progress` is not repeated before it ends."""
+        `max_delays` lists every absent member with its longest delay. One that is new since the last call starts with
+        the shortest. An attempt that is still `in_progress` is not repeated."""
         for target in self._due_at.keys() - max_delays.keys():
             del self._due_at[target], self._backoffs[target]
         for target, longest in max_delays.items():

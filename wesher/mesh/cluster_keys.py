@@ -43,10 +43,10 @@ from wesher.wire.extensions import KeyPhase, KeyRecord
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
 MIN_GRACE_S: Final = 60
-"""Seconds. A member may get a new key only with its next push/pull, and must understand the others until then."""
+"""A member may get a new key only with its next push/pull, and must understand the others until then."""
 
 MAX_GRACE_S: Final = 366 * 86_400
-"""Seconds. A longer grace in a record is reduced to this one."""
+"""A longer grace in a record is reduced to this one."""
 
 UNUSED_KEY_LIFETIME_S: Final = 86_400.0
 """Seconds after which a key that was installed and never used is dropped."""

@@ -1,13 +1,12 @@
-"""The choice of the gateway for each accepted network.
+"""Choosing the gateway for each accepted subnet.
 
-A gateway announces the network itself: no wider one, and no part of one. Each switch to another gateway resets the
-connections of programs. So of several gateways, the first in this order is used:
+A gateway qualifies only if it advertises exactly that subnet, not a wider or a narrower one. Switching gateways resets
+open connections, so the candidates are ranked as follows, and the first one is used:
 
-    it is alive                   a suspicion is enough, because a gateway without power must be replaced soon
-    its network answers           a silent gateway is used if there is no other, because the asked host may be off
-    it is in use already
-    this node has known it for longest
-"""
+    it is alive                   a mere suspicion counts against it, because a dead gateway must be replaced quickly
+    its health check passes       a silent gateway still beats none, because only the checked host may be off
+    it is already in use
+    this node has known it longest"""
 
 from __future__ import annotations
 
@@ -19,36 +18,34 @@ from privhelper.policy import AcceptedSubnet, matches_name
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 
 SUSPICION_DELAY_S: Final = 1.0
-"""Seconds until a suspicion against a gateway counts, and until its end counts. A live member refutes a suspicion in
-less time. After an outage of its link, a member suspects all others, and reports that to them."""
+"""How long a suspicion of a gateway, or its refutation, must last to count. A live member refutes faster than this,
+which matters because a member whose link was down suspects everyone and tells them so."""
 
-FAILURES_UNTIL_SILENT: Final = 3  # questions in a row without an answer, after which a network is silent
+FAILURES_UNTIL_SILENT: Final = 3  # consecutive unanswered probes
 
-ANSWERS_UNTIL_GOOD: Final = 30  # answers in a row, after which it is not silent any more
+ANSWERS_UNTIL_GOOD: Final = 30  # consecutive answered probes
 
 
 class Gateway(NamedTuple):
-    """A member that announces networks. `networks_in_use` has a bit for each accepted network that it leads to now."""
+    """A member that advertises subnets. `networks_in_use` has a bit for each accepted subnet now routed through it."""
 
     name: str
-    announced: Sequence[AdvertisedSubnet]
+    advertised: Sequence[AdvertisedSubnet]
     is_alive: bool = True
     networks_in_use: int = 0
 
     def is_silent(self, network: Network) -> bool:
-        """Return whether the host in this network that the member asks does not answer."""
-        return AdvertisedSubnet(network, is_silent=True) in self.announced
+        """Return whether the gateway reports a failing health check for this subnet."""
+        return AdvertisedSubnet(network, is_silent=True) in self.advertised
 
 
 def rank_gateways(
     accepted: Sequence[AcceptedSubnet], candidates: Sequence[Gateway], own_networks: Collection[Network]
 ) -> list[list[Gateway]]:
-    """Return the gateways of each accepted network. The first one is to be used. `candidates` begin with the member
-    that this node has known for longest.
+    """Return the gateways of each accepted subnet, best first. `candidates` are ordered by seniority.
 
-    A node that is a gateway itself uses no other one for a network that overlaps its `own_networks`. Its question to a
-    host there would go to the other gateway, and be answered, while its own network is gone.
-    """
+    A node that is a gateway itself uses no other gateway for a subnet that overlaps its `own_networks`. Its health
+    check would pass through that gateway and succeed even while its own link to the subnet is down."""
     return [
         [] if any(one.network.overlaps(own) for own in own_networks) else _rank(one, bit, candidates)
         for bit, one in enumerate(accepted)
@@ -62,14 +59,14 @@ def _rank(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> 
     found = [
         candidate
         for candidate in candidates
-        if accepted.network in [one.network for one in candidate.announced]
+        if accepted.network in [one.network for one in candidate.advertised]
         and matches_name(accepted.gateways, candidate.name)
     ]
     return sorted(found, key=order)
 
 
 def get_network_bits(ranked: Sequence[Sequence[Gateway]]) -> Mapping[str, int]:
-    """Return for each gateway that is to be used, by name, the bits of the accepted networks that it leads to."""
+    """Return, for each chosen gateway by name, the bitmap of the accepted subnets routed through it."""
     bits: dict[str, int] = {}
     for bit, gateways in enumerate(ranked):
         if gateways:
@@ -78,17 +75,20 @@ def get_network_bits(ranked: Sequence[Sequence[Gateway]]) -> Mapping[str, int]:
 
 
 class GatewayLiveness:
-    """Whether each gateway counts as alive. A change in gossip must last for SUSPICION_DELAY_S, and this node must hear
-    other members meanwhile. If it is cut off, it suspects all gateways, but connections can survive the cut."""
+    """Debounces gossip's opinion of each gateway. A change counts only once it has lasted SUSPICION_DELAY_S while this
+    node could hear other members. A node that is cut off suspects every gateway, yet its connections may survive the
+    outage."""
 
     def __init__(self) -> None:
         self._seen: dict[str, tuple[bool, bool, float]] = {}  # what counts, what gossip says, and since when
         self._was_connected = True
 
     def update(self, alive: Mapping[str, bool | None], now: float, *, is_connected: bool = True) -> Mapping[str, bool]:
-        """Return what counts for each gateway. `alive` has what gossip says now; None if it does not know the member.
-        Then nothing changes. After a restart of this agent, such a gateway counts as alive. `is_connected`: this node
-        has heard another member lately."""
+        """Return whether each gateway counts as alive.
+
+        `alive` is what gossip says now. None means that gossip doesn't know the member, which changes nothing; after a
+        restart of the agent, such a gateway counts as alive. `is_connected`: this node has recently heard from another
+        member."""
         begins_again = not (is_connected and self._was_connected)
         self._was_connected = is_connected
         seen = {}
@@ -109,8 +109,8 @@ class GatewayLiveness:
 
 
 class SubnetHealth:
-    """Whether the host in a network behind this node answers. One lost packet must cause no switch, and a network that
-    flaps only one."""
+    """The state of one health check, with hysteresis: a lost packet causes no failover, and a flapping subnet only
+    one."""
 
     def __init__(self, answers_until_good: int = ANSWERS_UNTIL_GOOD) -> None:
         self.is_silent = False
@@ -118,7 +118,7 @@ class SubnetHealth:
         self._count: int | None = None  # the results in a row that contradict `is_silent`; None before the first one
 
     def on_result(self, *, is_answered: bool) -> bool:
-        """Note the result of a question. Return whether `is_silent` has changed. The first result counts at once."""
+        """Record the result of a probe, and return whether `is_silent` changed. The first result counts at once."""
         if self._count is None:
             self._count, self.is_silent = 0, not is_answered
             return self.is_silent

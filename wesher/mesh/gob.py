@@ -44,7 +44,7 @@ _Fields: TypeAlias = list[tuple[str, int]]
 
 
 def decode(data: bytes) -> dict[str, GobValue]:
-    """Return the fields of the first value in a gob stream by their Go names. Raise GobError. Fields that are zero are
+    """Return the fields of the first value in a gob stream by their Go names. Raises GobError. Fields that are zero are
     missing, because the sender leaves them out. Bytes after the value are ignored, as in Go."""
     stream = _Reader(data)
     types: dict[int, _Fields | None] = {}
@@ -97,7 +97,7 @@ class _Reader:
         if kind == _BINARY_MARSHALER:
             return None
         if kind != _STRUCT:
-            raise GobError("a type that is no part of metadata")
+            raise GobError("a type that metadata never uses")
         self.expect(1)
         return [self.read_name_and_id() for _ in range(self.read_uint())]
 
@@ -116,7 +116,7 @@ class _Reader:
         if type_id == _STRING:
             return self.read_string()
         if type_id not in types:
-            raise GobError("a value of a type that is no part of metadata")
+            raise GobError("a value of a type that metadata never uses")
         fields = types[type_id]
         if fields is None:
             return Opaque(self.read_bytes())

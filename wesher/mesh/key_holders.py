@@ -1,4 +1,4 @@
-"""The members that have each cluster key, as their metadata say. A key should be used only when all members have it.
+"""The members that have each cluster key, as their metadata says. A key should be used only when all members have it.
 
 A Go node cannot follow a change of the key, because it has only the key that it was started with. Therefore a failed Go
 node also prevents a change while it is remembered. If it came back later, it could not talk to the mesh."""

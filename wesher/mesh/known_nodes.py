@@ -1,17 +1,16 @@
-"""The members that this node has ever seen, each with its last state. This node looks for those that are missing.
+"""Every member that this node has ever seen, with its last state, so that it can search for the missing ones.
 
-Gossip forgets dead and left members after a minute. After a longer cut, only this list connects the two halves again.
-It is saved in the state file, so it survives restarts.
+Gossip forgets dead and departed members after a minute. After a longer partition, only this list can reconnect the two
+halves, so it is kept in the state file.
 
-    added        when gossip first knows the member. The list is in this order, but members that never answered a ping
-                 come after all that did. If the list is full, a member that answered replaces the last that did not
-    evicted      when an owner has revoked its key. This node does not look for it any more
-    forgotten    after `wesher forget`, or if the member was not alive for the time of `--forget-after`. But a node that
-                 is alone, or only with hidden ones, forgets no member, however long that lasts
+    added        when gossip first reports the member. The list keeps that order, except that members that never
+                 answered a ping come last. If the list is full, a member that answered replaces the last that did not
+    evicted      when an owner revokes its key. This node stops searching for it
+    forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node that is alone, or sees
+                 only hidden members, never forgets anyone
 
-The order decides which member is tried first, and which ones get a place if there are too many (swim/admission.py).
-
-A name that no peer can have is not stored, because long names could make the state file too large to be read."""
+The order decides which member is tried first, and who gets a slot if there are too many (swim/admission.py). A name
+that no peer may have is not stored, because long names could make the state file too large to load."""
 
 from __future__ import annotations
 

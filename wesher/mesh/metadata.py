@@ -1,7 +1,7 @@
 """The metadata that a node announces in memberlist's field Meta.
 
-They have its overlay address with its claim to that address, its public WireGuard key, the fingerprints of its cluster
-keys, and its version of wesher.
+It holds the node's overlay address with its claim to that address, its public WireGuard key, the fingerprints of its
+cluster keys, and its version of wesher.
 
 The bytes are a Go struct in gob encoding (see gob.py). The Go wesher 0.2.6 and 0.3 have different forms, and each
 ignores a peer with the other form. This module reads both forms, and writes the one that the caller chooses.
@@ -16,19 +16,19 @@ ignores a peer with the other form. This module reads both forms, and writes the
 
     kind 2              the owner's signature of the node's certificate, 64 bytes; empty if it has none yet. Only nodes
                         with an owner have this field. They keep their public key over restarts
-    kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it announces another
-                        one, because a cloud or a router translates addresses, or because the node is hidden
+    kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises
+                        another one, because a cloud or a router translates addresses, or because the node is hidden
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
-    kind 5              the networks behind the node (mesh/advertised_subnets.py)
+    kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
 Bit 0 of the flags means that the node relays packets between hidden members (agent/relay.py). Bit 1 means that
 the node makes tunnels only to some members (--peers).
 
 The fingerprints are of the cluster keys on the node's disk, the primary key first. They show an operator who changes
-the key which members are ready. If the fingerprints are cut off, the member counts as one without keys.
+the key which members are ready. If the fingerprints are truncated, the member counts as one without keys.
 
-A reader skips fields of unknown kinds. If a field is cut off, reading ends there, and the claim, the fingerprints and
+A reader skips fields of unknown kinds. If a field is truncated, reading ends there, and the claim, the fingerprints and
 the fields before it count. docs/internals/compatibility.md has all kinds that are taken.
 
 If the field `Wesher` cannot be read, the member is treated like a Go node, as a peer without a claim. To refuse it
@@ -55,7 +55,7 @@ from wesher.wire.limits import SIGNATURE_SIZE
 PINNED_ATTEMPT = 255  # the address was given with --address
 
 FINGERPRINT_SIZE = 4
-MAX_ANNOUNCED_KEYS = 4  # older versions ignore all fingerprints if there are more
+MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
 
 MAX_VERSION_CHARS = 16
 
@@ -63,13 +63,11 @@ RELAY_FLAG, CHOOSY_FLAG = 1, 2  # in the flags of a claim
 
 _EXTENSION_VERSION = 1
 _EXTENSION = struct.Struct(">BBBI")
-_CERTIFICATE_KIND, _LOCAL_ADDR_KIND, _VERSION_KIND, _SUBNETS_KIND, _ALTERNATE_ADDR_KIND = (
-    2,
-    3,
-    4,
-    5,
-    6,
-)  # kinds of fields
+_CERTIFICATE_KIND = 2
+_LOCAL_ADDR_KIND = 3
+_VERSION_KIND = 4
+_SUBNETS_KIND = 5
+_ALTERNATE_ADDR_KIND = 6
 _VERSION_TEXT = re.compile(rf"[0-9A-Za-z.+~_-]{{1,{MAX_VERSION_CHARS}}}")
 _U8_MAX, _U32_MAX = 0xFF, 0xFFFF_FFFF
 
@@ -133,11 +131,11 @@ class NodeMeta:
         public_key          32 bytes
         claim               None for a Go node
         key_fingerprints    4 bytes each, at most MAX_ANNOUNCED_KEYS; none without a claim
-        version             the version of wesher, such as 0.1.0; None without a claim, and for older versions
+        version             the version of wesher, such as 0.1.0; None without a claim, or if it is invalid
         certificate         the owner's signature; empty if the node keeps its key and has no certificate yet; None if
                             it has no owner
-        local_addr          the node's address in its own network; None if it announces this one for all
-        networks            the networks behind the node
+        local_addr          the node's address in its own network; None if that is the one it advertises
+        networks            the subnets that it advertises
         alternate_addr      its public address in the other IP version; None if it has none
 
     Other values raise ValueError."""
@@ -247,7 +245,7 @@ def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
 
 
 def decode(data: bytes) -> NodeMeta:
-    """Return the metadata of any wesher node, in either form. Raise MetaError. A v4-mapped overlay address becomes the
+    """Return the metadata of any wesher node, in either form. Raises MetaError. A v4-mapped overlay address becomes the
     IPv4 address. The mask of form 0.2 is ignored, because a peer's only allowed IP is its address."""
     found = _decode_cached(data)
     if isinstance(found, MetaFault):
@@ -262,20 +260,20 @@ def decode_or_none(data: bytes | None) -> NodeMeta | None:
 
 
 def read_overlay_addr(data: bytes | None) -> IPv4Address | IPv6Address | None:
-    """Return the overlay address that a member's metadata claim, even if the member does not get it. Return None if the
-    metadata are unknown or invalid."""
+    """Return the overlay address that a member's metadata claims, even if the member does not get it. Return None if
+    the metadata is unknown or invalid."""
     meta = decode_or_none(data)
     return None if meta is None else meta.overlay_addr
 
 
 def is_hidden(gossip_ip: IPv4Address | IPv6Address, data: bytes | None) -> bool:
-    """Return whether a member with this gossip address and these metadata is hidden. It then announces its overlay
+    """Return whether a member with this gossip address and this metadata is hidden. It then advertises its overlay
     address as gossip address, because others reach it only through its tunnels."""
     return read_overlay_addr(data) == gossip_ip
 
 
 def read_public_key(data: bytes | None) -> bytes | None:
-    """Return the public key in a node's metadata. Return None if the metadata are unknown or invalid."""
+    """Return the public key in a node's metadata. Return None if the metadata is unknown or invalid."""
     meta = decode_or_none(data)
     return None if meta is None else meta.public_key
 
@@ -286,14 +284,14 @@ def is_same_node(one: bytes, other: bytes) -> bool:
 
 
 def has_claim(data: bytes) -> bool:
-    """Return whether the metadata have a claim, and so are not from a Go node."""
+    """Return whether the metadata has a claim, and so is not from a Go node."""
     meta = decode_or_none(data)
     return meta is not None and meta.claim is not None
 
 
-@lru_cache(maxsize=8000)  # twice the highest --max-peers; metadata change rarely, and are read at every event
+@lru_cache(maxsize=8000)  # twice the highest --max-peers; metadata rarely changes, and is read at every event
 def _decode_cached(data: bytes) -> NodeMeta | MetaFault:
-    """Return the metadata or the fault. Faults are cached because invalid metadata are read at every event too."""
+    """Return the metadata or the fault. Faults are cached because invalid metadata is read at every event too."""
     try:
         return _decode(data)
     except MetaError as error:
@@ -374,7 +372,7 @@ def _parse_claim(value: GobValue | None) -> AddressClaim | None:
 
 def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
     """Return `meta` with the fingerprints and fields that follow the claim. If there are too many fingerprints, or if
-    they are cut off, add nothing."""
+    they are truncated, add nothing."""
     number, *_ = extension[_EXTENSION.size :] or b"\0"
     begins, ends = _EXTENSION.size + 1, _EXTENSION.size + 1 + number * FINGERPRINT_SIZE
     if number > MAX_ANNOUNCED_KEYS or len(extension) < ends:

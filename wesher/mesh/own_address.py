@@ -75,11 +75,11 @@ def find_better_claimant(members: Iterable[Member], policy: Policy, claim: Addre
     return None if best is ours else best.name
 
 
-def order_first_attempts(net: Network, name: str, current: int, networks_behind: Collection[Network]) -> list[int]:
+def order_first_attempts(net: Network, name: str, current: int, own_subnets: Collection[Network]) -> list[int]:
     """Return the numbers (attempts) of the addresses that this node can have at its start. The present one is the
-    first, unless it lies in a network behind this node."""
-    others = find_free_attempts(net, name, current, (), (), networks_behind)
-    is_covered = covers(networks_behind, derive(net, name.encode("ascii"), current))
+    first, unless it lies in a subnet that this node advertises."""
+    others = find_free_attempts(net, name, current, (), (), own_subnets)
+    is_covered = covers(own_subnets, derive(net, name.encode("ascii"), current))
     return [*others, current] if is_covered else [current, *others]
 
 
@@ -89,17 +89,17 @@ def find_free_attempts(
     current: int,
     taken: Collection[Address],
     absent: Collection[Address],
-    networks_behind: Collection[Network],
+    own_subnets: Collection[Network],
 ) -> list[int]:
     """Return the numbers (attempts) of the free addresses that follow from `name`, in the order after `current`. The
     addresses `taken` by others are not free, nor are the net's first and last one. The `absent` addresses come later:
-    they belong to members that may come back. Addresses in the networks behind this node come last, because members
-    that accept such a network refuse them."""
+    they belong to members that may come back. Addresses in subnets that this node advertises come last, because members
+    that accept such a subnet refuse them."""
     order = [(current + step) % (MAX_ATTEMPT + 1) for step in range(1, MAX_ATTEMPT + 1)]
     addresses = {attempt: derive(net, name.encode("ascii"), attempt) for attempt in (current, *order)}
     own = addresses[current]
     free = [a for a in order if addresses[a] not in taken and addresses[a] != own and not is_edge(net, addresses[a])]
-    return sorted(free, key=lambda a: (covers(networks_behind, addresses[a]), addresses[a] in absent))
+    return sorted(free, key=lambda a: (covers(own_subnets, addresses[a]), addresses[a] in absent))
 
 
 class MoveBackoff:

@@ -97,7 +97,7 @@ class Ownership:
         return is_signed(self._pinned, signed.statement, signed.signature)
 
     def is_admitted(self, name: str, meta: bytes) -> bool:
-        """Return whether the node with this name and these metadata may be a member."""
+        """Return whether the node with this name and this metadata may be a member."""
         if self.is_evicted:
             return False
         found = decode_or_none(meta)

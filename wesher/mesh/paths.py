@@ -40,8 +40,8 @@ MAX_RELAYS_TRIED: Final = 3
 
 FIRST_RETRY_DELAY_S: Final = 15.0
 MAX_RETRY_DELAY_S: Final = 900.0
-"""A better path that has failed is tried again after a delay that doubles, because a vain try interrupts the tunnel.
-The delay starts over when gossip notices a change."""
+"""A better path that has failed is tried again after a delay that doubles, because a failed attempt interrupts the
+tunnel. The delay starts over when gossip notices a change."""
 
 REST_S: Final = 60.0
 """When all paths have failed, a tunnel waits this long on the first one, unless gossip notices a change."""
@@ -220,7 +220,7 @@ class Paths:
         self._open_at = {peer.public_key: self._open_at.get(peer.public_key, now + OPENING_DELAY_S) for peer in waiting}
         ready = [peer for peer in peers if self._open_at.get(peer.public_key, now) <= now]
         overlay = {peer.overlay_addr for peer in peers}
-        # Relays are decided first, and only those on a direct path carry others. So no tunnel can lead into itself.
+        # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
         by_key = {peer.public_key: peer for peer in ready}
         usable = [relay for relay in relays if self._stays_direct(relay.public_key, overlay)]
         for peer in (by_key.pop(relay.public_key) for relay in usable):

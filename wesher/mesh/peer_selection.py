@@ -1,6 +1,6 @@
 """The choice of the peers that this node wants, among the members that gossip knows.
 
-A member that cannot be a peer harms only itself: it is left out, and reported with the reason. The helper ends if the
+A member that cannot be a peer harms only itself: it is left out, and reported with the reason. The helper exits if the
 agent breaks its protocol. So the other peers must have printable names, and no two may have the same key, address or
 name. Then no member can make an honest agent break the protocol.
 
@@ -47,7 +47,7 @@ class Refusal:
 
     @property
     def is_expected(self) -> bool:
-        """Whether this is no fault: a Go node that joins has no metadata at first, and --peers leaves members out."""
+        """Whether this is normal: a Go node that joins has no metadata at first, and --peers leaves members out."""
         return self.peer_reason in (Fault.NO_METADATA.encode(), Fault.PEER_NOT_IN_PEERS.encode())
 
 
@@ -142,7 +142,7 @@ def _encode_verdict(kind: type[PeerVerdict] | type[HostsVerdict], part: str, num
 
 
 def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None] | Refusal:
-    """Return the peer that `member` announces and its claim to the address, or the reason why it is no peer."""
+    """Return the peer that `member` announces and its claim to the address, or why it cannot be one."""
     if not is_valid_peer_name(member.name):
         return Refusal(member.name, Fault.BAD_NAME.encode())
     try:

@@ -5,7 +5,7 @@ read: ClusterKey, and Nodes with Name, Addr and Meta. Data that only this wesher
 which Go ignores. OverlayAddr is never written: the Go wesher 0.2.6 needs an object there, and later ones a text. The
 version that finds the other form discards the whole file, with the cluster key.
 
-Reading accepts as much as possible, because it is bad to lose the cluster key:
+Reading accepts as much as possible, because losing the cluster key would strand the node:
 
 - If the entry of a node is invalid, only that entry is ignored. Fields that a newer version has added are ignored.
 - If the file was cut off or overwritten, the cluster key is still read, because it is complete on its own line. Then
@@ -40,7 +40,7 @@ MAX_STATE_FILE_BYTES = 16 << 20  # bytes; 4000 members, each with the longest me
 MAX_NODES = 8192  # entries that are read: a node has 8001 members at most
 _U32_MAX = 0xFFFF_FFFF
 
-_VERSION = 1  # of the object `Wesher`; increase it for a change that an older version would misread
+_VERSION = 1  # of the object `Wesher`; increment it for any change that a released reader would misread
 _GO_ONLY_FIELDS = frozenset({"overlayaddr", "pubkey"})  # fields of a node that gossip announces again
 
 _KEY_LINE = re.compile(rb'^[ \t]*"(?i:ClusterKey)":[ \t]*"([A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=)"', re.MULTILINE)
@@ -245,7 +245,7 @@ def _encode_base64(data: bytes) -> str:
 
 def parse_state(data: bytes) -> SavedState:
     """Return the state in a file of this wesher or of a Go wesher. From a damaged file, return only the key. Raise
-    StateError if the key is invalid, or if the file is no JSON object and has no complete key."""
+    StateError if the key is invalid, or if the file is not a JSON object and has no complete key."""
     try:
         file = _parse_json_object(data)
     except StateError as error:
@@ -289,7 +289,7 @@ def _covers(written: _Json, read: _Json) -> bool:
 
 
 def _parse_json_object(data: bytes) -> dict[str, _Json]:
-    """Return the file's object, with its names in lower case. Raise StateError."""
+    """Return the file's object, with its names in lower case. Raises StateError."""
     if len(data) > MAX_STATE_FILE_BYTES:
         raise StateError("larger than 16 MiB")
     if not data.strip():
@@ -347,7 +347,8 @@ def _parse_list(value: _Json, parse: Callable[[Any], _T]) -> Iterator[_T]:
 
 
 def _read_fields(entry: Any, **kinds: type) -> list[Any]:
-    """Return these fields of an object. Raise ValueError if one is missing or has another type. A bool is no int."""
+    """Return these fields of an object. Raise ValueError if one is missing or has another type. A bool is not an
+    int."""
     found = entry if isinstance(entry, dict) else {}
     if any(type(found.get(name)) is not kind for name, kind in kinds.items()):
         raise ValueError("a field is missing, or has another type")
@@ -405,7 +406,7 @@ def _parse_ended_incarnation(entry: Any) -> tuple[str, int]:
     """Return the entry. Without it, a replayed message can bring that member back for some seconds."""
     name, incarnation = _read_fields(entry, name=str, incarnation=int)
     if not name or not 0 <= incarnation <= _U32_MAX:
-        raise ValueError("no name, or an incarnation that is no u32")
+        raise ValueError("the name is empty, or the incarnation is not a u32")
     return name, incarnation
 
 

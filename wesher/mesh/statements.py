@@ -4,7 +4,7 @@
     revocation    02 | public key, 32 bytes
     key order     03 | epoch u32 | digest, 32 bytes | number of revocations u16
 
-A certificate admits the member with this name and WireGuard key. A revocation excludes this key for ever. A key order
+A certificate admits the member with this name and WireGuard key. A revocation excludes this key forever. A key order
 names the next cluster key by its digest, which is SHA-256 of `wesher cluster key` and the key. The number has the
 revocations that the signing command knew. Numbers are big-endian. `privhelper/policy.py` makes the first two.
 
@@ -17,7 +17,7 @@ all members have the same statements in the end, in whatever order these came:
 
 If two owners have revoked the same key, all members keep the same one of the two signatures.
 
-Older versions ignore unknown kinds of statements.
+Unknown kinds of statements are ignored, which leaves room for new ones.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A neighbour is best reached at its local address, and some routers and clouds allow nothing else. A member that
 advertises IPv4 may be reachable from here only over IPv6, or only through a relayed tunnel. So the agent lists
-candidates for such members, the best first, and a ping by name shows which of them lead to the member. An address by
+candidates for such members, the best first, and a ping by name shows which of them reach the member. An address by
 itself proves nothing, because other networks use the same private numbers.
 
     while the member answers    each probe also pings the candidates that are better than the one in use

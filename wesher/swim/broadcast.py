@@ -43,7 +43,7 @@ class BroadcastQueue:
         self._put(_Broadcast(0, -len(data), -self._number, subject, data))
 
     def drop(self, subject: Hashable) -> None:
-        """Remove the message about `subject`, if there is one, because it does not apply any more."""
+        """Remove the message about `subject`, if there is one, because it no longer applies."""
         item = self._by_subject.pop(subject, None)
         if item is not None:
             del self._in_order[bisect_left(self._in_order, item)]

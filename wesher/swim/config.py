@@ -43,7 +43,7 @@ class SwimConfig:
         """Return the profile `name`, one of PROFILES. Raise ValueError if there is no such profile."""
         profiles = {"mesh": cls.mesh, "lan": cls.lan, "wan": cls.wan}
         if name not in profiles:
-            raise ValueError(f"{name!r} is no profile; give one of {', '.join(PROFILES)}")
+            raise ValueError(f"{name!r} is not a profile; choose one of {', '.join(PROFILES)}")
         return profiles[name]()
 
     @classmethod

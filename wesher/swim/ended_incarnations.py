@@ -23,7 +23,7 @@ class EndedIncarnations:
         return iter(self._incarnations.items())
 
     def add(self, name: str, incarnation: int) -> None:
-        """Record that `name` is gone, so that its announcements up to `incarnation` do not count any more."""
+        """Record that `name` is gone, so that its announcements up to `incarnation` no longer count."""
         self._incarnations[name] = max(incarnation, self._incarnations.pop(name, incarnation))
         if len(self._incarnations) > self._max_names:
             del self._incarnations[next(iter(self._incarnations))]

@@ -42,7 +42,7 @@ class MemberGone:
 
 @dataclass(frozen=True, slots=True)
 class MemberEvicted:
-    """A member was in the table, and is not admitted any more."""
+    """A member was in the table, and is no longer admitted."""
 
     member: Member
 

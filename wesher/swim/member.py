@@ -72,7 +72,7 @@ class Identity:
     def is_for_former_address(
         self, ping: Ping, source_ip: IPv4Address | IPv6Address | None, local_ip: IPv4Address | IPv6Address | None
     ) -> bool:
-        """Return whether a ping is for an earlier address of this node, at which the node must not answer any more.
+        """Return whether a ping is for an earlier address of this node, at which the node must no longer answer.
 
         If this node has announced its local address before, it still gets packets there. Those for the new address also
         arrive there if a cloud translates it, but they come from outside. A ping without source fields is for any
@@ -86,7 +86,7 @@ class Identity:
 
     def get_source_fields(self) -> tuple[bytes, int, str]:
         """Return address, port and name for the source fields of a ping. Since memberlist 0.2.0, acks are sent
-        there. An ack for a hidden node must take the way of the ping back through its router."""
+        there. An ack for a hidden node must follow the ping's path back through the NAT."""
         return (b"", 0, self.name) if self.is_hidden else (self.addr, self.port, self.name)
 
 

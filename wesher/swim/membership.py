@@ -67,8 +67,8 @@ _UINT32_MODULUS: Final = 1 << 32
 @dataclass(eq=False, repr=False)
 class Membership:
     """The table of members, and all that changes it. New events are added to the list `events`. `is_admitted` returns
-    whether the node with this name and these metadata may be a member, and `is_hidden` whether the member with this
-    address and these metadata is hidden. `is_same_node` returns whether two sets of metadata are one node's."""
+    whether the node with this name and this metadata may be a member, and `is_hidden` whether the member with this
+    address and this metadata is hidden. `is_same_node` returns whether two sets of metadata are one node's."""
 
     _config: SwimConfig
     _identity: Identity
@@ -214,7 +214,7 @@ class Membership:
         self._outbox.broadcasts.drop(member.name)
 
     def evict_refused(self, now: float) -> None:
-        """Remove the members that are not admitted any more. Their names are free at once, even if they still answer.
+        """Remove the members that are no longer admitted. Their names are free at once, even if they still answer.
         If another node waits for such a name, it gets that now."""
         others = [member for member in self._members if member.name != self._identity.name]
         for member in [one for one in others if not self._is_admitted(one.name, one.meta)]:
@@ -504,7 +504,7 @@ class Membership:
         return is_other and not self._is_hidden(member.endpoint.ip, member.meta)
 
     def _probe_name_owner(self, name: str, now: float) -> None:
-        """Probe the old address of a name that another one announces. If the name is not in the table any more, accept
+        """Probe the old address of a name that another one announces. If the name is no longer in the table, accept
         the takeover."""
         known = self._members.get(name)
         if known is not None:

@@ -91,7 +91,7 @@ MAX_PINGS_PER_PACKET: Final = 4
 
 HASTE: Final = 1 / 16
 """The part of the usual time until the next push/pull of a hidden node that may have missed gossip. Each later wait is
-twice as long. So the load on the public members stays low, also if a relay fails that hundreds of nodes use."""
+twice as long. So the load on the public members stays low, even if a relay fails that hundreds of nodes use."""
 
 MAX_UNSIGNED_NODES: Final = 100
 """Nodes in a packet or push/pull that are not admitted. The rest is ignored after them: a check takes 0.3 ms. An honest
@@ -105,8 +105,8 @@ class Node:
     nonce                  returns 12 new random bytes
     ended_incarnations     the result of `get_ended_incarnations` of an earlier run
     seniority              see admission.py
-    is_admitted            returns whether a node with this name and these metadata may be a member
-    is_hidden              returns whether a member with this address and these metadata is hidden
+    is_admitted            returns whether a node with this name and this metadata may be a member
+    is_hidden              returns whether a member with this address and this metadata is hidden
     is_same_node           returns whether two sets of metadata are from the same node
 
     prober.py explains `round_trips` and `missed_pings`."""
@@ -287,7 +287,7 @@ class Node:
 
     def set_statements(self, statements: Iterable[SignedStatement], now: float) -> None:
         """Send these statements of owners with each push/pull, and the new ones also by gossip. Remove the members that
-        are not admitted any more."""
+        are no longer admitted."""
         former, self._streams.statements = set(self._streams.statements), tuple(statements)
         for statement in self._streams.statements:
             if statement not in former:
@@ -413,7 +413,7 @@ class Node:
 
     def _answer_on_link(self, source: Endpoint, now: float) -> None:
         """Do a push/pull with a member that looks for the others, because it or they have new addresses. Only a few
-        members do so, and at most once in a second, because an attacker can send a recorded packet again."""
+        members do so, and at most once per second, because an attacker can send a recorded packet again."""
         live = sum(member.is_live for member in self._members)
         if now >= self._link_answer_at and self._rng.random() * live < self.config.gossip_nodes:
             self._link_answer_at = now + 1.0

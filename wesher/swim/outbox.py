@@ -85,7 +85,7 @@ class Outbox:
         self.broadcasts.queue(_get_subject(message), encode(UserMessage(encode_extensions([message]))))
 
     def drop_extension(self, message: ForgetMessage | KeyRecord) -> None:
-        """Remove an extension message from the queue, because it does not apply any more."""
+        """Remove an extension message from the queue, because it no longer applies."""
         self.broadcasts.drop(_get_subject(message))
 
     def gossip(self, to: Endpoint, *, is_counted: bool = True) -> bool:

@@ -194,7 +194,7 @@ class Prober:
             self._config.indirect_checks, lambda m: m.state is NodeState.ALIVE and m.name not in ends
         )
         for relay in relays:
-            nack = relay.vsn[1] >= 4  # PMax; older versions cannot send nacks
+            nack = relay.vsn[1] >= 4  # PMax; older memberlists cannot send nacks
             probe.expected_nacks += nack
             request = IndirectPing(
                 probe.seq_no, target.addr, target.port, target.name, nack, *self._identity.get_source_fields()
@@ -226,7 +226,7 @@ class Prober:
         if answered_directly:
             self.missed_pings.pop(name, None)
             self._address_book.on_probe_answered(name)
-        # If the member was forgotten meanwhile, a new count would stay for ever.
+        # If the member was forgotten meanwhile, a new count would stay forever.
         elif self._members.get(name) is not None:
             self.missed_pings[name] += 1
             self._on_probe_missed(name)

@@ -19,7 +19,7 @@ def join_compound(parts: Sequence[bytes]) -> bytes:
         raise UnsendableError(f"a compound of {len(parts)} parts: must be 1 to {MAX_COMPOUND_PARTS}")
     for part in parts:
         if not 1 <= len(part) <= MAX_COMPOUND_PART_BYTES:
-            raise UnsendableError(f"a compound's part of {len(part)} bytes")
+            raise UnsendableError(f"a compound part of {len(part)} bytes")
     lengths = struct.pack(f">{len(parts)}H", *map(len, parts))
     return bytes([MessageType.COMPOUND, len(parts)]) + lengths + b"".join(parts)
 

@@ -30,7 +30,7 @@ form.
 
 Kinds 5 to 7 are used only in a mesh with an owner. docs/internals/compatibility.md has all kinds that are taken.
 
-An unknown kind comes from a later version. It is no error, and becomes an UnknownExtension. All other checks are
+An unknown kind comes from a later version. It is not an error, and becomes an UnknownExtension. All other checks are
 strict, because only wesher writes this format. A payload that does not begin with "wesher" belongs to another
 application.
 """

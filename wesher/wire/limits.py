@@ -34,7 +34,7 @@ SIGNATURE_SIZE: Final = 64
 """Bytes of an owner's signature."""
 
 NONCE_SIZE: Final = 12
-"""Bytes of AES-GCM's nonce. It is sent in clear, after the version byte of the encryption."""
+"""Bytes of AES-GCM's nonce. It is sent in cleartext, after the version byte of the encryption."""
 
 # --- sizes in a datagram
 

@@ -142,6 +142,6 @@ def _check_encrypted(data: bytes) -> None:
     if len(data) > MAX_DATAGRAM_BYTES:
         raise WireError(Reason.TOO_LARGE, f"a datagram of {len(data)} bytes")
     if data[0] == MessageType.HAS_LABEL:
-        raise WireError(Reason.LABEL, "a label, so it belongs to another cluster")
+        raise WireError(Reason.LABEL, "a label, so it belongs to another mesh")
     if MessageType.ACK <= data[0] <= MessageType.ERROR:
         raise WireError(Reason.PLAINTEXT, f"not encrypted: begins with {data[0]}")

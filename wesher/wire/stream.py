@@ -119,7 +119,7 @@ def _check_first_byte(buffer: bytearray) -> None:
     if not buffer or buffer[0] == MessageType.ENCRYPT:
         return
     if buffer[0] == MessageType.HAS_LABEL:
-        raise WireError(Reason.LABEL, "a label, so it belongs to another cluster")
+        raise WireError(Reason.LABEL, "a label, so it belongs to another mesh")
     if buffer[0] <= MessageType.ERROR:
         raise WireError(Reason.PLAINTEXT, f"not encrypted: begins with {buffer[0]}")
     raise WireError(Reason.UNSUPPORTED_TYPE, f"a stream cannot begin with {buffer[0]:#04x}")

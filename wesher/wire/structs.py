@@ -163,7 +163,7 @@ def _bytes_of(values: Iterable[object]) -> bytes:
     """Return the bytes that were sent as an array of integers."""
     numbers = [value for value in values if isinstance(value, int) and not isinstance(value, bool)]
     if numbers != values:
-        raise WireError(Reason.MALFORMED, "an array of something else than bytes")
+        raise WireError(Reason.MALFORMED, "an array of something other than bytes")
     return bytes(numbers)  # raises ValueError above 255
 
 

@@ -136,7 +136,7 @@ def test_a_network_that_flaps_for_two_minutes_causes_one_switch() -> None:
     good, flapping = gateway("good"), gateway("flapping", in_use=2)
     used = []
     for is_silent in announce([second // 5 % 2 == 0 for second in range(120)]):
-        present = flapping._replace(announced=[AdvertisedSubnet(OFFICE, is_silent)])
+        present = flapping._replace(advertised=[AdvertisedSubnet(OFFICE, is_silent)])
         used.append(rank(present, good)[0])
         flapping = flapping._replace(networks_in_use=2 * (used[-1] == "flapping"))
         good = good._replace(networks_in_use=2 * (used[-1] == "good"))

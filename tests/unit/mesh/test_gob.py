@@ -93,7 +93,7 @@ OTHER_TYPES = {name: data for name, data in (VECTORS | FACTS).items() if "append
 @pytest.mark.parametrize("name", OTHER_TYPES)
 def test_a_field_of_a_type_that_no_wesher_sends_is_refused(name: str) -> None:
     """Go's encoder made these streams. Each has at least one number, and most have other types, too."""
-    with pytest.raises(GobError, match=r"no part of metadata|another layout"):
+    with pytest.raises(GobError, match=r"metadata never uses|another layout"):
         decode(OTHER_TYPES[name])
 
 

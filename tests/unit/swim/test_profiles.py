@@ -46,7 +46,7 @@ def test_the_first_of_the_three_profiles_is_weshers_own():
 @pytest.mark.parametrize("name", ["", "LAN", "local", "mesh "])
 def test_an_unknown_name_of_a_profile_is_refused(name):
     """The error lists the known names."""
-    with pytest.raises(ValueError, match=re.escape(f"{name!r} is no profile; give one of mesh, lan, wan")):
+    with pytest.raises(ValueError, match=re.escape(f"{name!r} is not a profile; choose one of mesh, lan, wan")):
         SwimConfig.profile(name)
 
 
