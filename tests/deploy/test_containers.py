@@ -29,7 +29,7 @@ from tests.e2e.mesh import (
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.owner import Owner
 
-pytestmark = pytest.mark.timeout(900)  # the first test may have to build the images
+pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the images
 
 NET_ADMIN = 1 << 12
 PYTHON = "/usr/local/lib/wesher/bin/python"

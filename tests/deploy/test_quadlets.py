@@ -17,7 +17,7 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 from tests.lab import Lab, Node, until
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]  # it may have to build the images and a Debian
 
 ADDRESS = "192.168.77.100"
 UNITS = ("wesher-pod", "wesher-helper", "wesher-agent")
