@@ -28,5 +28,5 @@ if [[ ! -x $kubernetes/bin/kube-apiserver ]] && command -v micromamba >/dev/null
     kubernetes-server kubernetes-node kubernetes-client etcd
 fi
 export PATH=$PATH:$kubernetes/bin
-(($#)) || set -- tests/deploy --numprocesses "$(nproc)" --dist loadgroup
+(($#)) || set -- tests/deploy --numprocesses "$(nproc)"
 exec "$checkout/dist/test.sh" "$@"

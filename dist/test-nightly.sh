@@ -16,10 +16,10 @@ if ((EUID != 0)); then
 fi
 
 status=0
-# All workers must find the same tests in the same order, even if the parameters of a test are a set.
-MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} PYTHONHASHSEED=0 \
-  "$checkout/dist/test.sh" tests -m nightly --numprocesses "$(nproc)" --dist loadgroup || status=$?
-WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main.py tests/e2e/test_metrics.py || status=$?
+MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} "$checkout/dist/test.sh" tests --level nightly --numprocesses "$(nproc)" ||
+  status=$?
+WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main.py tests/e2e/test_metrics.py \
+  -m "not nightly" || status=$?
 cd "$checkout"
 (($# == 0)) || "$cache/dev/bin/python" -m tests.sim --jobs "$(nproc)" "$@" || status=$?
 exit "$status"
