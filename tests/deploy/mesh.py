@@ -78,7 +78,7 @@ def main_pid(machine: Machine, unit: str) -> int:
 
 
 def public_key(machine: Machine) -> str:
-    """Return the public key of the device. Each start of the helper makes a new one."""
+    """Return the public key of the device."""
     return machine.run_ok("wg", "show", "wgoverlay", "public-key").strip()
 
 

@@ -96,8 +96,8 @@ def await_mesh(machine: Machine, member: Node, what: str) -> None:
 def test_the_services_of_the_quadlets_restart_and_leave_the_mesh_when_they_stop(
     lab_and_member: tuple[Lab, Node], machine: Machine
 ) -> None:
-    """A new agent keeps the helper with its tunnels. A killed container is started again. If the pod stops, the node
-    leaves the mesh."""
+    """A new agent keeps the helper with its tunnels. A killed container is started again, and the next helper takes
+    over the tunnels. If the pod stops, the node leaves the mesh."""
     node = lab_and_member[1]
     machine.run_ok("systemctl", "start", "wesher-pod")
     await_mesh(machine, node, "a start")
@@ -113,8 +113,9 @@ def test_the_services_of_the_quadlets_restart_and_leave_the_mesh_when_they_stop(
     assert (helper, key) == (pid(machine, "wesher-helper"), own_key(machine))
 
     machine.run_ok("kill", "-KILL", helper)
-    until(lambda: status(machine).get("node", {}).get("public_key", key) != key, 30, "a killed helper is back")
+    until(lambda: pid(machine, "wesher-helper") not in (helper, "0"), 30, "a killed helper is back")
     await_mesh(machine, node, "a killed helper")
+    assert own_key(machine) == key
 
     for number in range(1, 5):  # podman stops helper and agent in a random order
         machine.run_ok("systemctl", "stop", "wesher-pod")
