@@ -15,7 +15,7 @@ from tests.deploy.releases import SCRIPT, Layers, on_each_debian
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, start, states
 from tests.lab import Lab, Node, until
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture

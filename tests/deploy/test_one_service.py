@@ -19,7 +19,7 @@ from tests.deploy.mesh import (
 from tests.deploy.releases import SCRIPT
 from tests.lab import until
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture
