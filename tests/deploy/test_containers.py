@@ -545,7 +545,7 @@ def test_the_error_of_a_container_names_its_missing_option(machines: Callable[[i
         "--volume=line:/run/wesher-priv",
         command=("--wireguard", "userspace"),
     )
-    assert refusal("helper").startswith("no wireguard-go runs for interface wgoverlay; ")
+    assert refusal("helper").startswith("wireguard-go is not running for interface wgoverlay; ")
 
     start_wireguard(machine, "0:0")
     machine.start(

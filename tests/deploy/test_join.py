@@ -100,13 +100,13 @@ def test_a_machine_joins_with_one_line_and_no_failed_try_leaves_a_trace(machines
         assert second.run("systemctl", "is-active", "wesher").out.strip() == "inactive"
 
     refuse("this is no whole token", token[:-5])
-    refuse("192.168.77.11 has another cluster key now", encode_token(replace(invitation, cluster_key=bytes(32))))
+    refuse("192.168.77.11 has a different cluster key now", encode_token(replace(invitation, cluster_key=bytes(32))))
     refuse(
-        "no member answers (192.168.77.12: Connection refused)", first.run_ok("wesher", "key", "show"), "192.168.77.12"
+        "no node answers (192.168.77.12: Connection refused)", first.run_ok("wesher", "key", "show"), "192.168.77.12"
     )
     for name in ("server11", "SERVER11"):
         second.run_ok("hostname", name)
-        refuse("the member at 192.168.77.11 has the same name, server11")
+        refuse("the node at 192.168.77.11 has the same name, server11")
     second.run_ok("hostname", "server12")
     second.run_ok("ip", "address", "add", "10.88.0.1/16", "dev", "office")  # the overlay net is taken
     refuse("this machine cannot join yet, and nothing was changed")
@@ -151,7 +151,7 @@ def test_a_member_moves_to_another_mesh_with_the_printed_command(machines: tuple
     pid = main_pid(second, AGENT)
     refused = join(second, token)
     assert refused.status == 1
-    assert "nothing was changed, because this machine is in another mesh" in refused.err
+    assert "nothing was changed, because this host is already in another mesh" in refused.err
     assert main_pid(second, AGENT) == pid
     second.run_ok("sh", "-c", refused.err.partition("and try again: ")[2].replace("sudo ", ""))
     done = join(second, token)
@@ -207,7 +207,7 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
 
     former = public_key(second)
     tell(first, owner.revoke(base64.b64decode(former)))
-    until(lambda: "was evicted" in second.run("wesher", "status", "--check").out, 30, "the machine knows it")
+    until(lambda: "an owner has revoked" in second.run("wesher", "status", "--check").out, 30, "the machine knows it")
     commands = re.findall(r"`sudo (.*?)`", second.run("wesher", "status", "--check").out)
     assert len(commands) == 2
     for command in commands:

@@ -76,9 +76,7 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
         assert addresses == [private]
         refused = join(home, token)
         assert refused.status == 1
-        assert (
-            "if these are addresses of another network, run there `sudo wesher invite --at ADDRESS` with" in refused.err
-        )
+        assert "belong to another network, run `sudo wesher invite --at ADDRESS` on that node with" in refused.err
 
         token, addresses = invite(aws1, "--at", public)
         assert addresses == [public, private]
@@ -144,7 +142,7 @@ def test_a_machine_with_only_ipv6_joins_a_server_that_has_both_and_learns_its_dn
         ports[0].ip("address add 45.33.1.10/24 dev eth0", "route add default dev eth0")
         ports[1].ip("address add 2a01:4f8:1::66/64 dev eth0 nodad", "route add ::/0 dev eth0")
         server.run_ok("systemctl", "enable", "--now", "wesher")
-        assert "this machine has no IPv4 route" in join(six, invite(server)[0]).err
+        assert "this host has no IPv4 route" in join(six, invite(server)[0]).err
 
         ports[0].ip("address add 2a01:4f8:1::10/64 dev eth0 nodad", "route add ::/0 dev eth0")
         until(lambda: invite(server)[1] == ["45.33.1.10", "2a01:4f8:1::10"], 30, "the token has both addresses")

@@ -34,7 +34,7 @@ def assert_good(node: Node, other: Node) -> None:
 
 def find(node: Node, other: Node, words: str) -> Answer:
     """Wait until `wesher why` names a cause with these words, and return its answer. No remedy asks for a forwarded
-    port, or for an option that a node needs only without this version."""
+    port, or for an option that NAT traversal makes unnecessary."""
     found: list[Answer] = []
 
     def look() -> bool:
@@ -49,9 +49,9 @@ def find(node: Node, other: Node, words: str) -> Answer:
 def assert_blocked(hidden: Node, public: Node) -> None:
     """Check the remedies for a tunnel that a hidden member cannot open. The public one cannot ask it, and names the
     command for it. This command has both remedies."""
-    found = find(public, hidden, "does not open its tunnel to")
-    assert found.remedy.endswith(f"if it runs already, run there: sudo wesher why {public.name}")
-    found = find(hidden, public, "no packet of")
+    found = find(public, hidden, "has not opened its tunnel to")
+    assert found.remedy.endswith(f"if it is already running, run there: sudo wesher why {public.name}")
+    found = find(hidden, public, "no packets from")
     assert found.remedy.startswith(f"open UDP port 51820 of {public.name}; if it is open, let the router or firewall")
 
 

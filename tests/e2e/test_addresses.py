@@ -128,17 +128,17 @@ def test_a_node_that_finds_no_free_address_keeps_its_own_and_reports_the_problem
     await_mesh([first, second])
     daemon = start(third, "--join", first.address, *options)
 
-    until(lambda: "no other free one" in "".join(status(third)["problems"]), 15, "it reports the problem")
+    until(lambda: "no alternative left" in "".join(status(third)["problems"]), 15, "it reports the problem")
     (problem,) = status(third)["problems"]
     (address,) = overlay_addresses(third)
     holder = next(node for node in (first, second) if overlay_addresses(node) == {address})
     assert problem == (
-        f"overlay address {address} belongs to {holder.name}, which claimed it first, and this node has no other free "
-        "one; use a larger --overlay-net, or rename one of the two"
+        f"overlay address {address} belongs to {holder.name}, which claimed it first, and this node has no alternative "
+        "left; use a larger --overlay-net, or rename one of the two"
     )
     check = third.wesher("status", "--check", check=False)
     assert (check.returncode, problem in check.stdout) == (4, True)
-    assert daemon.stderr_text().count("no other free one") == 1
+    assert daemon.stderr_text().count("no alternative left") == 1
     await_mesh([first, second])
 
 
@@ -178,7 +178,7 @@ def test_the_later_of_two_nodes_with_the_same_given_address_reports_the_problem(
     start(second, *options, "--join", first.address)
 
     problem = (
-        f"overlay address 10.20.30.5 belongs to {first.name}, which claimed it first, and --address gives it to this "
+        f"overlay address 10.20.30.5 belongs to {first.name}, which claimed it first, but --address assigns it to this "
         "node; "
     )
     until(lambda: "".join(status(second)["problems"]).startswith(problem), 15, "the later node reports the problem")

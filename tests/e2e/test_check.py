@@ -281,7 +281,7 @@ def test_a_check_tries_the_contacts_and_does_not_disturb_them(lab: Lab) -> None:
         f"{first.address} answers at {first.address}:7946 by TCP and UDP, and its own requests arrive here",
     )
     assert silent[0] == "warning"
-    assert silent[1].startswith(f"{third.address}: no program listens on {third.address}:7946, or ")
+    assert silent[1].startswith(f"{third.address}: nothing is listening on {third.address}:7946, or ")
     assert unknown[0] == "warning"
     assert unknown[1].startswith("nobody.invalid: the name cannot be resolved")
     assert own == ("ok", f"{second.address} is this node itself, and is skipped")

@@ -21,13 +21,15 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:
     dropping(first, "udp dport 7946")
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
-    assert "192.168.77.1:7946 answers by TCP, but not by UDP; either end may drop it" in checked.of("warning")["join"]
+    assert (
+        "192.168.77.1:7946 answers over TCP, but not over UDP; either end may drop it" in checked.of("warning")["join"]
+    )
 
     dropping(first, "tcp dport 7946")
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
     assert (
-        "192.168.77.1:7946 answers by UDP, but not by TCP; on 192.168.77.1, open TCP port 7946"
+        "192.168.77.1:7946 answers over UDP, but not over TCP; on 192.168.77.1, open TCP port 7946"
         in checked.of("warning")["join"]
     )
 
@@ -79,7 +81,7 @@ def test_a_check_names_the_mtu_for_a_narrow_path(lab: Lab, version: int, fitting
 
     assert (checked.code, set(checked.of("warning"))) == (0, {"path mtu"})
     assert checked.of("warning")["path mtu"] == (
-        f"the path to {addresses[0]} does not take the largest packets of tunnels with --mtu 1420; on both nodes, "
+        f"the path MTU to {addresses[0]} is too small for tunnels with --mtu 1420; on both nodes, "
         f"restart wesher with --mtu {fitting}"
     )
     checked = check(second, *options, "--mtu", str(fitting))

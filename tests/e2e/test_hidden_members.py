@@ -237,7 +237,7 @@ def test_a_hidden_node_waits_for_the_approval_of_an_owner(make_lab: MakeLab) -> 
     Router(lab, [laptop])
     start_signed([public])
     start(laptop, "--join", public.address, *OWNED)
-    until(lambda: "no owner has signed it" in str(status(laptop)["problems"]), 20, "it waits")
+    until(lambda: "no owner has approved it" in str(status(laptop)["problems"]), 20, "it waits")
     assert laptop.name not in managed_names(public)
     approve(public, laptop)
     await_mesh(lab.nodes)

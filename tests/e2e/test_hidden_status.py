@@ -47,16 +47,18 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     start(desk, "--join", web.address)
     start(laptop, "--join", web.address)
 
-    expected = f"{laptop.name} and {desk.name} are hidden, and no public member relays; "
+    expected = f"{laptop.name} and {desk.name} are behind NAT, and no public node relays; "
     until(lambda: [line.startswith(expected) for line in findings(desk)] == [True], 30, "the relay is missing")
     assert findings(web) == []
-    found = find(desk, laptop, "are hidden, and no public member relays")
-    assert found.remedy == "on a public member with this version, remove --no-relay and --bind-addr, and restart wesher"
+    found = find(desk, laptop, "are behind NAT, and no public node relays")
+    assert (
+        found.remedy == "on a public node that is not a Go node, remove --no-relay and --bind-addr, and restart wesher"
+    )
 
     frugal.kill()
-    begins = ["no public member answers, ", f"{web.name} failed "]
+    begins = ["no public node answers, ", f"{web.name} failed "]
     until(lambda: [*map(str.startswith, findings(desk), begins)] == [True, True], 60, "the public member is gone")
-    assert find(desk, laptop, "no public member answers").remedy.startswith("start one")
+    assert find(desk, laptop, "no public node answers").remedy.startswith("start one")
 
     start(web)
     await_mesh(lab.nodes)
@@ -77,8 +79,10 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     start(web2, "--join", web1.address, "--no-relay")
     start(desk, "--join", web1.address)
 
-    at_web = f"no packet arrives through the tunnel from {desk.name}; the cause may be at either end: "
-    at_desk = f"the tunnel to {web1.name} is down: no packet of {desk.name} arrives through the tunnel at {web1.name}; "
+    at_web = f"no packets arrive through the tunnel from {desk.name}; the cause may be at either end: "
+    at_desk = (
+        f"the tunnel to {web1.name} is down: no packets from {desk.name} arrive through the tunnel at {web1.name}; "
+    )
     until(lambda: [line.startswith(at_web) for line in findings(web1)] == [True], 30, f"{web1.name} names its port")
     until(lambda: [line.startswith(at_desk) for line in findings(desk)] == [True], 30, f"{desk.name} names it, too")
     assert findings(web2) == []

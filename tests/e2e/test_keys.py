@@ -178,7 +178,7 @@ def test_a_node_drops_the_old_key_when_its_grace_is_over(make_lab: Callable[[int
     assert "is dropped" in running[1].stderr_text()
 
     start(away, "--join", first.address)
-    problem = f"not joined: a host in --join has another cluster key ({first.address}); if both machines belong"
+    problem = f"not joined: a host in --join has a different cluster key ({first.address}); if both hosts belong"
     until(lambda: "".join(status(away)["problems"]).startswith(problem), 15, "it reports the problem")
     away.write("/run/new.key", new.encode())
     away.wesher("key", "rotate", "--key-file", "/run/new.key")

@@ -30,8 +30,8 @@ def test_the_later_of_two_nodes_with_one_name_reports_the_problem(
 
     announced = status(earlier)["node"]["gossip_addr"].rpartition(":")[0].strip("[]")
     problem = (
-        f"not joined: the member at {announced} has the same name, {name}; rename this host, and restart wesher; if "
-        "that was this node's former address, wait a minute"
+        f"not joined: the node at {announced} has the same name, {name}; rename this host and restart wesher; if "
+        "that was this node's previous address, wait a minute"
     )
     until(lambda: status(later)["problems"] == [problem], 15, "it reports the problem")
     until(lambda: daemon.stderr_text().count(problem) == 1, 5, "its log has the problem too")
@@ -65,7 +65,7 @@ def test_two_nodes_with_one_name_that_join_only_each_other_both_report_the_probl
     LAUNCHED.start(one, "--join", other.address)
     LAUNCHED.start(other, "--join", one.address)
     for node, namesake in ((one, other), (other, one)):
-        taken = f"not joined: the member at {namesake.address} has the same name, twin; "
+        taken = f"not joined: the node at {namesake.address} has the same name, twin; "
         until(lambda n=node, t=taken: status(n)["problems"][0].startswith(t), 15, "it reports the problem")
         until(lambda n=node: len(status(n)["problems"]) == 1, 15, "it reports nothing else")
 

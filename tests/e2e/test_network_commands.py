@@ -58,15 +58,15 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     start(first, "--routes", f"{NETWORK}=172.20.7.1,{cluster}")
     until(lambda: status(first), 10, "the first gateway is up")
     start(member, "--join", first.address, "--accept-routes", f"{NETWORK},{OFFICE},{cluster}")
-    missing = f"{OFFICE}: no member announces this network; give a member there exactly this network NET: "
+    missing = f"{OFFICE}: no node advertises this subnet; on a node attached to it, restart wesher with --routes NET"
     until(lambda: [line.startswith(missing) for line in findings(member)] == [True], 30, "one network is missing")
     assert why(member, "10.42.0.9").link == "gateway"
     office = OFFICE.replace("/16", "/24")
     daemon = start(second, "--join", first.address, "--routes", f"{NETWORK}=172.20.7.2,{office}")
     wrong = [
-        f"{OFFICE}: {second.name} announces {office} instead; give both exactly the same network",
-        f"no tunnel to {second.name}: overlay address lies in a network of --accept-routes; give that node the same "
-        "--accept-routes, so that it takes another address",
+        f"{OFFICE}: {second.name} advertises {office} instead; use exactly the same subnet on both",
+        f"no tunnel to {second.name}: overlay address lies in a subnet of --accept-routes; set the same "
+        "--accept-routes on that node, so that it picks another address",
     ]
     until(lambda: findings(member) == wrong, 30, "both faults are named")
     assert f"if you trust {second.name}, " in (remedy := why(first, "10.42.0.9").remedy)
@@ -126,7 +126,7 @@ def test_a_member_that_peers_leaves_out_is_no_problem_at_either_end(lab: Lab) ->
     until(lambda: len(managed_names(third)) == 2, 20, "the third one knows all")
 
     until(lambda: findings(third) == [], 20, "nothing is wrong at the other end")
-    distrust = f"{NETWORK}: {third.name} may not lead there, because --accept-routes names other gateways"
+    distrust = f"{NETWORK}: the route through {third.name} is not used, because --accept-routes names other gateways"
     until(lambda: [line.partition(";")[0] for line in findings(first)] == [distrust], 30, "only the gateway is named")
     assert "--peers leaves out 1 of the other members" in first.wesher("status").stdout
     assert third.wesher("graph").stdout.startswith("3 members, of which 3 have answered; 3 of 3 pairs see each other")

@@ -58,7 +58,7 @@ def test_a_node_is_in_the_mesh_within_seconds_after_its_approval_and_not_before(
     await_mesh([first, second, new])
     assert [problems(node) for node in (first, second, new)] == ["", "", ""]
     log = daemon.stderr_text()
-    assert log.count("no owner has signed it") == 1
+    assert log.count("no owner has approved it") == 1
     assert "could not join" not in log
 
 
@@ -74,7 +74,7 @@ def test_a_stranger_cannot_keep_a_certificate_from_its_node(make_lab: Callable[[
 
     approve(first, new)
 
-    until(lambda: "no owner has signed it" not in problems(new), 15, "the new node has its certificate")
+    until(lambda: "no owner has approved it" not in problems(new), 15, "the new node has its certificate")
 
 
 @pytest.mark.guards("T-60")
@@ -141,7 +141,7 @@ def test_an_evicted_node_stays_out_after_each_member_was_away_or_restarted(make_
     start(evicted, "--join", first.address, *OWNED)
     start(first, *OWNED)
     start(away, *OWNED)
-    until(lambda: "was evicted" in problems(evicted), 10, "the evicted node knows that it is out")
+    until(lambda: "an owner has revoked" in problems(evicted), 10, "the evicted node knows that it is out")
     await_mesh([first, away])
     for node in (first, away):
         assert not knows(node, key, evicted.name)

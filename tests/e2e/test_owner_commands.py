@@ -85,7 +85,7 @@ def test_a_node_is_evicted_although_another_one_is_not_signed(make_lab: Callable
     code, out, err = sign(first, "revoke", second.name)
     assert (code, read_fingerprint(first)) == (0, before)
     assert out.endswith("\nthe evicted node has no tunnel, but can still read and disturb gossip\n")
-    assert f"would not get a new one: {third.name}; approve them" in err
+    assert f"would not get the new one: {third.name}; approve them" in err
     assert "run: sudo wesher key rotate" in first.wesher("status", "--check", check=False).stdout
 
     assert sign(first, "approve", third.name, public_key(third))[0] == 0

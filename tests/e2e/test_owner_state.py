@@ -22,14 +22,14 @@ def test_a_node_is_still_signed_after_a_kill_and_after_a_run_with_a_wrong_owner(
     """The node is alone, so no member can help it. It also remembers whom the owner has evicted."""
     (node,) = make_lab(1).nodes
     daemon = start(node, "--owner", OWNER.option)
-    find(node, "no owner has signed it")
+    find(node, "no owner has approved it")
     evicted = OWNER.revoke(bytes(range(32)))
     publish(node, OWNER.approve(node.name, b64decode(public_key(node))), evicted)
     until(lambda: status(node)["node"]["signed"], 20, "it is signed")
     daemon.kill()
 
     daemon = start(node, "--owner", OTHER_OWNER.option)
-    find(node, "no owner has signed it")
+    find(node, "no owner has approved it")
     daemon.signal(signal.SIGTERM)
     daemon.wait(20)
 

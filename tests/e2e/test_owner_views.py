@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner doe
 
 def approve(at: Node, line: str) -> None:
     """Sign what the printed command says, and nothing else."""
-    command = re.search(r"on a member: sudo wesher approve (\S+) (\S+)(?: (\S+))?$", line)
+    command = re.search(r"on a node of the mesh: sudo wesher approve (\S+) (\S+)(?: (\S+))?$", line)
     assert command is not None, line
     name, key, address = command.groups()
     publish(at, OWNER.approve(*shlex.split(name), b64decode(key), address))
@@ -69,12 +69,12 @@ def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[
     start(first, *options)
     approve(first, check_key(first))
     start(new, *options, "--address", "10.5.6.7", "--join", first.address)
-    line = find(new, "no owner has signed it", "status")
+    line = find(new, "no owner has approved it", "status")
     assert line.endswith(f" {public_key(new)} 10.5.6.7")
-    assert "has the command for the owner" in find(first, f"this node ignores {new.name}, because no owner")
+    assert "shows the command for the owner" in find(first, f"this node ignores {new.name}, because none of its")
     for node, other in ((first, new), (new, first)):
         shown = node.wesher("why", other.name, check=False)
-        assert (shown.returncode, "no owner has signed it" in shown.stdout) == (4, True)
+        assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True)
     assert list_members(new) == {first.name: ("alive", True), new.name: ("alive", False)}
 
     approve(first, line)
@@ -90,10 +90,10 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     """Nobody is told to start it or to forget it. Its link may still have the revoked key."""
     first, evicted = make_lab(2).nodes
     start(first, "--owner", OWNER.option)
-    approve(first, find(first, "no owner has signed it"))
+    approve(first, find(first, "no owner has approved it"))
     options = ("--owner", OWNER.option, "--join", first.address)
     running = layout.start(evicted, *options)
-    approve(first, find(evicted, "no owner has signed it"))
+    approve(first, find(evicted, "no owner has approved it"))
     await_mesh((first, evicted))
     former = public_key(evicted)
 
@@ -101,10 +101,10 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
     assert list_members(first)[evicted.name] == ("evicted", False)
     (problem,) = first.wesher("status", "--check", check=False).stdout.splitlines()
-    assert problem.startswith("a node was evicted after the cluster key was made")  # this owner has made no new one
-    assert "was evicted" in first.wesher("why", evicted.name, check=False).stdout
+    assert problem.startswith("a revoked node may still have the current cluster key")  # this owner has made no new one
+    assert "an owner has revoked its key" in first.wesher("why", evicted.name, check=False).stdout
     assert f"{evicted.name} evicted" in first.wesher("events", "--no-follow").stdout
-    line = find(evicted, "this node was evicted")
+    line = find(evicted, "an owner has revoked this node's key")
 
     removal = re.search(r"run `sudo (rm \S+)`, then restart wesher", line)
     assert removal is not None
@@ -112,7 +112,7 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     running.signal(signal.SIGKILL)  # so the link keeps its key, as for the next helper of a service manager
     running.wait(20)
     layout.start(evicted, *options)
-    approve(first, find(evicted, "no owner has signed it"))
+    approve(first, find(evicted, "no owner has approved it"))
     await_mesh((first, evicted))
     assert public_key(evicted) != former
     assert list_members(first)[evicted.name] == ("alive", True)
@@ -123,14 +123,16 @@ def test_a_node_without_the_right_owner_finds_out(make_lab: Callable[[int], Lab]
     """One node has no owner. Later, its administrator adds a second one, whose signatures were refused before."""
     first, other = make_lab(2).nodes
     start(first, "--owner", OWNER.option)
-    approve(first, find(first, "no owner has signed it"))
+    approve(first, find(first, "no owner has approved it"))
     machine = Machine(other, "--join", first.address)
     machine.follow(machine.find("this node has none"), KEY=OWNER.option)
-    approve(first, machine.find("no owner has signed it"))
+    approve(first, machine.find("no owner has approved it"))
     await_mesh((first, other))
 
     statement = OTHER_OWNER.approve("later", bytes(range(32)))
-    with pytest.raises(CommandError, match="no owner of this node has made this signature; add the public key to"):
+    with pytest.raises(
+        CommandError, match="the signature is not from one of this node's owners; add the public key to"
+    ):
         publish(other, statement)
     machine.options["--owner"] = f"{OTHER_OWNER.option},{OWNER.option}"
     machine.stop()

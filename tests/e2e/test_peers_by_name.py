@@ -82,7 +82,7 @@ def test_a_hidden_node_must_choose_a_public_member(make_lab: Callable[[int], Lab
     for node in (laptop, desk):
         Router(lab, [node], Kind.RANDOM)
     start_groups(lab.nodes, ((), (), ("--peers", "desk1"), ()), ("web1", "db1", "laptop1", "desk1"))
-    until(lambda: "--peers names no public member" in problems(laptop), 30, "the laptop needs a public member")
+    until(lambda: "--peers names no public node" in problems(laptop), 30, "the laptop needs a public member")
 
     laptop.daemons[-1].signal(15)
     laptop.daemons[-1].wait(20)

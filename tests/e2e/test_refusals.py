@@ -208,7 +208,7 @@ def test_a_helper_without_its_capability_is_refused(machine: Node) -> None:
     """It could open its socket, but not serve any agent."""
     assert refusal(machine, *as_user(HELPER_UID), *HELPER) == (
         1,
-        "wesher-privhelper needs CAP_NET_ADMIN to make a network interface; start it as root, or with setpriv "
+        "wesher-privhelper needs CAP_NET_ADMIN to create a network interface; start it as root, or with setpriv "
         "--inh-caps +net_admin --ambient-caps +net_admin",
     )
 
@@ -276,7 +276,7 @@ def test_a_port_below_1024_is_refused_because_the_agent_is_not_root(machine: Nod
 @pytest.mark.parametrize("command", [LAUNCHED, AGENT])
 def test_an_address_or_interface_that_does_not_exist_is_refused(machine: Node, command: tuple[str, ...]) -> None:
     """The start ends before wesher makes a link or a directory."""
-    reason = "Cannot assign requested address; give another --bind-addr"
+    reason = "Cannot assign requested address; set --bind-addr to an address of this host"
     for setting in ("1", "0"):  # with keepalived, a machine can bind addresses that it does not have
         machine.run("sh", "-c", f"for f in /proc/sys/net/ipv[46]/ip_nonlocal_bind; do echo {setting} > $f; done")
         for address in ("192.0.2.77", "2001:db8::77"):
@@ -401,7 +401,7 @@ def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None
     """The kernel has none, wireguard-go is missing, or it has no TUN device. Each error names a solution."""
     assert refusal(prepared, *LAUNCHED, "--wireguard", "kernel") == (
         1,
-        "this kernel has no WireGuard; load it (sudo modprobe wireguard), or give --wireguard userspace",
+        "this kernel has no WireGuard; load it (sudo modprobe wireguard), or pass --wireguard userspace",
     )
     prepared.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go")
     assert refusal(prepared, *LAUNCHED) == (
@@ -422,15 +422,15 @@ def test_a_separate_helper_refuses_to_start_without_wireguard(machine: Node) -> 
     """It does not start wireguard-go itself, but its error has the command."""
     assert refusal(machine, *HELPER, "--wireguard", "kernel") == (
         1,
-        "this kernel has no WireGuard; load it (sudo modprobe wireguard), or give --wireguard userspace",
+        "this kernel has no WireGuard; load it (sudo modprobe wireguard), or pass --wireguard userspace",
     )
     assert refusal(machine, *HELPER, "--wireguard", "userspace") == (
         1,
-        "no wireguard-go runs for interface wgoverlay; run `sudo wesher wireguard-go`",
+        "wireguard-go is not running for interface wgoverlay; run `sudo wesher wireguard-go`",
     )
     assert refusal(machine, *HELPER) == (
         1,
-        "no WireGuard found: this kernel has none, and no wireguard-go runs for interface wgoverlay; run `sudo "
+        "no WireGuard found: this kernel has none, and wireguard-go is not running for interface wgoverlay; run `sudo "
         "modprobe wireguard`, or if there is no such module, run `sudo wesher wireguard-go`",
     )
 
@@ -443,7 +443,7 @@ def test_an_existing_interface_is_never_taken_over(prepared: Node, command: tupl
 
     assert refusal(prepared, *command) == (
         1,
-        f"interface {INTERFACE} exists already; if no program needs it, run: sudo ip link del dev {INTERFACE}",
+        f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}",
     )
 
 
@@ -462,7 +462,7 @@ def test_a_second_daemon_on_the_same_interface_is_refused(node: Node, layout: La
     )
     assert refusal(node, *LAUNCHED, *another, "--runtime-dir", "/run/other") == (
         1,
-        f"interface {INTERFACE} exists already; if no program needs it, run: sudo ip link del dev {INTERFACE}",
+        f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}",
     )
     assert running == public_key(node) == status(node)["node"]["public_key"]
 

@@ -56,7 +56,7 @@ def test_each_restart_that_a_remedy_names_helps(make_lab: Callable[[int], Lab]) 
     nodes = make_lab(3).nodes
     first = Machine(nodes[0], "--max-peers", "1")
     second, third = (Machine(node, "--join", nodes[0].address) for node in nodes[1:])
-    first.follow(first.find("more members than --max-peers"), NUMBER="5")
+    first.follow(first.find("more nodes than --max-peers allows"), NUMBER="5")
     assert_whole(first, second, third)
 
     first.node.run("sed", "-i", "s/printer/scanner/", "/etc/hosts")

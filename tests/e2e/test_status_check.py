@@ -33,7 +33,7 @@ def test_a_node_reports_a_missing_hosts_file_and_a_contact_that_is_the_node_itse
 
     names, contact = findings(node)
     assert "the hosts file could not be opened" in names
-    assert "--join leads to this node itself, because this host has the address of 172.17.0.1" in contact
+    assert "--join points to this node itself, because this host has the address of 172.17.0.1" in contact
 
 
 def test_a_refused_member_is_reported_after_a_restart_too(make_lab: Callable[[int], Lab]) -> None:
@@ -64,13 +64,15 @@ def test_two_members_that_announce_one_private_address_connect_without_this_opti
     daemons = [start(home, "--join", cloud.address, "--advertise-addr", home.address) for home in homes]
     for node in lab.nodes:
         until(
-            lambda n=node: any("one address" in line and "without --advertise-addr" in line for line in findings(n)),
+            lambda n=node: any(
+                "the same address" in line and "without --advertise-addr" in line for line in findings(n)
+            ),
             60,
             f"{node.name} names the option",
         )
     for home in homes:
         until(
-            lambda n=home: any("other members do not reach this node at " in line for line in findings(n)),
+            lambda n=home: any("other nodes cannot reach this node at " in line for line in findings(n)),
             60,
             f"{home.name} knows that it is not reached",
         )
@@ -93,8 +95,8 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         dropping(node, f"ip saddr {other.address} udp dport 7946")
     dropping(third, "udp dport 51820")
 
-    gossip = "node2 is alive, but does not answer this node by UDP "
-    tunnel = "no packet arrives through the tunnel at node3; open UDP port 51820 there"
+    gossip = "node2 is alive, but does not answer this node over UDP "
+    tunnel = "no packets arrive through the tunnel at node3; open UDP port 51820 there"
     until(
         lambda: [re.split(r"\(|; `", line)[0] for line in findings(first)] == [gossip, tunnel],
         60,
@@ -102,7 +104,7 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
     )
     (here,) = findings(third)
     assert re.match(
-        "no packet arrives through the tunnel from node1, node2; .* open UDP port 51820 on this host: ", here
+        "no packets arrive through the tunnel from node1, node2; .* open UDP port 51820 on this host: ", here
     )
     assert "open UDP port 51820 on this host: " in why(third, "node1").remedy
 

@@ -65,7 +65,7 @@ def test_the_closed_gossip_port_of_the_other_member_is_named(make_lab: Callable[
     for protocol in ("tcp", "udp"):
         dropping(second, f"{protocol} dport 7946")
         found = why(first, "node2")
-        assert (found.link, found.text.partition(", but not by ")[2]) == ("gossip", protocol.upper())
+        assert (found.link, found.text.partition(", but not over ")[2]) == ("gossip", protocol.upper())
         assert f"on node2, open {protocol.upper()} port 7946;" in found.remedy
     dropping(second, "meta l4proto { tcp, udp } th dport 7946")
     found = why(first, "node2")
@@ -85,7 +85,7 @@ def test_the_closed_gossip_port_of_this_host_is_named_with_the_command_that_open
     start_mesh(nodes)
     rules(first, ONLY_ANSWERS)
     found = why(first, "node2")
-    assert (found.link, found.text) == ("way back", "node2 does not reach TCP port 7946 of node1")
+    assert (found.link, found.text) == ("way back", "node2 cannot reach TCP port 7946 of node1")
     first.run("sh", "-ec", found.remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
     assert_good(first, second)
 
@@ -213,7 +213,7 @@ def test_a_member_whose_clock_is_days_ahead_is_named(make_lab: Callable[[int], L
     until(lambda: status(first), 10, "up")
     running = let_in(stranger, {"future": meta("future", b"\x42" * 32)}, first.address, clock_ahead_s=10 * 86400)
     until(lambda: "clock" in why(first, "future").text, 60, "the clock is named")
-    assert why(first, "future").remedy == "compare `date` on both machines, and set the wrong clock"
+    assert why(first, "future").remedy == "compare `date` on both hosts, and correct whichever clock is wrong"
     running.kill()
     let_in(stranger, {"future": meta("future", b"\x42" * 32)}, first.address)
     until(lambda: "future" in managed_names(first), 20, "it is a member")
@@ -229,7 +229,7 @@ def test_a_go_member_that_cannot_read_our_metadata_is_named(make_lab: Callable[[
     let_in(go, {"go": meta("go", b"\x42" * 32)}, first.address)
     until(lambda: states(first).get("go") == "alive", 20, "it is a member")
     found = why(first, "go")
-    assert (found.link, found.text) == ("peers", "node1 has no tunnel to go: it cannot read the metadata of this node")
+    assert (found.link, found.text) == ("peers", "node1 has no tunnel to go: it cannot read this node's metadata")
     assert found.remedy.startswith("start this node without --meta-format")
     running.kill()
     start(first, "--overlay-net", str(NET), "--join", f"{go.address}:17000")

@@ -45,7 +45,7 @@ class Loopback:
         return f"127.{self._network}.{high}.{low + 1}"
 
     def _is_free(self, port: int) -> bool:
-        """Return whether no program listens on all addresses with this port."""
+        """Return whether nothing is listening on all addresses with this port."""
         for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             with socket.socket(socket.AF_INET, kind) as tried:
                 try:

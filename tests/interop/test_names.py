@@ -34,7 +34,7 @@ def test_a_wesher_node_with_the_name_of_a_go_node_reports_that_and_changes_nothi
     rename(later, theirs.name)
     daemon = start(later, "--bind-addr", later.address, "--join", (first if contact == "ours" else theirs).address)
 
-    taken = f"not joined: the member at {theirs.address} has the same name, {theirs.name}; rename this host"
+    taken = f"not joined: the node at {theirs.address} has the same name, {theirs.name}; rename this host"
     until(
         lambda: [problem.startswith(taken) for problem in status(later)["problems"]] == [True],
         20,

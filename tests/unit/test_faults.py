@@ -16,7 +16,7 @@ from wesher.text import Name
 @pytest.mark.parametrize(
     ("sent", "shown"),
     [
-        (Fault.NAME_TAKEN.encode("192.0.2.1", "node1"), "the member at 192.0.2.1 has the same name, node1; "),
+        (Fault.NAME_TAKEN.encode("192.0.2.1", "node1"), "the node at 192.0.2.1 has the same name, node1; "),
         (Fault.UNREAD_BY.encode(list_names("abcde")), "no tunnel from a, b, c and 2 more: "),
         (Fault.UNREAD_BY.encode(list_names(["a b"])), r"no tunnel from 'a\x20b': "),
         (Fault.HOSTS_NOT_WRITTEN.encode(28), "the hosts file cannot be written: No space left on device; "),
@@ -63,7 +63,7 @@ def test_a_remedy_names_the_service_that_has_to_be_restarted(service: str, file:
     fault = Fault.LARGE_PACKETS_LOST(mtu=1340)
     assert fault.remedy == "on both nodes, restart wesher with --mtu 1340"
     use_service(service)
-    settings = f"write WESHER_MTU=1340 into /etc/default/{file}"
+    settings = f"set WESHER_MTU=1340 in /etc/default/{file}"
     assert fault.remedy == f"on both nodes, {settings} and run `sudo systemctl restart {restarted}`"
 
 
@@ -75,9 +75,9 @@ def test_a_start_of_the_agent_also_starts_its_helper() -> None:
 
 def test_a_remedy_checks_the_service_because_its_settings_have_the_ports() -> None:
     fault = Fault.WIREGUARD_CLOSED(name="b")
-    assert fault.remedy == "on b, open this port; `sudo wesher check` there has the command"
+    assert fault.remedy == "on b, open this port; `sudo wesher check` there shows the command"
     use_service("wesher-privhelper@a")
-    assert fault.remedy == "on b, open this port; `sudo wesher check --unit wesher@a` there has the command"
+    assert fault.remedy == "on b, open this port; `sudo wesher check --unit wesher@a` there shows the command"
 
 
 @pytest.mark.parametrize("service", ["", "wesher-privhelper"])

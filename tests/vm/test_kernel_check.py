@@ -50,7 +50,7 @@ def add_foreign_link(node: Node) -> str:
     node.write("/run/key", node.run("wg", "genkey").stdout.encode())
     node.run("wg", "set", INTERFACE, "private-key", "/run/key", "listen-port", "51999")
     node.run("ip", "link", "set", INTERFACE, "up", "alias", "somebody")
-    return f"interface {INTERFACE} exists already; if no program needs it, run: sudo ip link del dev {INTERFACE}"
+    return f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}"
 
 
 def test_a_check_finds_the_kernels_wireguard_and_foreign_links(node: Node) -> None:
@@ -120,5 +120,5 @@ def test_a_check_for_a_separate_helper_accepts_only_a_helpers_link(node: Node) -
     node.run("wg", "set", INTERFACE, "private-key", "/run/key", "listen-port", "51999")
     node.run("ip", "link", "set", INTERFACE, "alias", "somebody")
     code, found = check_with(node, *listen)
-    text = f"interface {INTERFACE} exists already; if no program needs it, run: sudo ip link del dev {INTERFACE}"
+    text = f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}"
     assert (code, found["interface"]) == (1, ("error", text))

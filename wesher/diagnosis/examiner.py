@@ -388,8 +388,8 @@ def _examine_accepted_network(
     elif answer is not None:
         steps["route"] = good(f"this host reaches {target.ip} from {source}, without a tunnel")
     else:
-        way = f"leaves from {source}" if source else "nowhere"
-        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, way=way))
+        path = f"packets leave from {source}" if source else "there is no route"
+        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
     silence = Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway)
     return steps | {"connection": broken(silence) if answer is None else good(answer)}
 

@@ -141,7 +141,7 @@ def _check_member(facts: TunnelFacts) -> Step:
         return broken(Fault.STRANGER(near=near.name, far=far.name))
     since = "" if facts.far_since_s is None else f" for {format_duration(facts.far_since_s)}"
     if near.state == "left":
-        return broken(Fault.LEFT(name=far.name, since=since and f"{since} now"))
+        return broken(Fault.LEFT(name=far.name, since=since and f" {format_duration(facts.far_since_s or 0)} ago"))
     return good(f"{far.name} is a member: {near.state}{since}")
 
 
@@ -247,8 +247,8 @@ def _check_route(facts: TunnelFacts) -> Step:
     source = facts.local.route_source
     if source == facts.near_addr:
         return good(f"{facts.far_addr} leads to {facts.interface}")
-    way = f"leaves from {source}" if source else "nowhere"
-    return broken(Fault.OTHER_ROUTE(address=facts.far_addr, interface=facts.interface, way=way))
+    path = f"packets leave from {source}" if source else "there is no route"
+    return broken(Fault.OTHER_ROUTE(address=facts.far_addr, interface=facts.interface, path=path))
 
 
 def _check_tunnel(facts: TunnelFacts) -> Step:

@@ -23,7 +23,7 @@ ERRORS: Final = (
 )
 """The beginnings of errors that are allowed, and how the process must have ended."""
 
-NAME_TAKEN: Final = "not joined: the member at "
+NAME_TAKEN: Final = "not joined: the node at "
 """A crashed node that returns at another address may also log this, because the others still know its old address. At
 the end, its status must show that this problem has gone."""
 

@@ -50,13 +50,13 @@ class Reporting:
 @pytest.mark.parametrize(
     ("members", "problem"),
     [
-        ([member("gw1")], "no member announces this network"),
-        ([announcing("gw1", "172.20.0.0/16")], "gw1 announces 172.20.0.0/16 instead"),
-        ([announcing("gw1", "172.20.7.128/25")], "gw1 announces 172.20.7.128/25 instead"),
-        ([announcing("gw1", str(OFFICE))], "gw1 leads there, but this node has no tunnel to it"),
+        ([member("gw1")], "no node advertises this subnet"),
+        ([announcing("gw1", "172.20.0.0/16")], "gw1 advertises 172.20.0.0/16 instead"),
+        ([announcing("gw1", "172.20.7.128/25")], "gw1 advertises 172.20.7.128/25 instead"),
+        ([announcing("gw1", str(OFFICE))], "gw1 is its gateway, but this node has no tunnel to it"),
         (
             [announcing("gw2", "10.42.0.0/16", str(OFFICE))],
-            "gw2 may not lead there, because --accept-routes names other gateways",
+            "the route through gw2 is not used, because --accept-routes names other gateways",
         ),
     ],
 )
@@ -71,7 +71,7 @@ def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch
     reporting.clock += MISSING_AFTER_S
     assert len(reporting.get_problems()) == 1
     events = [event["detail"] for event in reporting.events.read(new=False) if event is not None]
-    assert [read_fault(str(event)).cause for event in events] == [f"{OFFICE}: gw1 does not lead there any more"]
+    assert [read_fault(str(event)).cause for event in events] == [f"{OFFICE}: no longer routed through gw1"]
 
 
 def test_a_node_that_leads_to_a_network_itself_misses_no_gateway(monkeypatch):

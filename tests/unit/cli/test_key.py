@@ -145,7 +145,7 @@ def test_a_rotation_begins_again_if_its_key_is_replaced_before_its_use(run: Run,
     replaced = answer(entry(OTHER, "seals"), entry(NEW, "going"))
     key_lists = iter((answer(entry(NEW, "coming")), *[replaced] * 2, *[answer(entry(NEW, "coming"))] * 2))
     monkeypatch.setattr(daemon_module.Daemon, "get", lambda _, kind: read(kind, next(key_lists)))
-    daemon.refusals["/key/use"] = ["a newer key is used already; see: sudo wesher key list"]
+    daemon.refusals["/key/use"] = ["a newer key is already in use; see: sudo wesher key list"]
     assert run("key", "rotate", "--wait", "2")[0] == 0
     assert [path.removeprefix("/key/") for path, _ in daemon.requests] == ["rotate", "use", "rotate", "rotate", "use"]
 

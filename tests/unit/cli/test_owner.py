@@ -206,7 +206,7 @@ def test_a_copy_of_a_machine_is_not_signed_with_its_key(run: Run, daemon: Owners
     daemon.add("web1", KEYS[1])
     code, _, err = run("approve", "web3", KEYS[1])
     assert (code, daemon.received) == (1, [])
-    assert "web1 has this key too; if one machine is a copy of the other, delete the copy's node key" in err
+    assert "web1 has this key too; if one host is a clone of the other, delete the clone's node key" in err
     daemon.members[-1]["state"] = "failed"
     assert run("approve", "web3", KEYS[1], "--wait", "0")[0] == 0
 

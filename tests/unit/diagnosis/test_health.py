@@ -26,7 +26,7 @@ def test_an_ignored_node_is_not_reported_as_failed():
     """It runs, and waits for its owner. So a start would not help."""
     answer = status(peer(state="failed"), peer(name="b", state="failed"), problems=("UNSIGNED_IGNORED node-b",))
     ignored, failed = find_degraded(answer)
-    assert ignored.startswith("this node ignores node-b, because no owner of this node has signed them")
+    assert ignored.startswith("this node ignores node-b, because none of its owners has approved them")
     assert failed.startswith("b failed")
 
 
@@ -90,16 +90,16 @@ def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
         ),
         (
             status(peer(state="suspect")),
-            "node-b does not answer; check that it runs, and its gossip port",
+            "node-b does not answer; check that it is running, and that its gossip port is open",
         ),
         (
             status(peer(missed_pings=5)),
-            "node-b is alive, but does not answer this node by UDP (5 failures in a row); open its gossip port (UDP "
+            "node-b is alive, but does not answer this node over UDP (5 failures in a row); open its gossip port (UDP "
             "7946) between the two nodes",
         ),
         (
             status(peer(failed_dials=2, gossip_addr="[fd00::2]:7947")),
-            "node-b is alive, but does not answer this node by TCP (2 failures in a row); open its gossip port (TCP "
+            "node-b is alive, but does not answer this node over TCP (2 failures in a row); open its gossip port (TCP "
             "port of --cluster-port) between the two nodes",
         ),
         (
@@ -112,27 +112,29 @@ def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
         ),
         (
             status(refused=(refusal(peer_reason="ADDRESS_CONFLICT node-b"),)),
-            "no tunnel to node-c: overlay address belongs to node-b; if this lasts, rename one of the two hosts, and "
-            "there restart wesher",
+            "no tunnel to node-c: overlay address belongs to node-b; if this persists, rename one of the two hosts, "
+            "then restart wesher on it",
         ),
         (
             status(refused=(refusal(hosts_reason="HOSTS_TAKEN"),)),
-            "no hosts line for node-c: name stands in the hosts file already; remove that line, or rename that host, "
-            "and there restart wesher",
+            "no hosts line for node-c: name is already in the hosts file; remove that line, or rename that host, "
+            "then restart wesher on it",
         ),
         (
             status(health_score=4),
-            "this node gets too few answers (health score 4); check whether it has enough CPU time, and whether its "
-            "network loses packets",
+            "this node gets too few answers (health score 4); check whether it is short of CPU time, or its "
+            "network is losing packets",
         ),
         (status(problems=("HOSTS_REPLACED",)), str(Fault.HOSTS_REPLACED())),
         (
             status(peer(), peer(name="node-c", since_s=1.0)),
-            f"node-b, node-c announce one address, 192.0.2.2:7946, so others reach only one of them; {SHARING}",
+            "node-b, node-c advertise the same address, 192.0.2.2:7946, so other nodes reach only one of them; "
+            + SHARING,
         ),
         (
             status(peer(gossip_addr="192.0.2.1:7946", public_key="BBBB")),
-            f"node-a, node-b announce one address, 192.0.2.1:7946, so others reach only one of them; {SHARING}",
+            "node-a, node-b advertise the same address, 192.0.2.1:7946, so other nodes reach only one of them; "
+            + SHARING,
         ),
     ],
 )
@@ -177,7 +179,7 @@ def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():
 
     answer = make_hidden(status(peer(name="web"), peer(**DESK), problems=("NO_RELAY desk node-a",)))
     (found,) = find_degraded(answer)
-    assert found.startswith("desk and node-a are hidden, and no public member relays; ")
+    assert found.startswith("desk and node-a are behind NAT, and no public node relays; ")
     assert list(health.list_tunnels(read(NodeStatus, answer))) == [Name("web")]
 
 
@@ -202,13 +204,13 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
         return [fault.explain() for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
 
     assert find(at_public) == [
-        "no packet arrives through the tunnel from desk; the cause may be at either end: run `sudo wesher why node-a` "
+        "no packets arrive through the tunnel from desk; the cause may be at either end: run `sudo wesher why node-a` "
         "there, and check that UDP port 51820 is open on this host: open it"
     ]
     assert find(at_hidden) == [
-        "the tunnel to web is down; to find out why, run: sudo wesher why web",
-        "no answer comes from laptop through a relay; run `sudo wesher why` with this name",
-        "no answer comes from desk through a relay; run `sudo wesher why` with this name",
+        "the tunnel to web is down; to see why, run: sudo wesher why web",
+        "no answer from laptop through a relay; run `sudo wesher why` with that name",
+        "no answer from desk through a relay; run `sudo wesher why` with that name",
     ]
 
 
@@ -234,13 +236,13 @@ def test_the_end_that_gets_no_packets_is_named():
     named = {Name(name): proof for name, proof in proofs.items()}
     found = [fault.explain() for fault in health.find_broken_tunnels(answer, named, 51820, "open it")]
     assert found == [
-        "h reports: no tunnel to node-a: more members than --max-peers; choose a higher NUMBER, and restart "
+        "h reports: no tunnel to node-a: more nodes than --max-peers allows; choose a higher NUMBER, and restart "
         "wesher with --max-peers NUMBER",
-        "no packet arrives through the tunnel at c, d; open UDP port 51820 there; `sudo wesher check` there has the "
+        "no packets arrive through the tunnel at c, d; open UDP port 51820 there; `sudo wesher check` there shows the "
         "command; if it is open, check that this host's network allows outbound UDP",
-        "no packet arrives through the tunnel from e; unless the other end's network blocks UDP, open UDP port "
+        "no packets arrive through the tunnel from e; unless the other end's network blocks UDP, open UDP port "
         "51820 on this host: open it",
-        "no answer comes through the tunnel from f; open UDP port 51820 on both hosts; on this one: open it",
+        "no answer through the tunnel from f; open UDP port 51820 on both hosts; on this one: open it",
     ]
 
 

@@ -30,8 +30,8 @@ def test_without_the_helper_the_user_compares_the_key(
     answer["node"] |= {"public_key": KEY, "overlay_addr": address}
     with serving(tmp_path, {"/status": answer}):
         _, out, _ = ask_daemon("status", "--check")
-    assert "if this key is also the output of `sudo wg show wgoverlay public-key` on this machine" in out
-    assert out.endswith(f", the owner runs on a member: sudo wesher approve {arguments}\n")
+    assert "if this key matches the output of `sudo wg show wgoverlay public-key` on this host" in out
+    assert out.endswith(f", have the owner run on a node of the mesh: sudo wesher approve {arguments}\n")
 
 
 @pytest.mark.parametrize("problem", ["EVICTED_WITH_KEY /etc/shadow", f"NOT_SIGNED_YET {KEY}"])
@@ -39,7 +39,7 @@ def test_the_agent_cannot_report_a_whole_command(ask_daemon: Run, tmp_path: Path
     """Root would run it."""
     with serving(tmp_path, {"/status": status(problems=(problem,))}):
         _, out, _ = ask_daemon("status")
-    assert "problem: the agent gives a reason that this command does not know" in out
+    assert "problem: the agent reports a problem that this command does not recognize" in out
 
 
 def test_without_the_helper_the_key_file_is_the_default_one(ask_daemon: Run, tmp_path: Path) -> None:
