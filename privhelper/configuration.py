@@ -1,12 +1,13 @@
 """The helper's configuration, which the launcher passes as JSON in an in-memory file."""
 
 import json
-from dataclasses import dataclass
-from ipaddress import ip_address, ip_network
+from dataclasses import asdict, dataclass
+from ipaddress import ip_address
 from typing import Final, Self
 
 from privhelper.addressing import Address
-from privhelper.policy import AcceptedSubnet, Pinned
+from privhelper.policy import Pinned, parse_pinned
+from privhelper.protocol import encode_json
 from privhelper.sandbox import Sandbox
 
 CONFIGURATION_FD: Final = 3  # the JSON text; 0 and 1 are /dev/null, and 2 is the log
@@ -44,19 +45,13 @@ class Configuration:
     sandbox: Sandbox
     remark: str | None  # a warning about layers that the sandbox lacks
 
+    def to_json(self) -> bytes:
+        return encode_json(asdict(self))
+
     @classmethod
     def from_json(cls, text: bytes) -> Self:
         values = json.loads(text)
-        pinned = values["pinned"]
-        pinned["overlay_net"] = ip_network(pinned["overlay_net"])
-        pinned["address"] = None if pinned["address"] is None else ip_address(pinned["address"])
-        pinned["owners"] = tuple(map(bytes.fromhex, pinned["owners"]))
-        pinned["unsigned"] = tuple(pinned["unsigned"])
-        pinned["accept_routes"] = tuple(
-            AcceptedSubnet(ip_network(subnet), gateways) for subnet, gateways in pinned["accept_routes"]
-        )
-        pinned["peers"] = tuple(pinned["peers"])
-        values["pinned"] = Pinned(**pinned)
+        values["pinned"] = Pinned(**parse_pinned(values["pinned"]))
         values["revoked"] = frozenset(map(bytes.fromhex, values["revoked"]))
         values["public_key"] = bytes.fromhex(values["public_key"])
         values["resolvers"] = tuple(map(ip_address, values["resolvers"]))

@@ -6,6 +6,7 @@ all tunnels and exits. If the kernel merely refuses a change, the reply is marke
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, replace
 from enum import Enum, auto
 from typing import Final
 
@@ -102,23 +103,15 @@ class Monitor:
 
     def _hello(self, request: Request) -> bytes:
         self.phase = Phase.GREETED
-        return _encode_reply(request, self._policy())
-
-    def _policy(self) -> Records:
-        pinned, tunnels, net = self._tunnels.pinned, self._tunnels, self._tunnels.pinned.overlay_net
-        name, interface, suffix = map(protocol.pack_text, (pinned.node_name, pinned.interface, pinned.hosts_suffix))
-        switches = protocol.ETC_HOSTS * pinned.etc_hosts | protocol.STATIC_ADDRESSES * pinned.static_addresses
-        switches |= protocol.ADDRESS_PINNED * (pinned.address is not None) | protocol.CHOOSES_PEERS * bool(pinned.peers)
-        numbers = pinned.wireguard_port, pinned.mtu, pinned.max_peers, pinned.keepalive, switches
-        address = net.version, net.network_address.packed, net.prefixlen
-        device = tunnels.device.backend, tunnels.public_key, len(tunnels.active_peers), *suffix, b""
-        rules = [protocol.RULE.pack(1, len(owner), owner, b"") for owner in pinned.owners]
-        rules += [protocol.RULE.pack(2, *protocol.pack_text(name), b"") for name in pinned.unsigned]
-        for network, gateways in pinned.accept_routes:
-            packed = bytes((network.prefixlen,)) + network.network_address.packed
-            rules.append(protocol.RULE.pack(3, len(packed), packed, b""))
-            rules += [protocol.RULE.pack(4, *protocol.pack_text(name), b"") for name in gateways]
-        return [protocol.POLICY.pack(*name, *interface, *address, *numbers), protocol.DEVICE.pack(*device), *rules]
+        tunnels = self._tunnels
+        pinned = replace(tunnels.pinned, hosts_file="", peers=())  # the agent has no use for these two
+        values = asdict(pinned) | {
+            "chooses_peers": bool(tunnels.pinned.peers),
+            "backend": tunnels.device.backend,
+            "public_key": tunnels.public_key,
+            "active_peer_count": len(tunnels.active_peers),
+        }
+        return _encode_reply(request, [protocol.encode_json(values)])
 
     def _set_address(self, request: Request) -> bytes:
         asks_for_fixed = request.attempt == FIXED_ADDRESS

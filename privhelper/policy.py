@@ -11,8 +11,8 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
-from ipaddress import IPv4Network, IPv6Network, ip_network
-from typing import Final, NamedTuple, TypeAlias
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
 from privhelper.protocol import LEARNED, Peer
@@ -147,6 +147,20 @@ class Pinned:
             if peer.subnets & (1 << bit):
                 allowed.add((subnet.network_address, subnet.prefixlen))
         return frozenset(allowed)
+
+
+def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
+    """Given `Pinned` as parsed JSON, return its fields with their real types. Other keys are passed through."""
+    return values | {
+        "overlay_net": ip_network(values["overlay_net"]),
+        "address": None if values["address"] is None else ip_address(values["address"]),
+        "owners": tuple(map(bytes.fromhex, values["owners"])),
+        "unsigned": tuple(values["unsigned"]),
+        "accept_routes": tuple(
+            AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
+        ),
+        "peers": tuple(values["peers"]),
+    }
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ Each SOCK_SEQPACKET message is one request or one reply: a header, followed by `
     header   version u8 | op u8 | flags u16 | count u16 | sequence u32      10 bytes, big-endian
 
     request       records                       reply
-    HELLO         the agent's version           POLICY: the pinned options (policy.py); DEVICE: the WireGuard device
+    HELLO         the agent's version           JSON: the pinned options (policy.py), and the state of the device
     ACTIVE_PEERS  a part number                 up to 512 active peers
     SET_ADDR      an attempt (addressing.py)    this node's overlay address
     SET_PEERS     up to 512 peers               empty; after the last part, two verdicts (policy.py) for each peer
@@ -16,8 +16,7 @@ Each SOCK_SEQPACKET message is one request or one reply: a header, followed by `
     REVOKE        a public key and a signature  empty; the key never gets a tunnel again
 
 The last two exist only in a mesh with an owner. There, a peer's record ends with its certificate, which limits a
-message to 348 peers. The reply to HELLO has an extra RULE record for each owner, each name in --unsigned and each
-subnet in --accept-routes.
+message to 348 peers. The reply to HELLO is the only record without a fixed size.
 
 The flag MORE announces another part. Every reply has the flag REPLY. If it also has FAILED, its only record is an
 errno: the kernel, WireGuard or the hosts file refused a change, and the request may have been carried out in part. The
@@ -29,6 +28,7 @@ encoding, padding is zero, and every length is exact. Only a broken or hostile a
 treats it as a `Violation` and exits.
 """
 
+import json
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -193,20 +193,6 @@ REVOCATION: Final = struct.Struct("!32s 64s")  # public key | the owner's signat
 # The same record also reports a network that came from DHCP or a router and covers overlay addresses of nodes:
 # zero | its first address | zero | prefix length | zero | zero
 STATUS: Final = struct.Struct("!32s B16s 7s Q Q Q")
-# The reply to HELLO has two records of one size, because a single one would be longer than any other record.
-# name | interface | net: address, prefix length | port | mtu | max peers | keepalive, s | switches
-POLICY: Final = struct.Struct("!B64s B15s B16sB H H H H B")
-# backend | public key | number of active peers | hosts suffix (may be empty) | zero
-DEVICE: Final = struct.Struct("!B 32s H B64s 8s")
-# kind | length, bytes | zero
-# Kind 1: an owner. 2: a name in --unsigned; an empty one means all. 3: a subnet of --accept-routes, as its prefix
-# length and its address. 4: the name of a gateway that may route to the subnet before it
-RULE: Final = struct.Struct("!B B64s 42s")
-# POLICY's switches
-ETC_HOSTS: Final = 1
-STATIC_ADDRESSES: Final = 2
-ADDRESS_PINNED: Final = 4
-CHOOSES_PEERS: Final = 8
 
 MAX_MESSAGE: Final = HEADER.size + MAX_PART * PEER.size
 """Bytes in the longest valid message. The receive buffer is one byte larger, so a message that fills it is too long."""
@@ -381,3 +367,14 @@ def pack_status(status: PeerStatus) -> bytes:
 def pack_overlap(network: Network) -> bytes:
     """Return the STATUS record that reports a local network which covers overlay addresses of nodes."""
     return STATUS.pack(b"", *pack_address(network.network_address), b"", network.prefixlen, 0, 0)
+
+
+def encode_json(values: dict[str, Any]) -> bytes:
+    """Encode the reply to HELLO or the helper's configuration: bytes as hex, sets as lists, addresses as text."""
+    return json.dumps(values, default=_to_json_type).encode("ascii")
+
+
+def _to_json_type(value: object) -> object:
+    if isinstance(value, frozenset):
+        return list(value)
+    return value.hex() if isinstance(value, bytes) else str(value)

@@ -12,17 +12,16 @@ import json
 import sys
 from collections.abc import Iterator
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from privhelper import protocol
 from security.fuzz.targets import TARGETS, hosts, packet, state_file, stream
+from tests.lab import helper_protocol
 from tests.lab.compression import compress
-from tests.lab.helper_side import encode_reply
 from tests.lab.owner import Owner
-from wesher.agent.tunnels import helper_protocol
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
@@ -207,23 +206,6 @@ def _lives() -> Iterator[bytes]:
 def _helper_messages() -> Iterator[bytes]:
     address = IPv4Address("10.1.2.3")
     peer = protocol.Peer(bytes(range(32)), IPv6Address("2001:db8::1"), address, "node-b")
-    status = protocol.PeerStatus(bytes(32), None, 0, 1, 2)
-    policy = helper_protocol.PinnedPolicy(
-        node_name="node-a",
-        interface="wgoverlay",
-        overlay_net=IPv4Network("10.0.0.0/8"),
-        wireguard_port=51820,
-        mtu=1420,
-        max_peers=1000,
-        keepalive=0,
-        etc_hosts=True,
-        backend=protocol.Backend.KERNEL,
-        public_key=bytes(32),
-        active_peer_count=1,
-        hosts_suffix="mesh",
-        static_addresses=True,
-        address_is_pinned=True,
-    )
     for request in (
         helper_protocol.Hello("1"),
         helper_protocol.GetActivePeers(0),
@@ -235,18 +217,6 @@ def _helper_messages() -> Iterator[bytes]:
         helper_protocol.Bye(),
     ):
         yield helper_protocol.encode_request(1, request)
-    for reply in (
-        policy,
-        helper_protocol.ActivePeers((peer,), more=True),
-        helper_protocol.OwnAddress(address),
-        helper_protocol.StagedPart(),
-        helper_protocol.Verdicts(((0, 1), (2, 3))),
-        helper_protocol.HostsWritten(protocol.HostsResult.WRITTEN),
-        helper_protocol.StatusPart((status,), more=False),
-        helper_protocol.ByeReply(),
-        helper_protocol.OperationFailure(protocol.Op.SET_PEERS, 1),
-    ):
-        yield encode_reply(2, reply)
     yield protocol.encode_event(protocol.Event.TERMINATE)
 
 

@@ -267,6 +267,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.bounded_json": "untrusted processes",
         "wesher.agent.api.server": "users of the control socket",
         "wesher.agent.config": "the launcher",
+        "wesher.agent.tunnels.helper_client": "the helper",
         "wesher.diagnosis.firewall": "nft",
         "wesher.host.systemd": "systemd",
         "wesher.joining.service": "root's own `wesher check`",

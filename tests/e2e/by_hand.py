@@ -1,24 +1,24 @@
 """An agent that sends only the requests that a test names.
 
 A test runs the source text of this file in the lab. The arguments are the path of the helper's socket, and `hello` or
-`bye` for each request. The program prints the type of each reply. If the helper closes the connection, the exit status
-is 1.
+`bye` for each request. The program prints each request that has succeeded. After any other, the exit status is 1.
 """
 
+import asyncio
 import socket
 import sys
 
-from privhelper.protocol import MAX_MESSAGE
-from wesher.agent.tunnels.helper_protocol import Bye, Hello, Request, decode_reply, encode_request
+from wesher.agent.tunnels.helper_client import HelperClient
 
-REQUESTS: dict[str, Request] = {"hello": Hello(build="by-hand"), "bye": Bye()}
 
-path, *words = sys.argv[1:]
-with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as helper:
-    helper.connect(path)
-    for number, word in enumerate(words, start=1):
-        helper.send(encode_request(number, REQUESTS[word]))
-        answer = helper.recv(MAX_MESSAGE)
-        if not answer:
-            sys.exit(1)
-        print(type(decode_reply(answer)[1]).__name__)
+async def main(path: str, *requests: str) -> None:
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection.connect(path)
+    helper = HelperClient(connection, lambda _: None)
+    for request in requests:
+        await getattr(helper, request)()
+        print(request)
+    helper.close()
+
+
+asyncio.run(main(*sys.argv[1:]))

@@ -31,8 +31,8 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import as_user, helper_socket, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.helper_protocol import Bye, Hello, encode_request
 from tests.lab.lab import wesher_command
-from wesher.agent.tunnels.helper_protocol import Bye, Hello, encode_request
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 

@@ -395,7 +395,7 @@ def test_the_next_agent_gets_a_new_key_if_the_last_one_has_sent_bye(node: Node) 
 
     said = node.run(*as_user(AGENT_UID), sys.executable, "-c", BY_HAND, helper_socket(), "hello", "bye").stdout
 
-    assert said.split() == ["PinnedPolicy", "ByeReply"]
+    assert said.split() == ["hello", "bye"]
     assert has_only_a_bare_link(node)
     assert 0 == helper.wait(5)
     start_helper(node)

@@ -14,7 +14,7 @@ import pytest
 from privhelper.protocol import ViolationCode
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent, Message
-from wesher.agent.tunnels.helper_protocol import OperationFailure, Reply
+from tests.lab.helper_protocol import OperationFailure, Reply
 
 
 class Ending(Enum):

@@ -11,9 +11,7 @@ from enum import Enum
 from privhelper.protocol import MAX_MESSAGE, MAX_PART, Event, Peer
 from tests.hostile.forged_messages import Forged
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA
-from tests.lab.owner import Owner
-from tests.lab.until import bound
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     GetActivePeers,
@@ -27,6 +25,8 @@ from wesher.agent.tunnels.helper_protocol import (
     decode_reply,
     encode_request,
 )
+from tests.lab.owner import Owner
+from tests.lab.until import bound
 
 Message = bytes | Forged | Request
 

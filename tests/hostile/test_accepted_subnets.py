@@ -14,7 +14,7 @@ from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.hostile_agent import At, sign
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA
-from wesher.agent.tunnels.helper_protocol import SetPeers, StagedPart
+from tests.lab.helper_protocol import SetPeers, StagedPart
 
 pytestmark = pytest.mark.root
 

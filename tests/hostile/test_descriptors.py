@@ -15,8 +15,8 @@ from privhelper.protocol import ViolationCode
 from tests.hostile.attack_case import Act, Case, Refused, run_case, table
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At, HostileAgent
+from tests.lab.helper_protocol import ActivePeers, GetActivePeers, Reply, encode_request
 from tests.lab.kernel import can_refuse_descriptors
-from wesher.agent.tunnels.helper_protocol import ActivePeers, GetActivePeers, Reply, encode_request
 
 pytestmark = pytest.mark.root
 

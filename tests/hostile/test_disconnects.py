@@ -19,7 +19,7 @@ from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import GAMMA
 from tests.lab import bound, until
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,

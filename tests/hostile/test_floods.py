@@ -23,7 +23,7 @@ from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, members
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import until
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,

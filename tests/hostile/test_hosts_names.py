@@ -18,7 +18,7 @@ from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_address, member
 from tests.hostile.operator_settings import HOSTS, OPERATORS_LINES
 from tests.hostile.peer_verdicts import ACCEPTED, Row, check_verdict, rows
-from wesher.agent.tunnels.helper_protocol import HostsWritten
+from tests.lab.helper_protocol import HostsWritten
 
 pytestmark = pytest.mark.root
 

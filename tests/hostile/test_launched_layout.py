@@ -19,7 +19,7 @@ from tests.hostile.hijacked_machine import HijackedMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent, Message
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA
 from tests.lab import until
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,

@@ -12,7 +12,7 @@ from tests.hostile.forged_messages import HEADER, MORE, Forged, hello, record, s
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At, HostileAgent
 from tests.hostile.invented_members import DELTA, GAMMA
-from wesher.agent.tunnels.helper_protocol import Hello, OperationFailure, Reply
+from tests.lab.helper_protocol import Hello, OperationFailure, Reply
 
 pytestmark = pytest.mark.root
 

@@ -21,7 +21,7 @@ from tests.hostile.invented_members import BETA, NAME, member, member_at
 from tests.hostile.operator_settings import OVERLAY
 from tests.hostile.peer_verdicts import ACCEPTED
 from tests.lab import until
-from wesher.agent.tunnels.helper_protocol import OperationFailure, SetAddr
+from tests.lab.helper_protocol import OperationFailure, SetAddr
 
 pytestmark = pytest.mark.root
 

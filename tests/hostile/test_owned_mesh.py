@@ -18,8 +18,8 @@ from tests.hostile.helper_machine import OWNED, OWNER, REVOKED_KEYS, HelperMachi
 from tests.hostile.hostile_agent import At, sign
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, member, members
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
+from tests.lab.helper_protocol import OpenBox, OpenedBox, OperationFailure, Revoke, RevokedKey, SetPeers
 from tests.lab.owner import Owner
-from wesher.agent.tunnels.helper_protocol import OpenBox, OpenedBox, OperationFailure, Revoke, RevokedKey, SetPeers
 
 pytestmark = pytest.mark.root
 

@@ -13,7 +13,7 @@ from tests.hostile.attack_case import Case, Ending, run_case, table
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine, get_overlay_addresses
 from tests.hostile.hostile_agent import At, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA, members
-from wesher.agent.tunnels.helper_protocol import SetPeers, StagedPart
+from tests.lab.helper_protocol import SetPeers, StagedPart
 
 pytestmark = pytest.mark.root
 

@@ -29,7 +29,7 @@ from tests.hostile.operator_settings import (
     RESOLVER,
 )
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
-from wesher.agent.tunnels.helper_protocol import OwnAddress, SetAddr, SetPeers
+from tests.lab.helper_protocol import OwnAddress, SetAddr, SetPeers
 
 pytestmark = pytest.mark.root
 
@@ -359,7 +359,7 @@ def test_each_attempt_gives_another_address_outside_the_operators_networks(
     from ipaddress import ip_address, ip_network
 
     from tests.hostile.operator_settings import OVERLAY
-    from wesher.agent.tunnels.helper_protocol import OperationFailure, OwnAddress
+    from tests.lab.helper_protocol import OperationFailure, OwnAddress
 
     machine.ensure_helper()
     agent = machine.connect(At.CONFIGURED)

@@ -11,7 +11,7 @@ from tests.hostile.attack_case import Case, Ending, run_case, table
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, DELTA
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     Bye,
     GetActivePeers,
     Hello,

@@ -1,13 +1,13 @@
-"""The helper's side of the privileged line: the reverse of the agent's `encode_request` and `decode_reply`."""
+"""The helper's side of the privileged line: the reverse of helper_protocol.py."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
 
 from privhelper import protocol
-from privhelper.policy import AcceptedSubnet
-from privhelper.protocol import Flag, Op, encode_message, pack_text
-from wesher.agent.tunnels.helper_protocol import (
+from privhelper.protocol import Flag, Op, encode_message
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,
@@ -19,7 +19,6 @@ from wesher.agent.tunnels.helper_protocol import (
     OperationFailure,
     Overlap,
     OwnAddress,
-    PinnedPolicy,
     Reply,
     Request,
     Revoke,
@@ -32,6 +31,7 @@ from wesher.agent.tunnels.helper_protocol import (
     Verdicts,
     WriteHosts,
 )
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 
 def decode_request(data: bytes, *, has_owner: bool = False) -> tuple[int, Request]:
@@ -55,7 +55,7 @@ def encode_reply(sequence: int, reply: Reply) -> bytes:
     """Return the bytes that the helper would write for `reply` to the request `sequence`."""
     match reply:
         case PinnedPolicy():
-            return encode_message(Op.HELLO, Flag.REPLY, sequence, _policy(reply))
+            return encode_message(Op.HELLO, Flag.REPLY, sequence, [protocol.encode_json(asdict(reply))])
         case ActivePeers(peers, more):
             return encode_message(
                 Op.ACTIVE_PEERS, Flag.REPLY | more, sequence, [protocol.pack_peer(peer) for peer in peers]
@@ -85,29 +85,3 @@ def encode_reply(sequence: int, reply: Reply) -> bytes:
             return encode_message(Op.REVOKE, Flag.REPLY, sequence, [])
         case OperationFailure(op, errno):
             return encode_message(op, Flag.REPLY | Flag.FAILED, sequence, [protocol.ERRNO.pack(errno)])
-
-
-def _policy(policy: PinnedPolicy) -> list[bytes]:
-    switches = (
-        policy.etc_hosts * protocol.ETC_HOSTS
-        | policy.static_addresses * protocol.STATIC_ADDRESSES
-        | policy.address_is_pinned * protocol.ADDRESS_PINNED
-        | policy.chooses_peers * protocol.CHOOSES_PEERS
-    )
-    name, interface, suffix = map(pack_text, (policy.node_name, policy.interface, policy.hosts_suffix))
-    net = policy.overlay_net
-    numbers = policy.wireguard_port, policy.mtu, policy.max_peers, policy.keepalive, switches
-    return [
-        protocol.POLICY.pack(*name, *interface, net.version, net.network_address.packed, net.prefixlen, *numbers),
-        protocol.DEVICE.pack(policy.backend, policy.public_key, policy.active_peer_count, *suffix, b""),
-        *(protocol.RULE.pack(1, 32, owner, b"") for owner in policy.owners),
-        *(protocol.RULE.pack(2, *pack_text(name), b"") for name in policy.unsigned),
-        *(record for accepted in policy.accept_routes for record in _accepted(accepted)),
-    ]
-
-
-def _accepted(accepted: AcceptedSubnet) -> list[bytes]:
-    address = accepted.network.network_address.packed
-    network = bytes([accepted.network.prefixlen]) + address
-    gateways = [protocol.RULE.pack(4, *pack_text(name), b"") for name in accepted.gateways]
-    return [protocol.RULE.pack(3, 1 + len(address), network, b""), *gateways]

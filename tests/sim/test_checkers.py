@@ -63,12 +63,15 @@ def test_peers_that_remain_after_the_end_are_a_fault(monkeypatch):
 def test_a_hosts_line_without_an_active_peer_is_a_fault(monkeypatch):
     """After a few hosts lines, the agent does not request new ones here. The helper does not remove or check the old
     ones."""
-    set_requests = runtime_peers.build_set_requests
+    apply = runtime_peers.PeerSync._apply
 
-    def forgetful(applied, wanted, *, write_hosts, has_owner):
-        return set_requests(applied, wanted, write_hosts=write_hosts and len(wanted) > 2, has_owner=has_owner)
+    async def forgetful(self, peers):
+        if len(peers) > 2:
+            await apply(self, peers)
+        else:
+            self._process_verdicts(peers, await self._helper.set_peers(peers))
 
-    monkeypatch.setattr(runtime_peers, "build_set_requests", forgetful)
+    monkeypatch.setattr(runtime_peers.PeerSync, "_apply", forgetful)
     monkeypatch.setattr("privhelper.tunnels.Tunnels._check_names", lambda self: [])
     monkeypatch.setattr("tests.contract.fakes.FakeHosts.keep_only", lambda self, lines: None)
     with virtual_system():

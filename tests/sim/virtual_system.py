@@ -129,7 +129,7 @@ _IN_ONE_MODULE: Final = {
     "tunnels.tunnels.RelayIndexFile": _RelayIndexFile,
     "subnets._read_verdict": lambda *_: Fault.ACCEPTED,
     "tunnels.first_packets.random": _Random,
-    "tunnels.session.VERSION": "0",
+    "tunnels.helper_client.VERSION": "0",
     "tunnels.session.socket": _Socket,
     "api.status.VERSION": "0",
 }

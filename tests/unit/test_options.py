@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Mapping
+from dataclasses import fields, replace
 from ipaddress import ip_address, ip_network
 from typing import Any
 
@@ -12,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.policy import AcceptedSubnet, Pinned
-from privhelper.protocol import Backend
-from tests.lab.helper_side import encode_reply
+from tests.lab.helper_protocol import Hello
 from tests.lab.owner import Owner
 from tests.unit.default_options import DEFAULTS
+from tests.unit.privhelper.helper_with_fakes import Helper
 from tests.unit.privhelper.strategies import pinned
-from wesher.agent.tunnels.helper_protocol import PinnedPolicy, decode_reply
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.options import AGENT_OPTIONS, NODE_NAME_OPTION, PINNED_OPTIONS, Option, Route, build_pinned, parse_port
 
@@ -271,23 +272,9 @@ def test_a_given_address_needs_static_addresses(capsys: pytest.CaptureFixture[st
 @given(pinned)
 def test_all_pinned_options_fit_into_the_reply_to_hello(value: Pinned) -> None:
     """So no option accepts a value that the protocol cannot send."""
-    policy = PinnedPolicy(
-        node_name=value.node_name,
-        interface=value.interface,
-        overlay_net=value.overlay_net,
-        wireguard_port=value.wireguard_port,
-        mtu=value.mtu,
-        max_peers=value.max_peers,
-        keepalive=value.keepalive,
-        etc_hosts=value.etc_hosts,
-        backend=Backend.KERNEL,
-        public_key=bytes(32),
-        active_peer_count=2 * value.max_peers,
-        hosts_suffix=value.hosts_suffix,
-        static_addresses=value.static_addresses,
-        address_is_pinned=value.address is not None,
-    )
-    assert (1, policy) == decode_reply(encode_reply(1, policy))
+    reply = Helper(value).send(Hello("test"))
+    assert isinstance(reply, PinnedPolicy)
+    assert replace(value, hosts_file="", peers=()) == Pinned(*(getattr(reply, field.name) for field in fields(Pinned)))
 
 
 def test_each_pinned_option_has_its_own_variable() -> None:

@@ -32,7 +32,6 @@ from wesher.agent.problems import ProblemMonitor
 from wesher.agent.state import StateFile
 from wesher.agent.subnets import Subnets
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.helper_protocol import GetActivePeers
 from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.agent.waiting import wait_for_event
@@ -52,7 +51,6 @@ JOIN_TIMEOUT_S: Final = 10.0
 
 _JOIN_POLL_INTERVAL_S: Final = 0.05
 
-_NO_SUCH_PART: Final = 0xFFFF
 
 log = logging.getLogger("agent")
 
@@ -202,7 +200,7 @@ class Agent:
             await self.core.gossip.wait_for_timer()
             self._service_manager.alive()
             if not self._config.has_separate_helper:
-                await self._helper.ask(GetActivePeers(_NO_SUCH_PART))  # a request with an empty answer
+                await self._helper.ping()
             await asyncio.sleep(self._config.watchdog_interval / 4)
 
     async def _wait_for_first_tunnel(self) -> None:

@@ -20,8 +20,7 @@ from typing import Any, Final
 
 from privhelper.protocol import Event as HelperEvent
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.helper_protocol import Bye, OperationFailure
+from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
 from wesher.faults import CommandRefused, Fault, read_fault
 from wesher.host.clock import monotonic
 from wesher.swim.event import Event, LeaveFinished
@@ -105,11 +104,13 @@ class LeaveCommand:
     async def take_down_tunnels(self) -> None:
         """Let the helper take everything down. If it cannot, log that, and let a waiting `wesher leave` fail. Raise
         HelperGone if the helper ends without an answer."""
-        farewell = await self._helper.ask(Bye())
-        self._failure = None
-        if isinstance(farewell, OperationFailure):
-            self._failure = Fault.LEAVE_INCOMPLETE.encode(farewell.errno)
+        try:
+            await self._helper.bye()
+        except HelperRefused as refusal:
+            self._failure = Fault.LEAVE_INCOMPLETE.encode(refusal.errno)
             log.error("%s", read_fault(self._failure))
+        else:
+            self._failure = None
 
     def detach(self) -> None:
         """Record that the agent stops without a leave, so that a waiting `wesher leave` fails. Change no tunnel."""

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import base64
-import json
 import os
 import socket
 import sys
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Final, NoReturn
 
 from privhelper.configuration import CONFIGURATION_FD, Configuration
@@ -139,7 +138,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     environment = build_main_environment(config.log_fd)
     # The log must not block the helper. If a terminal is stopped or a reader is slow, log lines are lost.
     output = reopen_for_append(config.log_fd, os.O_NONBLOCK)
-    configuration = prepare.make_memfd("wesher-helper", as_json(start))
+    configuration = prepare.make_memfd("wesher-helper", start.to_json())
     install_fds(
         [
             open_dev_null(),
@@ -185,18 +184,6 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     if config.cluster_port:
         settings["cluster-port"] = config.cluster_port
     return {name: str(value) for name, value in settings.items()}
-
-
-def as_json(start: Configuration) -> bytes:
-    """Return `start` as JSON, for `Configuration.from_json`."""
-    return json.dumps(asdict(start), default=_convert).encode("ascii")
-
-
-def _convert(value: object) -> object:
-    """Return bytes as hex, a set as a list, and anything else as text, because JSON has no such types."""
-    if isinstance(value, frozenset):
-        return list(value)
-    return value.hex() if isinstance(value, bytes) else str(value)
 
 
 def exec_python_module(module: str, environment: Mapping[str, str], *arguments: str) -> NoReturn:

@@ -35,8 +35,7 @@ from privhelper.tunnels import Tunnels, TunnelsLost
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
 from tests.contract.fakes import FakeDevice, FakeLink, Kernel, public_half
-from tests.lab.helper_side import decode_request
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     Bye,
     GetActivePeers,
     Hello,
@@ -50,6 +49,7 @@ from wesher.agent.tunnels.helper_protocol import (
     decode_reply,
     encode_request,
 )
+from tests.lab.helper_side import decode_request
 
 NET: Final = IPv4Network("10.0.0.0/28")
 """The overlay has only sixteen addresses, and each name has several of them. So addresses collide."""

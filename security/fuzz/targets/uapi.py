@@ -19,8 +19,8 @@ from privhelper.policy import Pinned
 from privhelper.protocol import MAX_PART, Peer
 from privhelper.wireguard_userspace import UserspaceDevice
 from security.fuzz.tape import Tape
+from tests.lab.helper_protocol import StatusPart, decode_reply
 from tests.lab.helper_side import encode_reply
-from wesher.agent.tunnels.helper_protocol import StatusPart, decode_reply
 
 SECRET: Final = "5ec7e7" * 11
 """An answer may contain this key, and an exception must not. `KEY` in an input stands for it."""

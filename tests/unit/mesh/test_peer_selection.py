@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from privhelper.addressing import derive
 from privhelper.monitor import check_unique
 from privhelper.protocol import MAX_PART, Peer
+from tests.lab.helper_protocol import SetPeers, build_set_requests, encode_request
 from tests.lab.helper_side import decode_request
 from tests.lab.owner import Owner
 from tests.lab.policies import changed, judge
 from tests.unit.mesh.members import NET, POLICY, TINY, a_member, key, member, metadata, rivals
-from wesher.agent.tunnels.helper_protocol import SetPeers, build_set_requests, encode_request
 from wesher.mesh.metadata import AddressClaim
 from wesher.mesh.peer_selection import Refusal, select_peers
 from wesher.swim.member import Member
@@ -507,7 +507,7 @@ def test_no_member_can_make_this_node_break_the_helpers_protocol(before, members
     """The wanted set can be encoded and decoded, and has no key, address or lower-case name twice."""
     active_peers = {p.name: p for p in select_peers(before, policy, {}).peers}
     found = select_peers(members, policy, active_peers)
-    requests = build_set_requests(None, found.peers, write_hosts=False)
+    requests = build_set_requests(found.peers, write_hosts=False)
     received: list[Peer] = []
     for sequence, request in enumerate(requests, 1):
         assert decode_request(encode_request(sequence, request)) == (sequence, request)
@@ -528,7 +528,7 @@ def test_the_largest_set_fits_into_the_helpers_protocol():
         replace(member(f"node-{number:04}"), addr=(0xC0_00_00_00 + number).to_bytes(4, "big")) for number in range(8000)
     ]
     found = select_peers(members, most, {}, refused_by_helper={m.name for m in members[4000:]})
-    requests = build_set_requests(None, found.peers, write_hosts=True)
+    requests = build_set_requests(found.peers, write_hosts=True)
     assert len(found.peers) > 7900  # some of the 8000 names give the same address
     assert all(len(r.peers) <= MAX_PART for r in requests if isinstance(r, SetPeers))
     for request in requests:

@@ -14,8 +14,8 @@ from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Surroundings
 from privhelper.protocol import LEARNED, Event, Peer, Violation
 from privhelper.tunnels import Tunnels
 from tests.contract.fakes import FakeDevice, FakeHosts, FakeLink, Kernel, public_half
+from tests.lab.helper_protocol import Hello, Reply, Request, SetAddr, SetPeers, decode_reply, encode_request
 from tests.lab.owner import Owner
-from wesher.agent.tunnels.helper_protocol import Hello, Reply, Request, SetAddr, SetPeers, decode_reply, encode_request
 
 NET = IPv4Network("10.0.0.0/8")
 PINNED = Pinned(

@@ -19,11 +19,8 @@ from privhelper.server import SIGNALS, Server, catch_signals
 from privhelper.service_manager import ServiceManager
 from privhelper.tunnels import TunnelsLost
 from privhelper.wireguard_userspace import UserspaceDevice
-from tests.lab.until import bound, until
-from tests.unit.privhelper.helper_with_fakes import PINNED, Helper
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     Hello,
-    PinnedPolicy,
     Reply,
     Request,
     SetAddr,
@@ -31,6 +28,9 @@ from wesher.agent.tunnels.helper_protocol import (
     decode_reply,
     encode_request,
 )
+from tests.lab.until import bound, until
+from tests.unit.privhelper.helper_with_fakes import PINNED, Helper
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 SOON = 5.0
 """The seconds in which the server must have done what it does at once."""

@@ -10,26 +10,16 @@ from hypothesis import strategies as st
 
 from privhelper.addressing import Network
 from privhelper.policy import AcceptedSubnet, Pinned
-from privhelper.protocol import FIXED_ADDRESS, LEARNED, Backend, HostsResult, Op, Peer, PeerStatus
-from wesher.agent.tunnels.helper_protocol import (
-    ActivePeers,
+from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer, PeerStatus
+from tests.lab.helper_protocol import (
     Bye,
-    ByeReply,
     GetActivePeers,
     Hello,
-    HostsWritten,
-    OperationFailure,
     Overlap,
-    OwnAddress,
-    PinnedPolicy,
-    Reply,
     Request,
     SetAddr,
     SetPeers,
-    StagedPart,
     Status,
-    StatusPart,
-    Verdicts,
     WriteHosts,
 )
 
@@ -80,41 +70,6 @@ requests: st.SearchStrategy[Request] = st.one_of(
 
 labels = st.from_regex(r"(?!-)[A-Za-z0-9-]{1,20}(?<!-)", fullmatch=True)
 suffixes = st.just("") | st.lists(labels, min_size=1, max_size=3).map(".".join)
-
-policies = st.builds(
-    PinnedPolicy,
-    node_name=printable(64),
-    interface=printable(15),
-    overlay_net=networks(),
-    wireguard_port=u16,
-    mtu=u16,
-    max_peers=u16,
-    keepalive=u16,
-    etc_hosts=st.booleans(),
-    backend=st.sampled_from(Backend),
-    public_key=keys,
-    active_peer_count=u16,
-    hosts_suffix=st.just("") | printable(64),
-    static_addresses=st.booleans(),
-    accept_routes=tuples_of(accepted_subnets),
-    chooses_peers=st.booleans(),
-).flatmap(
-    lambda policy: st.builds(
-        replace, st.just(policy), address_is_pinned=st.just(False) if not policy.static_addresses else st.booleans()
-    )
-)
-
-replies: st.SearchStrategy[Reply] = st.one_of(
-    policies,
-    st.builds(ActivePeers, tuples_of(peers), st.booleans()),
-    st.builds(OwnAddress, addresses),
-    st.just(StagedPart()),
-    st.builds(Verdicts, tuples_of(st.tuples(u8, u8), 20)),
-    st.builds(HostsWritten, st.sampled_from(HostsResult)),
-    st.builds(StatusPart, tuples_of(statuses), st.booleans()),
-    st.just(ByeReply()),
-    st.builds(OperationFailure, st.sampled_from([op for op in Op if op is not Op.EVENT]), u16),
-)
 
 
 @st.composite

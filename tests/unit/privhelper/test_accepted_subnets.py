@@ -9,9 +9,10 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.policy import AcceptedSubnet, HostsVerdict, PeerVerdict, matches_name
-from privhelper.protocol import MAX_MESSAGE, RULE, Peer
+from privhelper.protocol import MAX_MESSAGE, Peer
+from tests.lab.helper_protocol import GetActivePeers, Hello, SetPeers, Verdicts, encode_request
 from tests.unit.privhelper.helper_with_fakes import OK, OWNED, OWNER, PINNED, A, B, C, Helper, signed
-from wesher.agent.tunnels.helper_protocol import GetActivePeers, Hello, PinnedPolicy, SetPeers, Verdicts, encode_request
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.options import MAX_ACCEPTED_ROUTES, MAX_GATEWAYS, MAX_OWNERS, MAX_UNSIGNED
 
 OFFICE, CLUSTER, HOME = map(ip_network, ("192.168.7.0/24", "10.42.0.0/16", "192.168.1.20/32"))
@@ -163,7 +164,6 @@ def test_the_reply_to_hello_has_room_for_all_names() -> None:
     pinned = replace(PINNED, owners=owners, unsigned=longest, accept_routes=tuple(accepted))
     data = Helper(pinned).monitor.receive(encode_request(1, Hello("test")))
     assert len(data) < MAX_MESSAGE / 2
-    assert (len(data) - 10) % RULE.size == 0
     reply = Helper(pinned).send(Hello("test"))
     assert isinstance(reply, PinnedPolicy)
     assert (owners, longest, tuple(accepted)) == (reply.owners, reply.unsigned, reply.accept_routes)

@@ -18,8 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from privhelper.addressing import Address, derive
 from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer
-from tests.unit.privhelper.helper_with_fakes import NET, OWN_KEY, PINNED, Helper, line
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,
@@ -27,7 +26,6 @@ from wesher.agent.tunnels.helper_protocol import (
     Hello,
     OperationFailure,
     OwnAddress,
-    PinnedPolicy,
     Request,
     SetAddr,
     SetPeers,
@@ -37,6 +35,8 @@ from wesher.agent.tunnels.helper_protocol import (
     Verdicts,
     WriteHosts,
 )
+from tests.unit.privhelper.helper_with_fakes import NET, OWN_KEY, PINNED, Helper, line
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 NODES = [*(f"node-{i}" for i in range(6)), "localhost", "git"]
 TAKEN = frozenset(("git",))

@@ -26,8 +26,7 @@ from privhelper.routes import (
     UNREACHABLE,
     instance_number,
 )
-from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     Bye,
     ByeReply,
     OperationFailure,
@@ -37,6 +36,7 @@ from wesher.agent.tunnels.helper_protocol import (
     StatusPart,
     Verdicts,
 )
+from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
 
 LAN = ip_network(f"{A.overlay_addr}/24", strict=False)
 

@@ -26,6 +26,29 @@ from privhelper.protocol import (
     Violation,
     encode_event,
 )
+from tests.lab.helper_protocol import (
+    ActivePeers,
+    Bye,
+    ByeReply,
+    GetActivePeers,
+    Hello,
+    HostsWritten,
+    OpenBox,
+    OperationFailure,
+    OwnAddress,
+    Reply,
+    Request,
+    Revoke,
+    SetAddr,
+    SetPeers,
+    StagedPart,
+    Status,
+    StatusPart,
+    Verdicts,
+    WriteHosts,
+    decode_reply,
+    encode_request,
+)
 from tests.unit.privhelper.helper_with_fakes import (
     NET,
     OK,
@@ -41,30 +64,7 @@ from tests.unit.privhelper.helper_with_fakes import (
     peer,
     signed,
 )
-from wesher.agent.tunnels.helper_protocol import (
-    ActivePeers,
-    Bye,
-    ByeReply,
-    GetActivePeers,
-    Hello,
-    HostsWritten,
-    OpenBox,
-    OperationFailure,
-    OwnAddress,
-    PinnedPolicy,
-    Reply,
-    Request,
-    Revoke,
-    SetAddr,
-    SetPeers,
-    StagedPart,
-    Status,
-    StatusPart,
-    Verdicts,
-    WriteHosts,
-    decode_reply,
-    encode_request,
-)
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 # --- order -------------------------------------------------------------------------------------------------------
 
@@ -196,7 +196,7 @@ def test_the_reply_to_hello_has_all_pinned_options() -> None:
     assert expected == Helper(given).send(Hello("test"))
     given, expected = replace(given, static_addresses=True), replace(expected, static_addresses=True)
     assert expected == Helper(given).send(Hello("test"))
-    assert replace(expected, address_is_pinned=True) == Helper(replace(given, address=FIXED)).send(Hello("test"))
+    assert replace(expected, address=FIXED) == Helper(replace(given, address=FIXED)).send(Hello("test"))
 
 
 @pytest.mark.parametrize("attempt", [0, 1, 15])

@@ -13,7 +13,25 @@ from nacl.bindings import crypto_box_seal
 
 from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import MAX_MESSAGE, MAX_SIGNED_PART, Flag, Op, Peer, Violation
-from tests.lab.helper_side import decode_request, encode_reply
+from tests.lab.helper_protocol import (
+    ActivePeers,
+    GetActivePeers,
+    Hello,
+    OpenBox,
+    OpenedBox,
+    OperationFailure,
+    Request,
+    Revoke,
+    RevokedKey,
+    SetPeers,
+    Status,
+    StatusPart,
+    Verdicts,
+    WriteHosts,
+    build_set_requests,
+    encode_request,
+)
+from tests.lab.helper_side import decode_request
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import (
     OK,
@@ -29,28 +47,8 @@ from tests.unit.privhelper.helper_with_fakes import (
     peer,
     signed,
 )
-from tests.unit.privhelper.strategies import keys, peers, policies, printable, sequences, tuples_of
-from wesher.agent.tunnels.helper_protocol import (
-    ActivePeers,
-    GetActivePeers,
-    Hello,
-    OpenBox,
-    OpenedBox,
-    OperationFailure,
-    PinnedPolicy,
-    Reply,
-    Request,
-    Revoke,
-    RevokedKey,
-    SetPeers,
-    Status,
-    StatusPart,
-    Verdicts,
-    WriteHosts,
-    build_set_requests,
-    decode_reply,
-    encode_request,
-)
+from tests.unit.privhelper.strategies import keys, peers, sequences, tuples_of
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 KEY = b"k" * 32
 BOX = crypto_box_seal(KEY, OWN_KEY)
@@ -96,30 +94,12 @@ requests: st.SearchStrategy[Request] = st.one_of(
     st.builds(OpenBox, st.binary(min_size=80, max_size=80)),
     st.builds(Revoke, keys, certificates),
 )
-owned_policies = st.builds(
-    replace,
-    policies,
-    owners=st.lists(keys, min_size=1, max_size=4).map(tuple),
-    unsigned=tuples_of(st.just("") | printable(64)),
-)
-replies: st.SearchStrategy[Reply] = st.one_of(
-    owned_policies,
-    st.builds(ActivePeers, tuples_of(signed_peers), st.booleans()),
-    st.builds(OpenedBox, keys),
-    st.just(RevokedKey()),
-)
 
 
 @given(sequences, requests)
 def test_decoding_undoes_the_encoding_of_the_owners_requests(sequence: int, request: Request) -> None:
     """Each field keeps its exact bytes."""
     assert (sequence, request) == decode_request(encode_request(sequence, request), has_owner=True)
-
-
-@given(sequences, replies)
-def test_decoding_undoes_the_encoding_of_the_owners_replies(sequence: int, reply: Reply) -> None:
-    """The reply to HELLO has the owners and the names in --unsigned."""
-    assert (sequence, reply) == decode_reply(encode_reply(sequence, reply), has_owner=True)
 
 
 def test_the_owners_messages_have_the_documented_layout() -> None:
@@ -129,12 +109,6 @@ def test_the_owners_messages_have_the_documented_layout() -> None:
     assert whole == plain + certificate
     assert encode_request(7, OpenBox(BOX)) == bytes.fromhex("02 08 0000 0001 00000007") + BOX
     assert encode_request(7, Revoke(KEY, certificate)) == bytes.fromhex("02 09 0000 0001 00000007") + KEY + certificate
-    helper = Helper(replace(OWNED, unsigned=("go1", "")))
-    reply = helper.monitor.receive(encode_request(1, Hello("test")))
-    assert reply[:10] == bytes.fromhex("02 01 0002 0005 00000001")
-    assert reply[10 + 2 * 108 :] == (
-        b"\1\x20" + OWNER.public_key + bytes(32 + 42) + b"\2\3go1" + bytes(61 + 42) + b"\2" + bytes(107)
-    )
 
 
 @pytest.mark.parametrize("request_", [OpenBox(BOX), revoke(A)], ids=["OPEN_BOX", "REVOKE"])
@@ -183,7 +157,7 @@ def test_a_long_set_and_a_long_reply_have_348_signed_peers_in_a_message() -> Non
     """So no message is longer than in a mesh without an owner."""
     many = [signed(peer(f"node-{i}", i, i)) for i in range(MAX_SIGNED_PART + 1)]
     assert MAX_SIGNED_PART == 348
-    requests_ = build_set_requests(None, many, write_hosts=False, has_owner=True)
+    requests_ = build_set_requests(many, write_hosts=False, has_owner=True)
     assert [348, 1] == [len(request.peers) for request in requests_ if isinstance(request, SetPeers)]
     assert len(encode_request(1, requests_[0])) <= MAX_MESSAGE < len(encode_request(1, SetPeers(tuple(many))))
     helper = Helper(OWNED).addressed()
@@ -195,26 +169,6 @@ def test_a_long_set_and_a_long_reply_have_348_signed_peers_in_a_message() -> Non
     assert isinstance(reading, StatusPart)
     assert isinstance(rest, StatusPart)
     assert [(348, True), (1, False)] == [(len(part.records), part.more) for part in (reading, rest)]
-
-
-@pytest.mark.parametrize(
-    ("offset", "new"),
-    [
-        (0, b"\0"),  # an unknown kind of rule
-        (0, b"\3"),
-        (0, b"\2\x20\xff"),  # a name that is not printable
-        (1, b"\x1f"),  # an owner's key of 31 bytes
-        (34, b"x"),
-        (66, b"x"),
-        (107, b"x"),
-    ],
-)
-def test_the_agent_refuses_a_wrong_record_about_an_owner(offset: int, new: bytes) -> None:
-    """The agent is as strict as the helper."""
-    data = Helper(OWNED).monitor.receive(encode_request(1, Hello("test")))
-    start = 10 + 2 * 108 + offset
-    with pytest.raises(Violation):
-        decode_reply(data[:start] + new + data[start + len(new) :])
 
 
 # --- signed peers ------------------------------------------------------------------------------------------------

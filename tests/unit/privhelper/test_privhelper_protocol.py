@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import struct
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 
 import pytest
 from hypothesis import example, given
@@ -29,9 +29,7 @@ from privhelper.protocol import (
     Violation,
     encode_event,
 )
-from tests.lab.helper_side import decode_request, encode_reply
-from tests.unit.privhelper.strategies import keys, replies, requests, sequences
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,
@@ -41,8 +39,6 @@ from wesher.agent.tunnels.helper_protocol import (
     OperationFailure,
     Overlap,
     OwnAddress,
-    PinnedPolicy,
-    Reply,
     Request,
     SetAddr,
     SetPeers,
@@ -54,6 +50,8 @@ from wesher.agent.tunnels.helper_protocol import (
     decode_reply,
     encode_request,
 )
+from tests.lab.helper_side import decode_request, encode_reply
+from tests.unit.privhelper.strategies import keys, requests, sequences
 
 HEADER = 10
 RECORD = 136
@@ -62,21 +60,6 @@ PEER = Peer(KEY, IPv4Address("192.0.2.7"), IPv4Address("10.1.2.3"), "node-a")
 PEER_V6 = Peer(KEY, IPv6Address("2001:db8::7"), IPv6Address("fd00::3"), "node-a")
 LEARNED_PEER = replace(PEER, endpoint=LEARNED)
 RELAYED_PEER = replace(PEER, endpoint=IPv4Address("10.9.8.7"), relay_port=7946)
-POLICY = PinnedPolicy(
-    "node-z",
-    IPv4Network("10.0.0.0/8"),
-    "wgoverlay",
-    51820,
-    1420,
-    1000,
-    25,
-    True,
-    "",
-    "mesh",
-    backend=Backend.USERSPACE,
-    public_key=KEY,
-    active_peer_count=3,
-)
 STATUS = PeerStatus(KEY, IPv4Address("192.0.2.7"), 1_700_000_000, 5, 6)
 NEVER = PeerStatus(KEY, None, 0, 0, 0)
 
@@ -97,13 +80,6 @@ def request_code(data: bytes) -> str:
     """Return the code of the violation that `data` causes as a request."""
     with pytest.raises(Violation) as raised:
         decode_request(data)
-    return raised.value.code.value
-
-
-def reply_code(data: bytes) -> str:
-    """Return the code of the violation that `data` causes as a reply."""
-    with pytest.raises(Violation) as raised:
-        decode_reply(data)
     return raised.value.code.value
 
 
@@ -133,15 +109,6 @@ def in_record(data: bytes, offset: int, new: bytes) -> bytes:
 def test_decoding_undoes_the_encoding_of_every_request(sequence: int, request_: Request) -> None:
     """This includes the lowest and the highest number."""
     assert (sequence, request_) == decode_request(encode_request(sequence, request_))
-
-
-@given(sequences, replies)
-@example(1, POLICY)
-@example(1, StatusPart((STATUS, NEVER), True))
-@example(1, Verdicts(((255, 255),) * 2 * MAX_PEERS_LIMIT))
-def test_decoding_undoes_the_encoding_of_every_reply(sequence: int, reply: Reply) -> None:
-    """This includes the longest list of verdicts."""
-    assert (sequence, reply) == decode_reply(encode_reply(sequence, reply))
 
 
 @pytest.mark.parametrize("event", Event)
@@ -189,35 +156,6 @@ def test_the_numbers_in_the_messages_never_change() -> None:
     )
 
 
-def test_the_longest_interface_name_fits() -> None:
-    """The name fills its field."""
-    longest = replace(POLICY, interface="x" * 15)
-    assert (1, longest) == decode_reply(encode_reply(1, longest))
-
-
-def test_the_policy_has_the_documented_layout() -> None:
-    """The first record has the pinned options, and the second one the device."""
-    data = encode_reply(1, POLICY)
-    assert bytes.fromhex("02 01 0002 0002 00000001") == data[:HEADER]
-    pinned = (
-        b"\6node-z"
-        + bytes(58)
-        + b"\x09wgoverlay"
-        + bytes(6)
-        + b"\4\x0a"
-        + bytes(15)
-        + b"\x08\xca\x6c\x05\x8c\x03\xe8\0\x19\1"
-    )
-    assert pinned + b"\2" + KEY + b"\0\3\4mesh" + bytes(60) + bytes(8) == data[HEADER:]
-
-
-def test_a_policy_without_a_suffix_has_zeros_in_this_field() -> None:
-    """In every other field, an empty text is a violation."""
-    data = encode_reply(1, replace(POLICY, hosts_suffix=""))
-    assert KEY + b"\0\3" + bytes(73) == data[-107:]
-    assert (1, replace(POLICY, hosts_suffix="")) == decode_reply(data)
-
-
 REQUESTS: dict[str, bytes] = {
     "hello": encode_request(1, Hello("0.1.0")),
     "active_peers": encode_request(1, GetActivePeers(0)),
@@ -230,7 +168,6 @@ REQUESTS: dict[str, bytes] = {
     "bye": encode_request(1, Bye()),
 }
 REPLIES: dict[str, bytes] = {
-    "policy": encode_reply(1, POLICY),
     "active_peers": encode_reply(1, ActivePeers((PEER,), False)),
     "own_address": encode_reply(1, OwnAddress(PEER.overlay_addr)),
     "staged": encode_reply(1, StagedPart()),
@@ -253,14 +190,6 @@ def test_a_request_of_any_other_length_is_refused(name: str) -> None:
     assert "length" == request_code(data[:-1])
 
 
-@pytest.mark.parametrize("name", REPLIES)
-def test_a_reply_of_any_other_length_is_refused(name: str) -> None:
-    """The message has one byte too many or one byte too few. The count stays the same."""
-    data = REPLIES[name]
-    assert "length" == reply_code(data + b"\0")
-    assert "length" == reply_code(data[:-1])
-
-
 @pytest.mark.parametrize("name", sorted(set(REQUESTS) - {"set_peers", "set_peers_v6", "empty_set"}))
 @pytest.mark.parametrize("by", [-1, 1])
 def test_a_request_with_another_count_is_refused(name: str, by: int) -> None:
@@ -275,16 +204,6 @@ def test_a_set_whose_count_does_not_match_its_length_is_refused(count: int) -> N
     assert "length" == request_code(with_header(REQUESTS["set_peers"], count=count))
 
 
-@pytest.mark.parametrize(
-    "name", sorted(set(REPLIES) - {"policy", "active_peers", "verdicts", "status", "never", "overlap"})
-)
-@pytest.mark.parametrize("by", [-1, 1])
-def test_a_reply_with_another_count_is_refused(name: str, by: int) -> None:
-    """Only lists can have different counts."""
-    count = struct.unpack_from("!H", REPLIES[name], 4)[0]
-    assert "count" == reply_code(with_header(REPLIES[name], count=(count + by) & 0xFFFF))
-
-
 @pytest.mark.parametrize("name", REQUESTS)
 @pytest.mark.parametrize("version", [0, 1, 3, 255])
 def test_a_request_of_another_version_is_refused(name: str, version: int) -> None:
@@ -294,9 +213,7 @@ def test_a_request_of_another_version_is_refused(name: str, version: int) -> Non
 
 @pytest.mark.parametrize("op", [0, 10, 127, 129, 255])
 def test_an_unknown_operation_is_refused(op: int) -> None:
-    """This holds in both directions."""
     assert "operation" == request_code(with_header(REQUESTS["bye"], op=op))
-    assert "operation" == reply_code(with_header(REPLIES["farewell"], op=op))
 
 
 def test_an_event_is_no_request() -> None:
@@ -389,113 +306,10 @@ def test_a_version_text_of_32_bytes_is_refused() -> None:
     assert (1, Hello("x" * 31)) == decode_request(encode_request(1, Hello("x" * 32)))
 
 
-POLICY_HOSTS, DEVICE = 107, 108  # offsets in the reply to HELLO: the switches, and the second record
-SUFFIX = DEVICE + 35  # the length of the suffix, then its text
-
-
-@pytest.mark.parametrize(
-    ("switches", "hosts", "static", "pinned"),
-    [
-        (0, False, False, False),
-        (1, True, False, False),
-        (2, False, True, False),
-        (3, True, True, False),
-        (6, False, True, True),
-        (7, True, True, True),
-    ],
-)
-@pytest.mark.parametrize("chooses", [False, True])
-def test_the_switches_of_the_policy_are_one_byte(
-    switches: int, hosts: bool, static: bool, pinned: bool, chooses: bool
-) -> None:
-    """If an agent knows only the first switch, it stops at the others, because it cannot follow them."""
-    switches |= 8 * chooses
-    policy = replace(POLICY, etc_hosts=hosts, static_addresses=static, address_is_pinned=pinned, chooses_peers=chooses)
-    data = encode_reply(1, policy)
-    assert data[HEADER + POLICY_HOSTS] == switches
-    assert (1, policy) == decode_reply(data)
-
-
-@pytest.mark.parametrize(
-    ("name", "offset", "new", "code"),
-    [
-        ("policy", 0, b"\x41", "padding"),
-        ("policy", 1, b" ", "text"),
-        ("policy", 7, b"x", "padding"),
-        ("policy", 65, b"\x10", "padding"),
-        ("policy", 66 + 9, b"x", "padding"),
-        ("policy", 81, b"\x05", "address"),
-        ("policy", 82 + 3, b"\x01", "address"),  # host bits
-        ("policy", 82 + 4, b"\x01", "padding"),
-        ("policy", 98, b"\x21", "address"),  # /33
-        ("policy", POLICY_HOSTS, b"\x04", "padding"),  # a pinned address without static addresses
-        ("policy", POLICY_HOSTS, b"\x05", "padding"),
-        ("policy", POLICY_HOSTS, b"\x0c", "padding"),
-        ("policy", POLICY_HOSTS, b"\x10", "padding"),
-        ("policy", POLICY_HOSTS, b"\xff", "padding"),
-        ("policy", DEVICE, b"\x03", "operation"),
-        ("policy", SUFFIX, b"\x00", "padding"),  # the text is still there behind a length of 0
-        ("policy", SUFFIX, b"\x05", "text"),
-        ("policy", SUFFIX, b"\x41", "padding"),
-        ("policy", SUFFIX + 1, b" ", "text"),
-        ("policy", SUFFIX + 5, b"x", "padding"),
-        ("policy", SUFFIX + 65, b"\x01", "padding"),
-        ("policy", DEVICE + 107, b"\x01", "padding"),
-        ("active_peers", RESET, b"\x02", "padding"),
-        ("active_peers", ENDPOINT_FAMILY, b"\x05", "address"),
-        ("own_address", 0, b"\x00", "address"),
-        ("own_address", 0, b"\x05", "address"),
-        ("own_address", 5, b"\x01", "padding"),
-        ("hosts", 0, b"\x03", "operation"),
-        ("status", 32, b"\x05", "address"),
-        ("status", 37, b"\x01", "padding"),
-        ("status", 49, b"\x01", "padding"),
-        ("status", 55, b"\x01", "padding"),
-        ("never", 33, b"\x01", "padding"),
-        ("never", 48, b"\x01", "padding"),
-        ("overlap", 33 + 3, b"\x01", "address"),  # host bits
-        ("overlap", 63, b"\x21", "address"),  # /33
-        ("overlap", 71, b"\x01", "padding"),
-        ("overlap", 79, b"\x01", "padding"),
-        ("event", 0, b"\x00", "operation"),
-        ("event", 0, b"\x04", "operation"),
-    ],
-)
-def test_a_reply_with_one_corrupted_field_is_refused(name: str, offset: int, new: bytes, code: str) -> None:
-    """The agent is as strict as the helper."""
-    assert code == reply_code(in_record(REPLIES[name], offset, new))
-
-
-@pytest.mark.parametrize("name", sorted(set(REPLIES) - {"event"}))
-def test_a_reply_without_the_flag_reply_is_refused(name: str) -> None:
-    """Otherwise a request that comes back would be a reply."""
-    flags = struct.unpack_from("!H", REPLIES[name], 2)[0]
-    assert "flags" == reply_code(with_header(REPLIES[name], flags=flags & ~Flag.REPLY))
-
-
-@pytest.mark.parametrize("name", ["policy", "own_address", "hosts", "farewell", "failed"])
-def test_only_replies_in_parts_may_have_the_flag_more(name: str) -> None:
-    """A failure has no parts either."""
-    flags = struct.unpack_from("!H", REPLIES[name], 2)[0]
-    assert "flags" == reply_code(with_header(REPLIES[name], flags=flags | Flag.MORE))
-
-
-@pytest.mark.parametrize("fields", [{"flags": Flag.REPLY}, {"flags": Flag.MORE}, {"sequence": 1}])
-def test_an_event_with_flags_or_a_number_is_refused(fields: dict[str, int]) -> None:
-    """An event answers no request."""
-    assert "flags" == reply_code(with_header(REPLIES["event"], **fields))
-
-
 def test_a_message_with_513_records_is_refused() -> None:
-    """The reason is the length of the message, or the count if the records are short."""
+    """The reason is the length of the message, or the count if the header lies."""
     assert "length" == request_code(encode_request(1, SetPeers((PEER,) * (MAX_PART + 1))))
     assert "count" == request_code(with_header(REQUESTS["set_peers"], count=MAX_PART + 1))
-    assert "count" == reply_code(encode_reply(1, StatusPart((NEVER,) * (MAX_PART + 1), False)))
-
-
-def test_more_verdicts_than_a_set_may_have_records_are_refused() -> None:
-    """A set can have twice as many records as the highest --max-peers."""
-    assert "count" == reply_code(encode_reply(1, Verdicts(((0, 0),) * (2 * MAX_PEERS_LIMIT + 1))))
 
 
 def test_the_longest_message_is_accepted_and_one_byte_more_refused() -> None:
@@ -504,14 +318,12 @@ def test_the_longest_message_is_accepted_and_one_byte_more_refused() -> None:
     assert MAX_MESSAGE == len(data) == HEADER + 512 * RECORD
     assert MAX_PART == len(decode_request(data)[1].peers)  # type: ignore[union-attr]
     assert "length" == request_code(data + b"\0")
-    assert "length" == reply_code(encode_reply(1, ActivePeers((PEER,) * MAX_PART, True)) + b"\0")
 
 
 @pytest.mark.parametrize("length", range(HEADER))
 def test_a_message_shorter_than_a_header_is_refused(length: int) -> None:
     """This includes an empty message."""
     assert "length" == request_code(REQUESTS["bye"][:length])
-    assert "length" == reply_code(REPLIES["farewell"][:length])
 
 
 def test_no_record_is_longer_than_136_bytes() -> None:
@@ -549,16 +361,6 @@ def test_arbitrary_bytes_are_a_request_or_a_violation(data: bytes) -> None:
     except Violation:
         return
     assert data == encode_request(sequence, request_)
-
-
-@given(st.binary(max_size=300) | nearly_messages())
-def test_arbitrary_bytes_are_a_reply_or_a_violation(data: bytes) -> None:
-    """There is no other exception, and an accepted message has only one form."""
-    try:
-        sequence, reply = decode_reply(data)
-    except Violation:
-        return
-    assert data == (encode_event(reply) if isinstance(reply, Event) else encode_reply(sequence, reply))
 
 
 @given(keys)

@@ -15,8 +15,8 @@ import pytest
 from privhelper.addressing import Address, derive
 from privhelper.policy import Surroundings
 from privhelper.protocol import LEARNED, Peer
+from tests.lab.helper_protocol import SetPeers, Verdicts
 from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
-from wesher.agent.tunnels.helper_protocol import SetPeers, Verdicts
 
 ROAMED = ip_address("198.51.100.7")
 HIDDEN = replace(A, endpoint=LEARNED)

@@ -10,9 +10,9 @@ import pytest
 from privhelper import server
 from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import Event
+from tests.lab.helper_protocol import Bye, SetPeers, Status, Verdicts
 from tests.unit.privhelper.helper_with_fakes import OK, A, B
 from tests.unit.privhelper.server_in_thread import Serving, Start
-from wesher.agent.tunnels.helper_protocol import Bye, SetPeers, Status, Verdicts
 
 # --- changes by other programs -----------------------------------------------------------------------------------
 

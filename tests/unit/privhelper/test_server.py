@@ -18,9 +18,7 @@ import pytest
 
 from privhelper import lifetime, server
 from privhelper.protocol import MAX_PART, Event, Op
-from tests.unit.privhelper.helper_with_fakes import OK, OWN_KEY, A, B, peer
-from tests.unit.privhelper.server_in_thread import Agent, Start
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     ByeReply,
@@ -35,6 +33,8 @@ from wesher.agent.tunnels.helper_protocol import (
     Verdicts,
     encode_request,
 )
+from tests.unit.privhelper.helper_with_fakes import OK, OWN_KEY, A, B, peer
+from tests.unit.privhelper.server_in_thread import Agent, Start
 
 # --- an agent disconnects ----------------------------------------------------------------------------------------
 
@@ -192,7 +192,8 @@ stranger.connect(b"\\0" + bytes.fromhex(sys.argv[1]))
 stranger.settimeout(20)
 try:
     stranger.send(bytes.fromhex(sys.argv[2]))
-    sys.exit(len(stranger.recv(100000)))
+    reply = stranger.recv(100000)
+    sys.exit(42 if b"public_key" in reply else bool(reply))
 except ConnectionError:
     sys.exit(0)
 """
@@ -210,7 +211,7 @@ def test_a_client_with_another_uid_is_refused_and_logged_once(start: Start, capl
     serving.wait_until(lambda: "refused a connection from uid 0" in caplog.text, "the last refusal is logged")
     assert 1 == caplog.text.count("refused a connection from uid 65534")
     done = subprocess.run(command, user=65533, cwd="/", timeout=30, check=False, capture_output=True)
-    assert (10 + 2 * 108, b"") == (done.returncode, done.stderr)
+    assert (42, b"") == (done.returncode, done.stderr)
 
 
 OTHER_VERSION = b"\x63" + encode_request(1, Hello("test"))[1:]

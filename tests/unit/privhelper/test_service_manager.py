@@ -9,9 +9,9 @@ import pytest
 
 from privhelper import lifetime, server
 from privhelper.protocol import Event
+from tests.lab.helper_protocol import Bye, ByeReply, SetAddr, SetPeers, Status, Verdicts
 from tests.unit.privhelper.helper_with_fakes import OK, A, B
 from tests.unit.privhelper.server_in_thread import Manager, Serving, Start
-from wesher.agent.tunnels.helper_protocol import Bye, ByeReply, SetAddr, SetPeers, Status, Verdicts
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from privhelper.configuration import Configuration
 from privhelper.sandbox import Sandbox
 from tests.unit.privhelper.strategies import addresses, keys, pinned, printable
-from wesher.launcher.helper_process import as_json
 
 numbers = st.integers(0, 2**31 - 1)
 descriptors = st.none() | numbers
@@ -36,4 +35,4 @@ starts = st.builds(
 @given(starts)
 def test_the_helper_reads_the_data_that_the_launcher_wrote(start: Configuration) -> None:
     """This holds for all values that the options can have."""
-    assert start == Configuration.from_json(as_json(start))
+    assert start == Configuration.from_json(start.to_json())

@@ -14,15 +14,13 @@ from privhelper.addressing import Address, derive
 from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import MAX_PART, HostsResult, Op, Peer
 from privhelper.tunnels import TunnelsLost
-from tests.unit.privhelper.helper_with_fakes import NET, OK, OWN_KEY, PINNED, A, B, C, Helper, line, peer
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
     GetActivePeers,
     Hello,
     HostsWritten,
     OperationFailure,
-    PinnedPolicy,
     SetAddr,
     SetPeers,
     StagedPart,
@@ -31,6 +29,8 @@ from wesher.agent.tunnels.helper_protocol import (
     Verdicts,
     WriteHosts,
 )
+from tests.unit.privhelper.helper_with_fakes import NET, OK, OWN_KEY, PINNED, A, B, C, Helper, line, peer
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 OWN = derive(NET, b"self", 0)
 COVERED = (PeerVerdict.LOCAL_NETWORK, HostsVerdict.NO_PEER)

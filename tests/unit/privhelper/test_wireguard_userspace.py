@@ -22,9 +22,9 @@ from hypothesis import strategies as st
 from privhelper import wireguard_userspace as userspace
 from privhelper.protocol import Op, Peer, PeerStatus
 from privhelper.wireguard_userspace import UserspaceDevice
+from tests.lab.helper_protocol import OperationFailure, StatusPart, decode_reply
 from tests.lab.helper_side import encode_reply
 from tests.unit.privhelper.helper_with_fakes import PINNED
-from wesher.agent.tunnels.helper_protocol import OperationFailure, StatusPart, decode_reply
 
 KEY, KEY2 = b"\x11" * 32, b"\x22" * 32
 PEER = Peer(KEY, ip_address("192.0.2.7"), ip_address("10.1.2.3"), "node-a")

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address
 from random import Random
 from typing import Final
@@ -20,8 +21,7 @@ from typing import Final
 from wesher.agent.keys.rotation import PENDING_KEY_WARNING_DELAY_S, KeyRotation
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.helper_protocol import OpenBox, OpenedBox
+from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault
 from wesher.host.clock import monotonic
@@ -146,9 +146,9 @@ class KeyExchange:
                 return False
             self._add_statements(answer.statements)
             if answer.sealed_key is not None:
-                opened = await self._helper.ask(OpenBox(answer.sealed_key))
-                if isinstance(opened, OpenedBox) and await self._key_rotation.add_ordered_key(opened.content):
-                    return True
+                with suppress(HelperRefused):
+                    if await self._key_rotation.add_ordered_key(await self._helper.open_box(answer.sealed_key)):
+                        return True
             previous = request
         return False
 

@@ -20,8 +20,7 @@ from typing import Any, Final
 from wesher.agent.events import MemberLog
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.helper_protocol import OperationFailure, Revoke
+from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, list_names, read_fault
@@ -184,9 +183,10 @@ class StatementExchange:
             former_error, self._helper_error = self._helper_error, 0
             for key, signed in self._ownership.statements.revocations.items():
                 if key not in self._revoked_in_helper:
-                    reply = await self._helper.ask(Revoke(key, signed.signature))
-                    if isinstance(reply, OperationFailure):
-                        self._helper_error = reply.errno
+                    try:
+                        await self._helper.revoke(key, signed.signature)
+                    except HelperRefused as refusal:
+                        self._helper_error = refusal.errno
                     else:
                         self._revoked_in_helper.add(key)
             if self._helper_error not in (0, former_error):

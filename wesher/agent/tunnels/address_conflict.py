@@ -19,8 +19,7 @@ from typing import Final
 
 from privhelper.addressing import Network
 from wesher.agent.local_node import LocalNode
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.helper_protocol import OwnAddress, SetAddr
+from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
@@ -102,19 +101,21 @@ class AddressConflictResolver:
         if free:
             self._backoff.record_move(monotonic())  # even if no try succeeds, to limit the requests to the helper
         for attempt in free:
-            answer = await self._helper.ask(SetAddr(attempt))
-            if isinstance(answer, OwnAddress):
-                log.warning(
-                    "overlay address %s belongs to %s, which claimed it first; this node has %s now",
-                    before.address,
-                    rival,
-                    answer.address,
-                )
-                self.problem = ""
-                self._peer_sync.request_sync()
-                claim = AddressClaim(attempt, seconds_since_2020())
-                await self._local_node.change(session=replace(before, address=answer.address, claim=claim))
-                return
+            try:
+                address = await self._helper.set_address(attempt)
+            except HelperRefused:
+                continue
+            log.warning(
+                "overlay address %s belongs to %s, which claimed it first; this node has %s now",
+                before.address,
+                rival,
+                address,
+            )
+            self.problem = ""
+            self._peer_sync.request_sync()
+            claim = AddressClaim(attempt, seconds_since_2020())
+            await self._local_node.change(session=replace(before, address=address, claim=claim))
+            return
         fault = Fault.GIVEN_ADDRESS_TAKEN if before.claim.attempt == PINNED_ATTEMPT else Fault.ADDRESS_TAKEN
         self._set_problem(fault.encode(before.address, escape_name(rival)))
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from math import inf
@@ -20,8 +19,7 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_first_packets
 from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.agent.tunnels.helper_client import HelperClient
-from wesher.agent.tunnels.helper_protocol import HostsWritten, OperationFailure, Reply, Verdicts, build_set_requests
+from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.paths import TunnelPaths
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
@@ -66,7 +64,7 @@ class PeerSync:
     ) -> None:
         self.active_peers: dict[str, Peer] = dict(local_node.session.active_peers)
         self.refused: tuple[Refusal, ...] = ()
-        self.failures: tuple[OperationFailure, ...] = ()
+        self.failures: tuple[HelperRefused, ...] = ()
         self.hosts_result: HostsResult | None = None
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
         self.paths = TunnelPaths(node, local_node, helper, gossip, known_nodes, self.request_sync)
@@ -141,16 +139,12 @@ class PeerSync:
 
     async def _sync(self) -> None:
         selection = await self._choose_peers()
-        pinned = self._local_node.session.pinned
         peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
-        requests = build_set_requests(
-            self._last_applied, peers, write_hosts=pinned.etc_hosts, has_owner=bool(pinned.owners)
-        )
-        if requests:
+        if peers != self._last_applied or any(peer.is_reset for peer in peers):
             self._last_applied, resend_count = None, self._resend_count
-            replies = await self._helper.ask_all(requests)
-            if self._process_replies(peers, replies):
+            await self._apply(peers)
+            if not self.failures:
                 self.synced.set()
                 if resend_count == self._resend_count:  # else the helper has repaired something since
                     self._last_applied = peers
@@ -188,22 +182,29 @@ class PeerSync:
             self._rejected_names,
         )
 
-    def _process_replies(self, peers: Sequence[Peer], replies: Sequence[Reply]) -> bool:
-        """Store the results. Return False if the set must be sent again."""
-        self.failures = tuple(reply for reply in replies if isinstance(reply, OperationFailure))
-        for failure in self.failures:
-            log.error("the kernel refused %s: %s", failure.op.name.lower(), os.strerror(failure.errno))
-        for reply in replies:
-            match reply:
-                case Verdicts(verdicts):
-                    self._process_verdicts(peers, verdicts)
-                case HostsWritten(result):
-                    if result is HostsResult.REPLACED and self.hosts_result is not result:
-                        log.error("%s", Fault.HOSTS_REPLACED())
-                    self.hosts_result = result
-                case _:
-                    pass
-        return not self.failures
+    async def _apply(self, peers: Sequence[Peer]) -> None:
+        """Send the whole set to the helper, then have it write the hosts file. Refusals end up in `failures`."""
+        verdicts, failures = None, []
+        try:
+            verdicts = await self._helper.set_peers(peers)
+        except HelperRefused as refusal:
+            failures.append(refusal)
+        if self._local_node.session.pinned.etc_hosts:
+            try:
+                await self._write_hosts()
+            except HelperRefused as refusal:
+                failures.append(refusal)
+        self.failures = tuple(failures)
+        for failure in failures:
+            log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
+        if verdicts is not None:  # only now, so that whoever sees a peer in `active_peers` can resolve its name
+            self._process_verdicts(peers, verdicts)
+
+    async def _write_hosts(self) -> None:
+        result = await self._helper.write_hosts()
+        if result is HostsResult.REPLACED and self.hosts_result is not result:
+            log.error("%s", Fault.HOSTS_REPLACED())
+        self.hosts_result = result
 
     def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[tuple[int, int]]) -> None:
         judged = list(zip(peers, verdicts, strict=True))

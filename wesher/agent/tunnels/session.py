@@ -18,23 +18,12 @@ from privhelper.addressing import Address
 from privhelper.policy import Policy
 from privhelper.protocol import Peer
 from wesher.agent.config import AgentConfig
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.helper_protocol import (
-    ActivePeers,
-    GetActivePeers,
-    Hello,
-    OperationFailure,
-    OwnAddress,
-    PinnedPolicy,
-    Reply,
-    SetAddr,
-)
+from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused, PinnedPolicy
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh.metadata import AddressClaim
 from wesher.mesh.own_address import order_first_attempts, restore_address_claim
 from wesher.mesh.saved_state import SavedState
 from wesher.options import describe_value
-from wesher.version import VERSION
 
 HELPER_WARNING_DELAY_S: Final = 5.0
 """Seconds after which the log says that the helper does not reply. The agent continues to wait."""
@@ -68,32 +57,32 @@ class HelperSession:
 async def open_session(config: AgentConfig, saved: SavedState, helper: HelperClient) -> HelperSession:
     """Greet the helper, set this node's overlay address, and return the session. Raise SessionError or HelperGone."""
     pinned = await _send_hello(config, helper)
-    if isinstance(pinned, OperationFailure):
-        raise SessionError(_describe_failure(pinned, config))
-    if not isinstance(pinned, PinnedPolicy):
-        raise SessionError("the helper sent no policy; restart wesher-privhelper")
     _check_options(config, pinned)
-    active_peers = await _fetch_active_peers(helper) if pinned.active_peer_count else {}
-    is_pinned = pinned.address_is_pinned
+    active_peers = {peer.name: peer for peer in await helper.read_active_peers()} if pinned.active_peer_count else {}
+    is_pinned = pinned.address is not None
     claim = restore_address_claim(saved, pinned.node_name, seconds_since_2020(), pinned=is_pinned)
     first = claim.attempt
     behind = [route.network for route in config.routes]
     attempts = [first] if is_pinned else order_first_attempts(pinned.overlay_net, pinned.node_name, first, behind)
+    errno = EADDRNOTAVAIL
     for attempt in attempts:
-        answer = await helper.ask(SetAddr(attempt))
-        if isinstance(answer, OwnAddress):
-            if attempt != first:
-                claim = AddressClaim(attempt, seconds_since_2020())
-                log.warning("new overlay address %s, because the former one cannot be used here", answer.address)
-            return HelperSession(pinned, answer.address, claim, active_peers)
-        if not isinstance(answer, OperationFailure) or answer.errno != EADDRNOTAVAIL:
+        try:
+            address = await helper.set_address(attempt)
+        except HelperRefused as refusal:
+            errno = refusal.errno
+            if errno == EADDRNOTAVAIL:
+                continue
             break
-    reason = os.strerror(answer.errno) if isinstance(answer, OperationFailure) else "no answer"
+        if attempt != first:
+            claim = AddressClaim(attempt, seconds_since_2020())
+            log.warning("new overlay address %s, because the former one cannot be used here", address)
+        return HelperSession(pinned, address, claim, active_peers)
+    reason = os.strerror(errno)
     if is_pinned:
         raise SessionError(
             f"the helper's --address cannot be used here: {reason}; give one that no local network covers"
         )
-    if isinstance(answer, OperationFailure) and answer.errno == EADDRNOTAVAIL:
+    if errno == EADDRNOTAVAIL:
         reason = "local networks cover them, or they are the net's first and last"
     raise SessionError(
         f"no overlay address of {pinned.node_name} in {pinned.overlay_net} can be used here: {reason}; "
@@ -101,13 +90,15 @@ async def open_session(config: AgentConfig, saved: SavedState, helper: HelperCli
     )
 
 
-async def _send_hello(config: AgentConfig, helper: HelperClient) -> Reply:
-    answer = asyncio.ensure_future(helper.ask(Hello(build=f"wesher-{VERSION}"[:31])))
+async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
+    answer = asyncio.ensure_future(helper.hello())
     await asyncio.wait({answer}, timeout=HELPER_WARNING_DELAY_S)
     if not answer.done():  # perhaps the service manager holds the socket, and the helper fails at each start
         log.warning("the helper does not answer, because it cannot start or serves another agent; see its log")
     try:
         return await answer
+    except HelperRefused as refusal:
+        raise SessionError(_describe_refusal(refusal, config)) from None
     except HelperGone:
         if not config.has_separate_helper:
             raise
@@ -117,10 +108,10 @@ async def _send_hello(config: AgentConfig, helper: HelperClient) -> Reply:
         ) from None
 
 
-def _describe_failure(answer: OperationFailure, config: AgentConfig) -> str:
-    if answer.errno == EPROTONOSUPPORT:
+def _describe_refusal(refusal: HelperRefused, config: AgentConfig) -> str:
+    if refusal.errno == EPROTONOSUPPORT:
         return "the helper has another version; restart wesher-privhelper"
-    return f"the helper cannot make interface {config.interface}: {os.strerror(answer.errno)}; see its log"
+    return f"the helper cannot make interface {config.interface}: {refusal}; see its log"
 
 
 def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
@@ -158,15 +149,3 @@ def _describe_difference(name: str, ours: str, theirs: str) -> str:
         return f"--{name} is {ours} here, but {theirs} at the helper; give both the same value, and restart both"
     places = ("here", "at the helper") if ours else ("at the helper", "here")
     return f"--{name} is set {places[0]}, but not {places[1]}; give agent and helper the same value, and restart both"
-
-
-async def _fetch_active_peers(helper: HelperClient) -> dict[str, Peer]:
-    found: dict[str, Peer] = {}
-    part, more = 0, True
-    while more:
-        answer = await helper.ask(GetActivePeers(part))
-        if not isinstance(answer, ActivePeers):
-            break
-        found.update((peer.name, peer) for peer in answer.peers)
-        part, more = part + 1, answer.more
-    return found

@@ -13,7 +13,7 @@ import pytest
 from privhelper.protocol import Backend, Peer, PeerStatus
 from tests.unit.cli import status_answers
 from wesher.agent.api import status as report
-from wesher.agent.tunnels.helper_protocol import PinnedPolicy
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.mesh.peer_selection import Refusal

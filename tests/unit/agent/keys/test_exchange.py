@@ -19,7 +19,6 @@ from tests.unit.swim.virtual_network import KEY, START, endpoint, make_node
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.keys.exchange import KeyExchange
 from wesher.agent.keys.rotation import KeyRotation
-from wesher.agent.tunnels.helper_protocol import OpenBox, OpenedBox
 from wesher.faults import CommandRefused
 from wesher.mesh import ordered_keys
 from wesher.mesh.cluster_keys import ClusterKeys, digest_key
@@ -64,9 +63,9 @@ class Gossip:
 class Helper:
     """A helper that opens each box, and finds in it what the box ends with."""
 
-    async def ask(self, request: OpenBox) -> OpenedBox:
+    async def open_box(self, box: bytes) -> bytes:
         """Return the last 32 bytes of the box."""
-        return OpenedBox(request.box[-32:])
+        return box[-32:]
 
 
 @dataclass

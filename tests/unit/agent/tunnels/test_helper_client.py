@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Address, ip_network
 
 import pytest
 
-from privhelper.protocol import MAX_MESSAGE, Event, HostsResult, Peer, PeerStatus, encode_event
+from privhelper.protocol import (
+    MAX_MESSAGE,
+    MAX_PART,
+    MAX_SIGNED_PART,
+    Event,
+    HostsResult,
+    Op,
+    PeerStatus,
+    encode_event,
+)
 from tests.lab import bound
-from tests.lab.helper_side import decode_request, encode_reply
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
-from wesher.agent.tunnels.helper_protocol import (
+from tests.lab.helper_protocol import (
     Bye,
     ByeReply,
-    Hello,
-    HostsWritten,
+    OperationFailure,
     Overlap,
     OwnAddress,
     Reply,
@@ -28,8 +35,10 @@ from wesher.agent.tunnels.helper_protocol import (
     Status,
     StatusPart,
     Verdicts,
-    WriteHosts,
 )
+from tests.lab.helper_side import decode_request, encode_reply
+from tests.unit.privhelper import helper_with_fakes as real
+from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
 
 ADDRESS = OwnAddress(IPv4Address("10.1.2.3"))
 IDLE_TURNS = 20
@@ -80,10 +89,54 @@ def test_each_request_gets_its_reply():
 
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
         for number in (1, 2, 3):
-            asked = asyncio.create_task(client.ask(SetAddr(number)))
+            asked = asyncio.create_task(client.set_address(number))
             assert await helper.receive() == (number, SetAddr(number))
             helper.send_reply(number, ADDRESS)
-            assert await asked == ADDRESS
+            assert await asked == ADDRESS.address
+
+    run_scenario(scenario)
+
+
+def test_a_refusal_is_raised_and_the_connection_stays():
+    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
+        asked = asyncio.create_task(client.set_address(1))
+        await helper.receive()
+        helper.send_reply(1, OperationFailure(Op.SET_ADDR, errno.EADDRNOTAVAIL))
+        with pytest.raises(HelperRefused) as raised:
+            await asked
+        assert (raised.value.op, raised.value.errno) == (Op.SET_ADDR, errno.EADDRNOTAVAIL)
+        assert not client.gone.done()
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    ("has_owner", "count", "parts"),
+    [(False, 0, 1), (False, MAX_PART, 1), (False, MAX_PART + 1, 2), (True, MAX_SIGNED_PART + 1, 2)],
+)
+def test_the_client_and_the_real_helper_understand_each_other(has_owner: bool, count: int, parts: int):
+    """A whole session, with sets that just fit into one message or just don't."""
+    machine = real.Helper(real.OWNED if has_owner else real.PINNED)
+    peers = [real.peer(f"node-{number}", number, number % 250 + 1) for number in range(count)]
+    if has_owner:
+        peers = [real.signed(peer) for peer in peers]
+
+    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
+        def answer() -> None:
+            helper.connection.send(machine.monitor.receive(helper.connection.recv(MAX_MESSAGE + 1)))
+
+        asyncio.get_running_loop().add_reader(helper.connection, answer)
+        assert (await client.hello()).public_key == real.OWN_KEY
+        assert await client.set_address(0) == machine.link.address
+        assert await client.set_peers(peers) == [real.OK] * count
+        assert client.request_count == 2 + parts
+        assert await client.write_hosts() is HostsResult.WRITTEN
+        assert await client.read_active_peers() == peers
+        assert {one.public_key for one in await client.read_status()} == {peer.public_key for peer in peers}
+        await client.ping()
+        await client.bye()
+        assert machine.is_down()
+        asyncio.get_running_loop().remove_reader(helper.connection)
 
     run_scenario(scenario)
 
@@ -92,14 +145,14 @@ def test_at_most_one_request_is_outstanding():
     """The second request waits for the reply to the first."""
 
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        first = asyncio.create_task(client.ask(SetAddr(1)))
-        second = asyncio.create_task(client.ask(Status(0)))
+        first = asyncio.create_task(client.set_address(1))
+        second = asyncio.create_task(client.read_status())
         assert await helper.receive() == (1, SetAddr(1))
         await helper.expect_no_request()
         helper.send_reply(1, ADDRESS)
         assert await helper.receive() == (2, Status(0))
         helper.send_reply(2, StatusPart((), more=False))
-        assert (await first, await second) == (ADDRESS, StatusPart((), more=False))
+        assert (await first, await second) == (ADDRESS.address, [])
 
     run_scenario(scenario)
 
@@ -108,20 +161,16 @@ def test_no_other_request_is_sent_between_the_parts_of_a_set():
     """The helper would count it as a violation of the protocol, and end. So a request for the status waits."""
 
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        peer = Peer(b"\x01" * 32, IPv4Address("192.0.2.1"), IPv4Address("10.0.0.1"), "node-b")
-        parts = [SetPeers((peer,), more=True), SetPeers(()), WriteHosts()]
-        applied = asyncio.create_task(client.ask_all(list(parts)))
-        assert await helper.receive() == (1, parts[0])
-        status = asyncio.create_task(client.ask(Status(0)))
+        applied = asyncio.create_task(client.set_peers([real.A] * (MAX_PART + 1)))
+        assert await helper.receive() == (1, SetPeers((real.A,) * MAX_PART, more=True))
+        status = asyncio.create_task(client.read_status())
         await helper.expect_no_request()
-        replies: list[Reply] = [StagedPart(), Verdicts(((0, 0),)), HostsWritten(HostsResult.WRITTEN)]
-        for number, reply in enumerate(replies, 1):
-            helper.send_reply(number, reply)
-            expected = [*parts, Status(0)][number]
-            assert await helper.receive() == (number + 1, expected)
-        helper.send_reply(4, StatusPart((), more=False))
-        assert await applied == replies
-        assert await status == StatusPart((), more=False)
+        helper.send_reply(1, StagedPart())
+        assert await helper.receive() == (2, SetPeers((real.A,)))
+        helper.send_reply(2, Verdicts(((0, 1),)))
+        assert await helper.receive() == (3, Status(0))
+        helper.send_reply(3, StatusPart((), more=False))
+        assert (await applied, await status) == ([(0, 1)], [])
 
     run_scenario(scenario)
 
@@ -131,19 +180,19 @@ def test_a_cancelled_caller_does_not_interrupt_its_requests():
     """The set is completed before BYE is sent. So the helper can end gracefully."""
 
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        applied = asyncio.create_task(client.ask_all([SetPeers((), more=False), WriteHosts()]))
+        applied = asyncio.create_task(client.set_peers([real.A] * (MAX_PART + 1)))
         await helper.receive()
         applied.cancel()
         with pytest.raises(asyncio.CancelledError):
             await applied
-        bye = asyncio.create_task(client.ask(Bye()))
+        bye = asyncio.create_task(client.bye())
         await helper.expect_no_request()
-        helper.send_reply(1, Verdicts(()))
-        assert await helper.receive() == (2, WriteHosts())
-        helper.send_reply(2, HostsWritten(HostsResult.WRITTEN))
+        helper.send_reply(1, StagedPart())
+        assert await helper.receive() == (2, SetPeers((real.A,)))
+        helper.send_reply(2, Verdicts(()))
         assert await helper.receive() == (3, Bye())
         helper.send_reply(3, ByeReply())
-        assert await bye == ByeReply()
+        await bye
         assert not client.gone.done()
 
     run_scenario(scenario)
@@ -154,12 +203,12 @@ def test_events_may_arrive_at_any_time():
 
     async def scenario(client: HelperClient, helper: Helper, events: list[Event]) -> None:
         helper.connection.send(encode_event(Event.REPAIRED))
-        asked = asyncio.create_task(client.ask(SetAddr(1)))
+        asked = asyncio.create_task(client.set_address(1))
         await helper.receive()
         helper.connection.send(encode_event(Event.RELOAD))
         helper.send_reply(1, ADDRESS)
         helper.connection.send(encode_event(Event.TERMINATE))
-        assert await asked == ADDRESS
+        assert await asked == ADDRESS.address
         while len(events) < 3:
             await asyncio.sleep(0)
         assert events == [Event.REPAIRED, Event.RELOAD, Event.TERMINATE]
@@ -172,10 +221,8 @@ def test_events_may_arrive_at_any_time():
     [
         (b"garbage", "length"),
         (b"\xff" * 10, "version"),
-        (encode_reply(1, ADDRESS)[:-1], "length"),
         (encode_reply(2, ADDRESS), "sequence"),  # of another request
         (encode_reply(0, ADDRESS), "sequence"),
-        (encode_event(Event.RELOAD)[:-1] + b"\x63", "operation"),  # an event that does not exist
         (bytes(MAX_MESSAGE + 1), "length"),
     ],
 )
@@ -183,10 +230,10 @@ def test_an_invalid_reply_ends_the_connection(sent, reason):
     """The other end is not wesher's helper. The waiting caller gets the reason, and so does a later one."""
 
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        asked = asyncio.create_task(client.ask(SetAddr(1)))
+        asked = asyncio.create_task(client.set_address(1))
         await helper.receive()
         helper.connection.send(sent)
-        for waiting in (asked, client.ask(Status(0))):
+        for waiting in (asked, client.read_status()):
             with pytest.raises(HelperGone, match=f"^the helper broke the protocol: {reason}$"):
                 await waiting
         assert await client.gone == f"the helper broke the protocol: {reason}"
@@ -198,10 +245,10 @@ def test_an_unexpected_reply_ends_the_connection():
     """Here the helper replies twice to one request."""
 
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        asked = asyncio.create_task(client.ask(SetAddr(1)))
+        asked = asyncio.create_task(client.set_address(1))
         await helper.receive()
         helper.send_reply(1, ADDRESS)
-        assert await asked == ADDRESS
+        assert await asked == ADDRESS.address
         helper.send_reply(1, ADDRESS)
         assert await client.gone == "the helper broke the protocol: sequence"
 
@@ -215,7 +262,7 @@ def test_the_client_notices_the_end_of_the_helper(when):
     async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
         if when == "before a request":
             helper.connection.close()
-        asked = asyncio.create_task(client.ask(Hello("build"))) if when != "without a request" else None
+        asked = asyncio.create_task(client.hello()) if when != "without a request" else None
         if when == "during a request":
             await helper.receive()
         helper.connection.close()

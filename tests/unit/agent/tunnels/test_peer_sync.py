@@ -20,15 +20,7 @@ from wesher.agent.relay import PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels import peer_sync
 from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.agent.tunnels.helper_protocol import (
-    HostsWritten,
-    OperationFailure,
-    PinnedPolicy,
-    Reply,
-    Request,
-    SetPeers,
-    Verdicts,
-)
+from wesher.agent.tunnels.helper_client import HelperRefused, PinnedPolicy
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.peer_selection import Refusal, select_peers
@@ -42,22 +34,25 @@ class RefusingHelper:
     `accepted`."""
 
     def __init__(self, *accepted: str) -> None:
-        self.sets = 0
+        self.sets: list[list[str]] = []
+        self.hosts_writes = 0
         self.accepted = accepted
 
     async def read_status(self) -> list[PeerStatus]:
         return []
 
-    async def ask_all(self, requests: Sequence[Request]) -> list[Reply]:
+    async def set_peers(self, peers: Sequence[Peer]) -> list[tuple[int, int]]:
         """Return the verdict on each peer."""
-        self.sets += 1
-        asked = [peer for request in requests if isinstance(request, SetPeers) for peer in request.peers]
+        self.sets.append([peer.name for peer in peers])
         accepted, refused = (
             (PeerVerdict.ACCEPTED, HostsVerdict.DISABLED),
             (PeerVerdict.LOCAL_NETWORK, HostsVerdict.NO_PEER),
         )
-        verdicts = tuple(accepted if peer.name in self.accepted else refused for peer in asked)
-        return [Verdicts(verdicts), HostsWritten(HostsResult.WRITTEN)]
+        return [accepted if peer.name in self.accepted else refused for peer in peers]
+
+    async def write_hosts(self) -> HostsResult:
+        self.hosts_writes += 1
+        return HostsResult.WRITTEN
 
 
 def make_peer_sync(
@@ -103,7 +98,7 @@ def test_the_refusal_of_a_remembered_member_is_reported_when_the_member_is_alive
 
     asyncio.run(run())
 
-    assert helper.sets == 1
+    assert helper.sets == [["a"]]
     assert peers.refused == (Refusal("a", "PEER_LOCAL_NETWORK", "HOSTS_NO_PEER"),)
 
 
@@ -147,9 +142,48 @@ def test_each_fault_of_the_helper_has_a_code() -> None:
     ):
         peers.hosts_result = result
         assert peers.problems == codes
-    peers.failures = (OperationFailure(Op.SET_PEERS, errno.EPERM), OperationFailure(Op.WRITE_HOSTS, errno.EROFS))
+    peers.failures = (HelperRefused(Op.SET_PEERS, errno.EPERM), HelperRefused(Op.WRITE_HOSTS, errno.EROFS))
     assert peers.problems == [
         f"KERNEL_REFUSED set_peers {errno.EPERM}",
         f"HOSTS_NOT_WRITTEN {errno.EROFS}",
         "HOSTS_REPLACED",
     ]
+
+
+@pytest.mark.parametrize("etc_hosts", [True, False])
+def test_the_whole_set_is_sent_after_each_change_and_only_then(etc_hosts: bool) -> None:
+    """The first set is sent even if it is empty. The hosts file is written with each set, unless it is turned off."""
+    helper, members = RefusingHelper("a", "b"), [member("me")]
+    peers = make_peer_sync(helper, members, RetainedPeers(300.0, lambda _: False))
+    session = peers._local_node.session
+    session.pinned = replace(session.pinned, etc_hosts=etc_hosts)
+
+    async def run() -> None:
+        for new in ([], [], [member("a")], [], [member("b")], []):
+            members.extend(new)
+            await peers._sync()
+        peers.request_sync(resend=True)
+        await peers._sync()
+
+    asyncio.run(run())
+
+    assert helper.sets == [[], ["a"], ["a", "b"], ["a", "b"]]
+    assert helper.hosts_writes == (4 if etc_hosts else 0)
+
+
+def test_a_refused_set_is_reported_and_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The hosts file is written all the same, because a part of the set may have been applied."""
+    helper = RefusingHelper()
+    peers = make_peer_sync(helper, [member("me")], RetainedPeers(300.0, lambda _: False))
+
+    async def refuse(_: Sequence[Peer]) -> None:
+        raise HelperRefused(Op.SET_PEERS, errno.ENOMEM)
+
+    monkeypatch.setattr(helper, "set_peers", refuse)
+    asyncio.run(peers._sync())
+    assert (peers.problems, helper.hosts_writes) == ([f"KERNEL_REFUSED set_peers {errno.ENOMEM}"], 1)
+    assert not peers.synced.is_set()
+
+    monkeypatch.undo()
+    asyncio.run(peers._sync())
+    assert (peers.problems, helper.sets, peers.synced.is_set()) == ([], [[]], True)

@@ -1,6 +1,6 @@
-"""The agent's requests to the helper, and the helper's replies, which are checked like any other input.
+"""The helper protocol as values, for tests that speak to the helper message by message.
 
-`privhelper/protocol.py` has the format of the records, and the helper's side."""
+`privhelper/protocol.py` has the format. Replies are decoded strictly, so a test notices a malformed one."""
 
 from __future__ import annotations
 
@@ -8,15 +8,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from privhelper import protocol
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedSubnet, Pinned
 from privhelper.protocol import (
     MAX_PART,
     MAX_PEERS_LIMIT,
-    Backend,
     Event,
     Flag,
     HostsResult,
@@ -32,8 +30,8 @@ from privhelper.protocol import (
     unpack_address,
     unpack_peer,
     unpack_records,
-    unpack_text,
 )
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,17 +101,6 @@ class Revoke:
 Request = Hello | GetActivePeers | SetAddr | SetPeers | WriteHosts | Status | Bye | OpenBox | Revoke
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PinnedPolicy(Pinned):
-    """The reply to Hello: the options that the administrator fixed, the public key, and the number of active peers."""
-
-    backend: Backend
-    public_key: bytes
-    active_peer_count: int
-    address_is_pinned: bool = False
-    chooses_peers: bool = False  # the helper has --peers, but only it knows the names
-
-
 @dataclass(frozen=True, slots=True)
 class ActivePeers:
     """The reply to GetActivePeers. With `more`, another part follows."""
@@ -151,7 +138,7 @@ class HostsWritten:
 @dataclass(frozen=True, slots=True)
 class Overlap:
     """A network that appeared on this host by itself and covers members' overlay addresses. It is sent as a status
-    record without a key, which an older agent takes for an unknown peer."""
+    record without a key."""
 
     network: Network
 
@@ -204,14 +191,8 @@ Reply = (
 )
 
 
-def build_set_requests(
-    applied: Sequence[Peer] | None, wanted: Sequence[Peer], *, write_hosts: bool, has_owner: bool = False
-) -> list[Request]:
-    """Return the requests after which the helper has the peers `wanted`; none if it has them already. `applied` are the
-    helper's peers, None if they are unknown. The whole set is always sent, so the next one repairs a missed change. In
-    a mesh with an owner, fewer peers fit into a part."""
-    if applied is not None and tuple(applied) == tuple(wanted) and not any(peer.is_reset for peer in wanted):
-        return []
+def build_set_requests(wanted: Sequence[Peer], *, write_hosts: bool, has_owner: bool = False) -> list[Request]:
+    """Return the requests after which the helper has the peers `wanted`."""
     size = protocol.MAX_SIGNED_PART if has_owner else MAX_PART
     slices = [tuple(wanted[start : start + size]) for start in range(0, len(wanted), size)] or [()]
     parts: list[Request] = [SetPeers(peers, more=True) for peers in slices[:-1]]
@@ -220,8 +201,6 @@ def build_set_requests(
 
 
 # --- bytes -----------------------------------------------------------------------------------------------------------
-
-_VALID_SWITCHES: Final = (0, 1, 2, 3, 6, 7, 8, 9, 10, 11, 14, 15)  # an address can be pinned only with static addresses
 
 
 def encode_request(sequence: int, request: Request) -> bytes:
@@ -267,8 +246,9 @@ def decode_reply(data: bytes, *, has_owner: bool = False) -> tuple[int, Reply | 
         return sequence, OperationFailure(op, errno)
     match op:
         case Op.HELLO:
-            unpack_records(body, protocol.POLICY, count)
-            return sequence, _unpack_policy(body)
+            if count != 1:
+                raise Violation(ViolationCode.COUNT)
+            return sequence, PinnedPolicy.from_json(bytes(body))
         case Op.ACTIVE_PEERS:
             shape = protocol.SIGNED_PEER if has_owner else protocol.PEER
             return sequence, ActivePeers(tuple(map(unpack_peer, unpack_records(body, shape, count))), more)
@@ -322,62 +302,6 @@ def _unpack_status(
             raise Violation(ViolationCode.PADDING)
         return Overlap(_build_network(unpack_address(family, field), handshake))
     return PeerStatus(key, unpack_address(family, field) if family else None, handshake, rx, tx)
-
-
-def _unpack_policy(body: memoryview) -> PinnedPolicy:
-    size = protocol.POLICY.size
-    if len(body) < 2 * size:
-        raise Violation(ViolationCode.COUNT)
-    options, device = protocol.POLICY.unpack_from(body), protocol.DEVICE.unpack_from(body, size)
-    owners, unsigned, accepted = _unpack_rules(body[2 * size :])
-    name_length, name, link_length, link, family, net, prefix, port, mtu, max_peers, keepalive, switches = options
-    backend, key, active_peer_count, suffix_length, suffix, zero = device
-    if any(zero) or switches not in _VALID_SWITCHES or (suffix_length == 0 and any(suffix)):
-        raise Violation(ViolationCode.PADDING)
-    return PinnedPolicy(
-        node_name=unpack_text(name_length, name),
-        interface=unpack_text(link_length, link),
-        overlay_net=_build_network(unpack_address(family, net), prefix),
-        wireguard_port=port,
-        mtu=mtu,
-        max_peers=max_peers,
-        keepalive=keepalive,
-        etc_hosts=bool(switches & protocol.ETC_HOSTS),
-        backend=_decode_enum(Backend, backend),
-        public_key=key,
-        active_peer_count=active_peer_count,
-        hosts_suffix=unpack_text(suffix_length, suffix) if suffix_length else "",
-        static_addresses=bool(switches & protocol.STATIC_ADDRESSES),
-        address_is_pinned=bool(switches & protocol.ADDRESS_PINNED),
-        owners=owners,
-        unsigned=unsigned,
-        accept_routes=accepted,
-        chooses_peers=bool(switches & protocol.CHOOSES_PEERS),
-    )
-
-
-def _unpack_rules(body: memoryview) -> tuple[tuple[bytes, ...], tuple[str, ...], tuple[AcceptedSubnet, ...]]:
-    """Return the owners' public keys, the names that need no certificate, and the accepted networks."""
-    owners: list[bytes] = []
-    unsigned: list[str] = []
-    accepted: list[AcceptedSubnet] = []
-    for kind, length, content, zero in protocol.RULE.iter_unpack(body):
-        if any(zero) or any(content[length:]):
-            raise Violation(ViolationCode.PADDING)
-        match kind:
-            case 1 if length == 32:
-                owners.append(content[:32])
-            case 2:
-                unsigned.append(unpack_text(length, content) if length else "")
-            case 3 if length in (5, 17):
-                address = unpack_address(4 if length == 5 else 6, content[1:17])
-                accepted.append(AcceptedSubnet(_build_network(address, content[0])))
-            case 4 if accepted:
-                network, gateways = accepted.pop()
-                accepted.append(AcceptedSubnet(network, (*gateways, unpack_text(length, content))))
-            case _:
-                raise Violation(ViolationCode.PADDING)
-    return tuple(owners), tuple(unsigned), tuple(accepted)
 
 
 def _build_network(address: Address, prefix: int) -> Network:
