@@ -45,7 +45,7 @@ agent ends.
 SIGTERM and Ctrl\-C end the daemon. If wesher has started the helper, the node then leaves the mesh. Otherwise the
 tunnels stay. After SIGHUP, the agent resolves the names in
 .B \-\-join
-again, tries to reach all missing members, and reads the keys in the state file.
+again, and tries to reach all missing members.
 .SH EXAMPLES
 Start the first node of a mesh as a service, and show the new cluster key:
 .PP

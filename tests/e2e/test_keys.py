@@ -218,31 +218,6 @@ def restarted(daemon: Daemon, node: Node, nodes: Sequence[Node]) -> None:
     await_mesh(nodes)
 
 
-def test_a_reload_uses_a_new_key_from_the_state_file(make_lab: Callable[[int], Lab]) -> None:
-    """An operator has written the key into the file of one node. The other node learns it, and the old key stays valid
-    for its grace."""
-    first, _ = nodes = make_lab(2).nodes
-    running = start_mesh(nodes)
-    text = base64.b64encode(os.urandom(32)).decode()
-    file = json.loads(first.read(STATE))
-    file["ClusterKey"] = text
-    overwrite(first, STATE, json.dumps(file, indent=2).encode())
-
-    running[0].signal(signal.SIGHUP)
-
-    for node in nodes:
-        until(lambda n=node: shown(n) == text, 5, f"{node.name} has the key")
-        until(lambda n=node: keys_of(n) == {text, CLUSTER_KEY_TEXT}, 5, f"{node.name} has both on its disk")
-    await_mesh(nodes)
-
-
-def overwrite(node: Node, path: str, content: bytes) -> None:
-    """Overwrite a file in place, so that it keeps its owner."""
-    with open(node.inside.root / path.lstrip("/"), "r+b") as file:
-        file.truncate(0)
-        file.write(content)
-
-
 def test_an_invalid_key_file_is_refused(make_lab: Callable[[int], Lab]) -> None:
     """The node keeps its key."""
     (node,) = make_lab(1).nodes

@@ -307,9 +307,9 @@ def test_sighup_does_not_end_agent_or_helper(pair: tuple[Node, Running, Node]) -
 
     running.signal(signal.SIGHUP)
 
-    until(lambda: "other options need a restart" in running.stderr_text(), 5, "the log has the message")
+    until(lambda: "changed options need a restart" in running.stderr_text(), 5, "the log has the message")
     os.kill(running.agent_pid, signal.SIGHUP)
-    until(lambda: running.stderr_text().count("other options need a restart") == 2, 5, "the log has it twice")
+    until(lambda: running.stderr_text().count("changed options need a restart") == 2, 5, "the log has it twice")
     assert running.alive()
     assert key == public_key(node)
     until(lambda: node.ping(other.name), 5, "the tunnel works")

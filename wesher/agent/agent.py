@@ -38,8 +38,7 @@ from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault
 from wesher.host.addresses import InterfaceReader
 from wesher.host.clock import monotonic
-from wesher.mesh.cluster_keys import ClusterKeys
-from wesher.mesh.saved_state import SavedState, StateError
+from wesher.mesh.saved_state import SavedState
 from wesher.swim.event import Event, PushPullFinished
 from wesher.swim.io import Endpoint
 
@@ -74,7 +73,6 @@ class Agent:
         interfaces: InterfaceReader,
     ) -> None:
         self._config = config
-        self._file = file
         self._helper = helper
         self._signals = signals
         self._service_manager = service_manager
@@ -222,23 +220,9 @@ class Agent:
                     self.tunnels.on_interface_repaired()
 
     def _reload(self) -> None:
-        log.warning(
-            "reload: wesher tries all contacts and missing members now, and reads the keys of the state file; other "
-            "options need a restart"
-        )
-        self._reload_task = asyncio.create_task(self._reload_keys())
+        log.warning("reload: retrying all contacts and missing nodes now; changed options need a restart")
         self.discovery.retry_now()
         self._service_manager.reloaded()
-
-    async def _reload_keys(self) -> None:
-        """Merge the keys of the state file, because an operator may have put a new one there."""
-        try:
-            saved = await asyncio.get_running_loop().run_in_executor(None, self._file.load)
-        except StateError as error:
-            log.warning("state file %s: %s; its keys are not used", self._file.path, error)
-            return
-        if saved is not None and saved.cluster_key is not None:
-            self.keys.rotation.merge_saved_keys(saved.keys or ClusterKeys.from_key(saved.cluster_key))
 
     # --- what spans several parts
 

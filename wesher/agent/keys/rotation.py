@@ -1,4 +1,4 @@
-"""Changes of the cluster keys while the agent runs. They come from members, from commands, or from the state file.
+"""Changes of the cluster keys while the agent runs. They come from members or from commands.
 
     1   the rules decide which keys are held (mesh/cluster_keys.py)
     2   the state file stores these keys
@@ -29,7 +29,7 @@ from typing import Any, Final
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import CommandRefused, Fault, list_names, read_fault
+from wesher.faults import CommandRefused, Fault, list_names
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh import cluster_keys as rotation
 from wesher.mesh import ordered_keys
@@ -57,9 +57,6 @@ MIN_APPLY_INTERVAL_S: Final = 1.0
 
 HOLDERS_CHECK_INTERVAL_S: Final = 0.5
 """Seconds between two checks of which members have a key that is to be used."""
-
-MANUAL_KEY_GRACE_S: Final = 3 * 86_400
-"""Seconds for which the old key still decrypts, if an operator put the new one into the state file."""
 
 PENDING_KEY_WARNING_DELAY_S: Final = 300.0
 """Seconds after which `wesher status` reports that a new key is not used. `wesher key rotate` waits only 120 s."""
@@ -94,7 +91,6 @@ class KeyRotation:
         self._advanced_at = monotonic()
         self._observed_at = -inf
         self._needed_keys: list[bytes] = []
-        self._manual_fingerprint: bytes | None = None
         self._changed = asyncio.Event()
         self._applying = asyncio.Lock()
 
@@ -133,37 +129,14 @@ class KeyRotation:
         await self._apply()
         return True
 
-    def merge_saved_keys(self, saved: ClusterKeys) -> None:
-        """Add the keys of the state file to this node's keys, because an operator may have put a new one there.
-        While a member is or may be a Go node, log a warning instead of adding a new one."""
-        today = seconds_since_2020()
-        self._advance_time()
-        keys = self._local_node.keys
-        for held in saved.held:
-            if held.epoch > 0:
-                keys = rotation.merge_record(keys, KeyRecord(held.key, held.epoch, held.grace, held.phase), today)
-        key = saved.primary.key
-        name = rotation.fingerprint(key)
-        if key not in keys.raw_keys and all(gone.fingerprint != name for gone in keys.dropped):
-            try:
-                self._refuse_with_owner()
-                self._require_no_go_members()
-                keys = rotation.install_key(keys, key, today, MANUAL_KEY_GRACE_S)
-            except CommandRefused as why:
-                log.warning("cluster key %s of the state file is not used: %s", name.hex(), read_fault(str(why)))
-        self._manual_fingerprint = name if any(held.fingerprint == name for held in keys.held) else None
-        self._set_keys(keys)
-        self._changed.set()
-
     async def run(self) -> None:
         """Apply new keys, and drop keys when their time is over. Never return."""
         while True:
             self._changed.clear()
             saved = await self._apply()
-            self._use_manual_key()
             due = self._local_node.keys.seconds_until_next_drop if saved else SAVE_RETRY_INTERVAL_S
             is_switching = self._node.keyring.keys()[0] != self._local_node.keys.primary.key
-            if is_switching or self._manual_fingerprint is not None:
+            if is_switching:
                 due = HOLDERS_CHECK_INTERVAL_S
             elif due is not None:
                 due = max(due, MIN_APPLY_INTERVAL_S)
@@ -308,16 +281,6 @@ class KeyRotation:
             raise CommandRefused(Fault.GO_MEMBERS.encode(list_names(go, _MAX_LISTED_MEMBERS)))
 
     # --- parts
-
-    def _use_manual_key(self) -> None:
-        """Use the key that an operator has put into the state file, if all members have it now."""
-        key = next((key for key in self._local_node.keys.held if key.fingerprint == self._manual_fingerprint), None)
-        if key is None or self._local_node.keys.get_role(key) is not KeyRole.PENDING:
-            self._manual_fingerprint = None
-            return
-        holders = self._find_holders()
-        if not holders.go_nodes and not holders.get_members_without(key.fingerprint):
-            self._set_keys(rotation.use_key(self._local_node.keys, key.fingerprint))
 
     def _set_keys(self, keys: ClusterKeys) -> None:
         """Replace the keys, and wake up `run`. Call `_advance_time` before you make `keys`. Otherwise new keys are

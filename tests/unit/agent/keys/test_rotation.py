@@ -182,19 +182,6 @@ def test_many_changes_of_the_keys_are_announced_slowly(monkeypatch):
     run_with_rotation(monkeypatch, run)
 
 
-def test_with_go_nodes_a_new_key_in_the_state_file_is_refused(monkeypatch, caplog):
-    """The log has the reason. Otherwise the key would wait for a day, and then disappear."""
-
-    async def run(rotation: KeyRotation, _disk: Disk, _now: list[float]) -> None:
-        rotation.merge_saved_keys(ClusterKeys.from_key(SECOND))
-        assert rotation._local_node.keys.raw_keys == (FIRST,)
-
-    run_with_rotation(monkeypatch, run, go=("g1",))
-    (line,) = caplog.messages
-    assert line.startswith(f"cluster key {fingerprint(SECOND).hex()} of the state file is not used: Go nodes cannot ")
-    assert "g1" in line
-
-
 def test_a_key_that_is_installed_and_not_used_becomes_a_problem(monkeypatch):
     """`wesher key rotate` was interrupted, or a member lacks the key. After a day, the key is dropped."""
 
