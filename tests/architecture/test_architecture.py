@@ -81,13 +81,7 @@ HOMES = {  # a library, and the only modules that may import it
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.cli.guest"},
     "pwd": {"wesher.host.users"},
-    "subprocess": {
-        "wesher.host.programs",
-        "wesher.host.systemd",
-        "wesher.launcher.wireguard.wireguard_go",
-        "wesher.diagnosis.unprivileged",
-        "wesher.owner.key",
-    },
+    "subprocess": {"wesher.host.programs"},
     "shutil": {"wesher.launcher.wireguard.wireguard_go"},
 }
 HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`

@@ -31,6 +31,7 @@ from typing import BinaryIO, Final
 
 from wesher.agent.config import AgentConfig
 from wesher.faults import get_interface_option
+from wesher.host.files import write_file
 from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
 from wesher.mesh.metadata import MetaFormat
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState, StateError, parse_state, render_state
@@ -128,28 +129,7 @@ class StateFile:
 
     def _write_atomically(self, content: bytes, path: str) -> None:
         """Replace the content of `path`, which stays the same if this raises OSError or the process is killed."""
-        temporary = f"{self.path}.new"
-        with suppress(FileNotFoundError):
-            os.unlink(temporary)  # left by a killed process, perhaps of another user
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        try:
-            with os.fdopen(fd, "wb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-            os.rename(temporary, path)
-        except OSError:
-            with suppress(FileNotFoundError):
-                os.unlink(temporary)
-            raise
-        self._sync_directory()
-
-    def _sync_directory(self) -> None:
-        fd = os.open(os.path.dirname(self.path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        write_file(path, content, temporary=f"{self.path}.new")
 
 
 def _list_keys(state: SavedState) -> tuple[bytes | None, ...]:

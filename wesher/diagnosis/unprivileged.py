@@ -10,17 +10,14 @@ The process has its own session. Otherwise it could type commands into root's te
 from __future__ import annotations
 
 import json
-import os
 import pickle
-import select
-import subprocess
 import sys
-import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
 from privhelper.sandbox import drop_privileges
 from wesher.bounded_json import parse_json, to_json
+from wesher.host.programs import run_untrusted
 from wesher.host.users import Credentials
 
 _TIMEOUT_S: Final = 120.0
@@ -34,38 +31,14 @@ _T = TypeVar("_T")
 def call_unprivileged(user: Credentials, kind: type[_T], function: Callable[..., _T], *arguments: object) -> _T:
     """Return the result of `function`, which is a `kind`, as a process of `user` finds it. Raises OSError, and
     ValueError if the process returns something else."""
-    with subprocess.Popen(  # noqa: S603 - this module
-        [sys.executable, "-I", "-m", __spec__.name],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        user=user.uid,
-        group=user.gid,
-        extra_groups=[],
-        env={},
-        cwd="/",
-        start_new_session=True,
-    ) as process:
-        try:
-            assert process.stdin is not None  # noqa: S101 - a pipe was requested
-            assert process.stdout is not None  # noqa: S101 - a pipe was requested
-            process.stdin.write(pickle.dumps((function, arguments)))
-            process.stdin.close()
-            return parse_json(_read_answer(process.stdout.fileno(), time.monotonic() + _TIMEOUT_S), kind)
-        finally:
-            process.kill()
-
-
-def _read_answer(fd: int, deadline: float) -> bytes:
-    answer = b""
-    while len(answer) <= _MAX_ANSWER_BYTES:
-        if not select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
-            raise TimeoutError
-        piece = os.read(fd, 1 << 16)
-        if not piece:
-            return answer
-        answer += piece
-    raise ValueError("too much")
+    output = run_untrusted(
+        *(sys.executable, "-I", "-m", __spec__.name),
+        user=user,
+        given=pickle.dumps((function, arguments)),
+        timeout_s=_TIMEOUT_S,
+        max_output_bytes=_MAX_ANSWER_BYTES,
+    )
+    return parse_json(output, kind)
 
 
 def main() -> None:

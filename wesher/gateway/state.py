@@ -18,7 +18,7 @@ from typing import Final
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.verdicts import GATEWAY_DIR
-from wesher.host.files import umask
+from wesher.host.files import umask, write_file
 from wesher.messages import UserError
 
 PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
@@ -48,10 +48,7 @@ def read(path: str) -> str | None:
 def write(path: str, text: str, mode: int = 0o644) -> None:
     """Replace the file atomically. The caller holds the lock."""
     with _writing():
-        with open(f"{GATEWAY_DIR}/new", "w", encoding="utf-8") as file:
-            os.fchmod(file.fileno(), mode)
-            file.write(text)
-        os.replace(file.name, path)
+        write_file(path, text.encode(), mode=mode, temporary=f"{GATEWAY_DIR}/new", durable=False)
 
 
 def remove(path: str) -> None:

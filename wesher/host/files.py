@@ -1,15 +1,21 @@
-"""Read and replace whole files."""
+"""Read and write whole files.
+
+A file is written under a temporary name and then renamed, so readers see either the old content or all of the new.
+Root does this in directories that another user may control. The temporary file is therefore always created afresh and
+private, never through a symbolic link, and its owner and mode are set through the file descriptor.
+"""
 
 from __future__ import annotations
 
+import fcntl
 import os
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 
 def read_text(path: str) -> str:
-    """Return the text of a file with its own line ends. It is empty if there is no such file."""
+    """Return the text of a file with its line endings untouched, or "" if there is no such file."""
     try:
         with open(path, encoding="utf-8", errors="surrogateescape", newline="") as file:
             return file.read()
@@ -17,10 +23,39 @@ def read_text(path: str) -> str:
         return ""
 
 
+def write_file(
+    path: str,
+    content: bytes,
+    *,
+    mode: int | None = None,
+    temporary: str = "",
+    durable: bool = True,
+    overwrite: bool = True,
+    locked: bool = False,
+) -> None:
+    """Write a file atomically, even if the process is killed. Raises OSError.
+
+    mode         the default is private, and needs no chmod, which the agent's sandbox forbids
+    temporary    the name until the file is complete; the default is PATH.new
+    durable      sync the file and its directory, so that it survives a power failure
+    overwrite    if False, an existing file raises FileExistsError
+    locked       leave the file open and write-locked for the life of this process, across exec
+    """
+    temporary = temporary or f"{path}.new"
+    with _stage(temporary, content, mode=mode, durable=durable, locked=locked):
+        if overwrite:
+            os.rename(temporary, path)
+        else:
+            os.link(temporary, path)
+    if durable:
+        sync_directory(os.path.dirname(path))
+
+
 @contextmanager
 def prepare_file(path: str, text: str, *, mode: int = 0o644, owner: int = 0) -> Iterator[Callable[[], None]]:
-    """Write `text` into a new file, and yield a function that gives it the name `path`. This function needs no free
-    space. A file that exists keeps its owner and mode, because it may have a key. Raises OSError."""
+    """Write `text` to a temporary file, and yield a function that puts it in place. That step needs no free space, so
+    several files can be changed together. An existing file keeps its owner and mode, since it may hold a key.
+    Raises OSError."""
     if os.path.exists(path) and read_text(path) == text:
         yield lambda: None
         return
@@ -28,18 +63,40 @@ def prepare_file(path: str, text: str, *, mode: int = 0o644, owner: int = 0) -> 
     with suppress(FileNotFoundError):
         found = os.stat(path)
         mode, owner, group = found.st_mode & 0o777, found.st_uid, found.st_gid
-    _remove(temporary)  # of a `join` that was killed
-    try:
-        descriptor = os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
-        with open(descriptor, "w", encoding="utf-8", errors="surrogateescape", newline="") as file:
-            file.write(text)
-            file.flush()
-            os.fchown(descriptor, owner, group)
-            os.fchmod(descriptor, mode)
-            os.fsync(descriptor)
+    with _stage(temporary, text.encode("utf-8", "surrogateescape"), mode=mode, owner=(owner, group)):
         yield partial(os.rename, temporary, path)
-    finally:
-        _remove(temporary)  # it is only there after an error
+
+
+@contextmanager
+def _stage(
+    temporary: str,
+    content: bytes,
+    *,
+    mode: int | None,
+    owner: tuple[int, int] | None = None,
+    durable: bool = True,
+    locked: bool = False,
+) -> Iterator[None]:
+    """Write the file `temporary`, and remove that name again when the context exits."""
+    _remove(temporary)  # left by a killed process, perhaps another user's
+    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    with ExitStack() as cleanup:
+        cleanup.callback(os.close, fd)
+        cleanup.callback(_remove, temporary)
+        if locked:  # while the file is still private, because any reader's lock would keep ours out
+            fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.set_inheritable(fd, True)
+        with open(fd, "wb", closefd=False) as file:
+            file.write(content)
+        if owner is not None:
+            os.fchown(fd, *owner)
+        if mode is not None:
+            os.fchmod(fd, mode)
+        if durable:
+            os.fsync(fd)
+        yield
+        if locked:
+            cleanup.pop_all()  # closing the file would release the lock
 
 
 def _remove(path: str) -> None:
@@ -47,9 +104,17 @@ def _remove(path: str) -> None:
         os.unlink(path)
 
 
+def sync_directory(path: str) -> None:
+    """Make the names in a directory survive a power failure. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
 @contextmanager
 def umask(mask: int) -> Iterator[None]:
-    """Use another umask within this context."""
     before = os.umask(mask)
     try:
         yield

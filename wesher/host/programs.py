@@ -1,33 +1,86 @@
-"""Run the system's programs in a fixed environment."""
+"""Run other programs, with a fixed PATH and environment so that the caller's can't influence what root executes."""
 
 from __future__ import annotations
 
 import errno
+import os
+import select
 import subprocess
-from typing import Final
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from wesher.host.users import Credentials
 
 BASE_ENVIRONMENT: Final = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}
-"""The environment of every process. Some processes get a few more variables."""
+"""The environment of every process that wesher starts. Some get a few more variables."""
 
 PROGRAM_TIMEOUT_S: Final = 150.0
-"""The default limit for another program. It exceeds the 90 s that systemd gives a unit to start or stop."""
+"""The default limit. It exceeds the 90 s that systemd gives a unit to start or stop."""
+
+ProgramResult = subprocess.CompletedProcess[str]
 
 
 def run_program(
-    *command: str, given: str = "", timeout_s: float = PROGRAM_TIMEOUT_S
-) -> subprocess.CompletedProcess[str]:
-    """Run a program of the system with the input `given`, and return its exit status and output. Raises OSError, which
-    is a TimeoutError if the program had to be killed."""
+    *command: str,
+    given: str = "",
+    timeout_s: float = PROGRAM_TIMEOUT_S,
+    user: Credentials | None = None,
+    variables: Mapping[str, str] | None = None,
+) -> ProgramResult:
+    """Run a program with `given` as its input, and return its exit status and output. `variables` are added to its
+    environment. Only root may pass `user`. Raises OSError, which is a TimeoutError if the program had to be killed."""
     try:
         return subprocess.run(  # noqa: S603 - found in a fixed PATH
             command,
             input=given,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
             errors="replace",
             check=False,
-            env=BASE_ENVIRONMENT,
+            env={**BASE_ENVIRONMENT, **(variables or {})},
             timeout=timeout_s,
+            user=None if user is None else user.uid,
+            group=None if user is None else user.gid,
+            extra_groups=None if user is None else [],
         )
     except subprocess.TimeoutExpired:
         raise TimeoutError(errno.ETIMEDOUT, f"{command[0]} did not finish within {timeout_s:g} s") from None
+
+
+def run_untrusted(*command: str, user: Credentials, given: bytes, timeout_s: float, max_output_bytes: int) -> bytes:
+    """Run a program that an attacker might take over, and return its standard output. It gets a session of its own, or
+    it could type commands into root's terminal. Raises OSError, or ValueError if the output is too long."""
+    with subprocess.Popen(  # noqa: S603 - an absolute path and an empty environment
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        user=user.uid,
+        group=user.gid,
+        extra_groups=[],
+        env={},
+        cwd="/",
+        start_new_session=True,
+    ) as process:
+        try:
+            assert process.stdin is not None  # noqa: S101 - a pipe was requested
+            assert process.stdout is not None  # noqa: S101 - a pipe was requested
+            process.stdin.write(given)
+            process.stdin.close()
+            return _read_to_end(process.stdout.fileno(), time.monotonic() + timeout_s, max_output_bytes)
+        finally:
+            process.kill()
+
+
+def _read_to_end(fd: int, deadline: float, max_bytes: int) -> bytes:
+    output = b""
+    while len(output) <= max_bytes:
+        if not select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            raise TimeoutError
+        piece = os.read(fd, 1 << 16)
+        if not piece:
+            return output
+        output += piece
+    raise ValueError("too much output")

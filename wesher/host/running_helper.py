@@ -22,14 +22,14 @@ import re
 import stat
 import struct
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from glob import glob
 from typing import Annotated, Any, Final
 
 from wesher import messages
 from wesher.bounded_json import parse_json
-from wesher.host.files import umask
+from wesher.host.files import umask, write_file
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
 
@@ -114,7 +114,7 @@ def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: st
         with umask(0o022):
             os.makedirs(os.path.dirname(path), exist_ok=True)
         _remove_files_of_former_namespaces(os.path.dirname(path))
-        _write_locked(path, json.dumps(content).encode("ascii"))
+        write_file(path, json.dumps(content).encode("ascii"), mode=0o644, durable=False, locked=True)
     except OSError as error:
         messages.warn(
             f"cannot write to {os.path.dirname(path)}: {error.strerror}; commands such as `wesher invite` will take "
@@ -142,25 +142,6 @@ def _locate(interface: str) -> str:
 
 def _get_namespace_prefix() -> str:
     return f"net{os.stat('/proc/self/ns/net').st_ino}-"
-
-
-def _write_locked(path: str, content: bytes) -> None:
-    """Replace `path` by a file that this process has locked. Raises OSError."""
-    temporary = f"{path}.new"
-    with suppress(FileNotFoundError):
-        os.unlink(temporary)  # left by a start that was killed
-    with ExitStack() as on_error:
-        # The file is private until it is locked, because any reader's lock would keep ours out.
-        fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        on_error.callback(os.close, fd)
-        on_error.callback(os.unlink, temporary)
-        fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        with open(fd, "wb", closefd=False) as file:
-            file.write(content)
-        os.fchmod(fd, 0o644)
-        os.set_inheritable(fd, True)
-        os.rename(temporary, path)
-        on_error.pop_all()
 
 
 def _remove_files_of_former_namespaces(directory: str) -> None:

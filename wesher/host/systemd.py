@@ -16,12 +16,11 @@ import errno
 import json
 import os
 import re
-import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from wesher.host.programs import BASE_ENVIRONMENT, run_program
+from wesher.host.programs import run_program
 from wesher.messages import UserError
 
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
@@ -100,18 +99,18 @@ def _load_settings(name: str) -> _Settings:
 
 def _call_systemd(*call: str) -> Any:
     """Return the answer to a D-Bus call. Raises NoUnit."""
-    command = ["busctl", "--json=short", "call", "org.freedesktop.systemd1", *call]
     try:
-        answer = subprocess.run(  # noqa: S603 - found in a fixed PATH
-            command, capture_output=True, check=True, encoding="utf-8", env=BASE_ENVIRONMENT
-        ).stdout
-    except (OSError, subprocess.CalledProcessError) as failure:
-        reason = failure.stderr.strip() if isinstance(failure, subprocess.CalledProcessError) else failure
-        raise NoUnit(
-            f"systemd cannot be asked about the service ({reason}); install the package dbus, or replace --unit by the "
-            "options of the service"
-        ) from None
-    return json.loads(answer)["data"][0]
+        done = run_program("busctl", "--json=short", "call", "org.freedesktop.systemd1", *call)
+    except OSError as error:
+        reason = str(error)
+    else:
+        if done.returncode == 0:
+            return json.loads(done.stdout)["data"][0]
+        reason = done.stderr.strip()
+    raise NoUnit(
+        f"systemd cannot be asked about the service ({reason}); install the package dbus, or replace --unit by the "
+        "options of the service"
+    )
 
 
 def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple[list[str], dict[str, str]]:
@@ -189,10 +188,8 @@ def describe_stopped_service(instance: str) -> str:
     name = f"wesher@{instance}.service" if instance else "wesher.service"
     command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,UnitFileState", "--", name]
     try:
-        done = subprocess.run(  # noqa: S603 - found in a fixed PATH
-            command, capture_output=True, text=True, check=False, env=BASE_ENVIRONMENT, timeout=_TIMEOUT_S
-        )
-    except (OSError, subprocess.TimeoutExpired):
+        done = run_program(*command, timeout_s=_TIMEOUT_S)
+    except OSError:
         return ""
     return describe_service(done.stdout)
 

@@ -27,6 +27,7 @@ from typing import Final
 
 from privhelper.policy import Pinned
 from wesher import messages
+from wesher.host.files import write_file
 from wesher.host.users import Credentials, act_as
 from wesher.launcher.directories import hand_over_keys, has_permission
 from wesher.launcher.spawn import LaunchError
@@ -134,7 +135,7 @@ def _parse_key(text: bytes) -> bytes:
 def _make_node_key(path: str, link_key: bytes) -> bytes:
     key = link_key or _clamp(secrets.token_bytes(32))
     try:
-        _write_new_file(path, base64.b64encode(key) + b"\n")
+        write_file(path, base64.b64encode(key) + b"\n", overwrite=False)
     except OSError as error:
         raise LaunchError(
             f"node key {path} cannot be written: {error.strerror}; correct that, or give another --key-dir"
@@ -146,28 +147,6 @@ def _make_node_key(path: str, link_key: bytes) -> bytes:
 def _clamp(key: bytes) -> bytes:
     """Return the private key in the form in which WireGuard stores it. X25519 ignores or sets these bits anyway."""
     return bytes([key[0] & 0xF8, *key[1:31], key[31] & 0x7F | 0x40])
-
-
-def _write_new_file(path: str, content: bytes) -> None:
-    """Write a file that only its owner may read. It is there as a whole, or not at all, also after a power failure.
-    Raises OSError."""
-    temporary = f"{path}.new"
-    with suppress(FileNotFoundError):
-        os.unlink(temporary)  # left by a start that was killed
-    try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        os.link(temporary, path)  # unlike rename, it never replaces a file
-    finally:
-        with suppress(FileNotFoundError):
-            os.unlink(temporary)
-    directory = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
 
 
 def _open_revoked_keys(path: str) -> tuple[frozenset[bytes], int]:

@@ -22,7 +22,6 @@ from __future__ import annotations
 import base64
 import os
 import re
-import subprocess
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -32,7 +31,7 @@ from typing import Final
 from privhelper.addressing import Network
 from privhelper.signatures import is_signed, make_namespace
 from wesher import messages
-from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.programs import ProgramResult, run_program
 from wesher.host.users import Credentials, act_as
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_owners
@@ -144,26 +143,15 @@ def _list_keys_of_agent(user: Credentials) -> list[bytes]:
     return keys
 
 
-def _run_as(user: Credentials, *command: str, timeout_s: float = _PROMPT_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
+def _run_as(user: Credentials, *command: str, timeout_s: float = _PROMPT_TIMEOUT_S) -> ProgramResult:
     """Run a program of OpenSSH as this user, if this process is root. It reaches the agent. Raises CommandError."""
-    is_root = os.geteuid() == 0
     try:
-        return subprocess.run(  # noqa: S603 - found in a fixed PATH
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            errors="replace",
-            check=False,
-            timeout=timeout_s,
-            env=BASE_ENVIRONMENT | _find_ssh_agent(),
-            user=user.uid if is_root else None,
-            group=user.gid if is_root else None,
-            extra_groups=[] if is_root else None,
+        return run_program(
+            *command, timeout_s=timeout_s, user=user if os.geteuid() == 0 else None, variables=_find_ssh_agent()
         )
     except FileNotFoundError:
         raise CommandError("the program ssh-keygen is missing; install the package openssh-client") from None
-    except subprocess.TimeoutExpired:
+    except TimeoutError:
         raise CommandError(
             f"{command[0]} did not finish within {timeout_s:g} s; check that ssh-agent answers"
         ) from None

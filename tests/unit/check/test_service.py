@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -67,7 +66,7 @@ class Systemd:
             "my-mesh": settings_of("my-mesh", "/usr/bin/wesher"),
         }
 
-    def run(self, command: Sequence[str], **_: object) -> subprocess.CompletedProcess[str]:
+    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Answer a call of busctl."""
         *call, argument = command
         assert call[:4] == ["busctl", "--json=short", "call", "org.freedesktop.systemd1"]
@@ -85,8 +84,7 @@ class Systemd:
 def systemd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Systemd:
     """Return a systemd with three services, and let the directory of credentials be empty."""
     made = Systemd()
-    stub = SimpleNamespace(run=made.run, CalledProcessError=subprocess.CalledProcessError)
-    monkeypatch.setattr(unit, "subprocess", stub)
+    monkeypatch.setattr(unit, "run_program", made.run)
     monkeypatch.setattr(unit, "_CREDENTIAL_DIRECTORIES", (str(tmp_path),))
     return made
 
@@ -177,18 +175,20 @@ def test_a_service_that_cannot_be_checked_is_refused_in_one_line(
     [
         (FileNotFoundError(2, "No such file or directory", "busctl"), "No such file or directory: 'busctl')"),
         (
-            subprocess.CalledProcessError(1, "busctl", "", "Failed to connect to bus: No such file or directory\n"),
+            subprocess.CompletedProcess("busctl", 1, "", "Failed to connect to bus: No such file or directory\n"),
             "(Failed to connect to bus: No such file or directory)",
         ),
     ],
 )
-def test_without_systemd_one_line_says_so(monkeypatch: pytest.MonkeyPatch, failure: Exception, reason: str) -> None:
+def test_without_systemd_one_line_says_so(monkeypatch: pytest.MonkeyPatch, failure: object, reason: str) -> None:
     """A container has no busctl, or a busctl that finds no bus."""
 
-    def fail(*_: object, **__: object) -> None:
-        raise failure
+    def fail(*_: str) -> object:
+        if isinstance(failure, OSError):
+            raise failure
+        return failure
 
-    monkeypatch.setattr(unit.subprocess, "run", fail)
+    monkeypatch.setattr(unit, "run_program", fail)
     with pytest.raises(NoUnit) as caught:
         read_service("wesher")
     assert reason in str(caught.value)

@@ -19,6 +19,7 @@ from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
 from privhelper.policy import Pinned
 from wesher import messages
+from wesher.host.files import sync_directory
 from wesher.host.users import Credentials, act_as
 from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.spawn import LaunchError
@@ -36,7 +37,7 @@ def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: C
         hand_over_keys(key_dir, helper)
         with act_as(helper):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
-            _sync_directory(key_dir)
+            sync_directory(key_dir)
         addresses = [address for address in BlockedRecord(fd).addresses if address in pinned.overlay_net]
     except (LaunchError, OSError) as error:
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
@@ -88,11 +89,3 @@ def _read_file(path: str) -> Collection[Address]:
 def _make_absent_link(routing: Netlink, notifications: socket.socket, pinned: Pinned) -> Link:
     """Return a Link that is good for blocking only, which needs neither an interface nor notifications."""
     return Link(routing, pinned, 0, Changes(notifications, routing, pinned.overlay_net, 0))
-
-
-def _sync_directory(path: str) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

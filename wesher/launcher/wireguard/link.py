@@ -27,6 +27,7 @@ from privhelper.routes import GET_ROUTE, GET_RULE, ROUTE, RTA_DST, RTA_OIF, RTA_
 from privhelper.wireguard_kernel import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, read_device
 from privhelper.wireguard_userspace import UserspaceDevice, parse_fields, split_sections
 from wesher.faults import Fault
+from wesher.host.processes import list_processes
 
 WIREGUARD: Final = "wireguard"
 TUN: Final = "tun"
@@ -227,24 +228,12 @@ def is_stale_go_link(host: HostNetworks, pinned: Pinned, index: int, *, proc_dir
     return addresses == {(own, own.max_prefixlen)} and not _is_go_wesher_running(proc_directory)
 
 
-def _is_go_wesher_running(processes: str) -> bool:
-    """If other processes are hidden from us, assume that one of them is a Go wesher."""
-    pids = [name for name in os.listdir(processes) if name.isdigit()]
-    return "1" not in pids or any(_is_go_wesher(f"{processes}/{pid}") for pid in pids)
-
-
-def _is_go_wesher(process: str) -> bool:
-    try:
-        program = os.path.basename(os.readlink(f"{process}/exe"))
-    except PermissionError:  # another user's; `comm` holds a script's name, so our own wesher may match too
-        try:
-            with open(f"{process}/comm", encoding="utf-8", errors="replace") as file:
-                program = file.read()
-        except OSError:
-            return False
-    except OSError:  # it has exited, or is a kernel thread
-        return False
-    return program.startswith(_GO_PROGRAM)
+def _is_go_wesher_running(proc_directory: str) -> bool:
+    """Return whether a Go wesher might be running, which it might if other users' processes are hidden."""
+    processes = list_processes(proc_directory)
+    if not any(process.pid == 1 for process in processes):
+        return True
+    return any(process.read_program().startswith(_GO_PROGRAM) for process in processes)
 
 
 def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> list[int]:

@@ -15,7 +15,6 @@ import shutil
 import socket
 import stat
 import struct
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -24,7 +23,8 @@ from privhelper.sandbox import NET_ADMIN, drop_privileges
 from privhelper.service_manager import ServiceManager
 from wesher.faults import Fault
 from wesher.host.files import umask
-from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.processes import list_processes
+from wesher.host.programs import BASE_ENVIRONMENT, run_program
 from wesher.host.users import Credentials, set_no_new_privs, set_parent_death_signal, set_resource_limits
 from wesher.launcher.sandbox import prepare, seccomp
 from wesher.launcher.sandbox.landlock import Grants
@@ -133,11 +133,7 @@ def find_program() -> str:
 
 def is_any_running() -> bool:
     """Return whether a wireguard-go runs on this host."""
-    for pid in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:  # the process may have exited
-            if file.read() == b"wireguard-go\n":
-                return True
-    return False
+    return any(process.read_name() == "wireguard-go" for process in list_processes())
 
 
 def find_program_without_loading_tun() -> str:
@@ -149,8 +145,8 @@ def find_program_without_loading_tun() -> str:
 
 def read_version(program: str) -> str:
     """Return the release that `program` reports, such as 0.0.20220316, or "?" if it reports none."""
-    release = re.search(rb"\bv?([0-9]+\.[0-9]+\.[0-9]+)", _read_version_output(program))
-    return "?" if release is None else release[1].decode("ascii")
+    release = re.search(r"\bv?([0-9]+\.[0-9]+\.[0-9]+)", _read_version_output(program))
+    return "?" if release is None else release[1]
 
 
 def _locate_program() -> str:
@@ -180,7 +176,7 @@ def _open_tun() -> int:
 
 
 def _tun_flags(program: str) -> int:
-    release = re.search(rb"\bv?0\.0\.([0-9]{8})", _read_version_output(program))
+    release = re.search(r"\bv?0\.0\.([0-9]{8})", _read_version_output(program))
     if (
         release is None
         or int(release[1]) > _LAST_RELEASE_WITH_PACKET_INFO
@@ -190,10 +186,8 @@ def _tun_flags(program: str) -> int:
     return _IFF_TUN
 
 
-def _read_version_output(program: str) -> bytes:
-    return subprocess.run(  # noqa: S603 - found in a fixed PATH
-        [program, "--version"], capture_output=True, check=False, timeout=10, env=BASE_ENVIRONMENT
-    ).stdout
+def _read_version_output(program: str) -> str:
+    return run_program(program, "--version", timeout_s=10).stdout
 
 
 def _create_tun(interface: str, flags: int) -> int:
