@@ -16,8 +16,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import combinations
 from typing import Any, Final, NamedTuple
 
-from privhelper.addressing import Address, Network, is_edge
-from privhelper.policy import NOT_HOSTS, AcceptedSubnet, Pinned, is_foreign_unicast, matches_name
+from privhelper.addressing import Address, Network
+from privhelper.policy import NOT_HOSTS, AcceptedSubnet, is_foreign_unicast
 from privhelper.protocol import MAX_INTERFACE, MAX_NAME, MAX_PEERS_LIMIT
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
@@ -82,7 +82,12 @@ class Option:
     @property
     def env_var(self) -> str:
         """The environment variable that sets the option, such as `WESHER_LOG_LEVEL`."""
-        return "WESHER_" + self.name.upper().replace("-", "_")
+        return f"WESHER_{self.field_name.upper()}"
+
+    @property
+    def field_name(self) -> str:
+        """The option's name in Python, such as `log_level`."""
+        return self.name.replace("-", "_")
 
 
 def parse_port(text: str) -> int:
@@ -577,56 +582,6 @@ def unquote_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def build_pinned(node_name: str, values: Mapping[str, Any]) -> Pinned:
-    """Return the options that the agent cannot change. `values` are the parsed values by option name. Raises ValueError
-    if two of them contradict each other."""
-    net, mtu = values["overlay-net"], values["mtu"]
-    if net.version == 6 and mtu < MIN_MTU_IPV6:
-        raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; give at least {MIN_MTU_IPV6}")
-    _check_address(values["address"], net, is_static=values["static-addresses"])
-    accepted = values["accept-routes"] or ()
-    check_networks("accept-routes", [one.network for one in accepted], net)
-    if any(values["address"] in one.network for one in accepted if values["address"] is not None):
-        raise ValueError(f"--address {values['address']} lies in a network of --accept-routes; give another")
-    _check_names(values, [name for one in accepted for name in one.gateways])
-    return Pinned(
-        node_name=node_name,
-        overlay_net=net,
-        interface=values["interface"],
-        wireguard_port=values["wireguard-port"],
-        mtu=mtu,
-        max_peers=values["max-peers"],
-        keepalive=values["keepalive"],
-        etc_hosts=not values["no-etc-hosts"],
-        hosts_file=values["hosts-file"],
-        hosts_suffix=values["hosts-suffix"] or "",
-        static_addresses=values["static-addresses"],
-        address=values["address"],
-        owners=values["owner"] or (),
-        unsigned=values["unsigned"] or (),
-        accept_routes=accepted,
-        peers=values["peers"] or (),
-    )
-
-
-def _check_names(values: Mapping[str, Any], gateways: Sequence[str]) -> None:
-    """Raise ValueError if another member could take the name of a peer or of a gateway, because it is not signed."""
-    unsigned = values["unsigned"] or ()
-    for name in ("unsigned", "peers"):
-        if values[name] and not values["owner"]:
-            raise ValueError(f"--{name} means something only with --owner; give both or neither")
-    if gateways and not values["owner"]:
-        raise ValueError("--accept-routes names gateways, which means something only with --owner; remove the names")
-    if values["peers"] and "" in unsigned:
-        raise ValueError(
-            "--peers protects nothing with --unsigned all, because any node could take such a name; give one"
-        )
-    if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
-        raise ValueError(
-            "--accept-routes names a gateway that --unsigned names too, so any node could take its place; give only one"
-        )
-
-
 def check_networks(option_name: str, networks: Sequence[Network], overlay_net: Network) -> None:
     """Raise ValueError if a tunnel cannot lead to one of `networks`, which were given with the option."""
     for network in networks:
@@ -639,19 +594,3 @@ def check_networks(option_name: str, networks: Sequence[Network], overlay_net: N
             raise ValueError(
                 f"--{option_name}: {network} contains the overlay net {overlay_net}; give a smaller network"
             )
-
-
-def _check_address(address: Address | None, net: Network, *, is_static: bool) -> None:
-    if address is None:
-        return
-    if not is_static:
-        raise ValueError(
-            f"--address {address} follows from no name, so others refuse it; give every node --static-addresses, or no "
-            "--address"
-        )
-    if address not in net:
-        raise ValueError(f"--address {address} lies outside the overlay net {net}; give one inside it")
-    if is_edge(net, address):
-        raise ValueError(
-            f"--address {address} is the first or last of {net}, which much software refuses; give another"
-        )

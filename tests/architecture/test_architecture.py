@@ -40,6 +40,7 @@ PURE = (
     "wesher.gateway.guests",
     "wesher.text",
     "wesher.agent.relay",
+    "wesher.launcher.start_options",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",
     "privhelper.lifetime",

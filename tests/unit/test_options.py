@@ -20,7 +20,17 @@ from tests.unit.privhelper.helper_with_fakes import Helper
 from tests.unit.privhelper.strategies import pinned
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.launcher.helper_arguments import parse_arguments
-from wesher.options import AGENT_OPTIONS, NODE_NAME_OPTION, PINNED_OPTIONS, Option, Route, build_pinned, parse_port
+from wesher.launcher.start_options import StartOptions, build_pinned
+from wesher.options import (
+    AGENT_OPTIONS,
+    DAEMON_OPTIONS,
+    HELPER_OPTIONS,
+    NODE_NAME_OPTION,
+    PINNED_OPTIONS,
+    Option,
+    Route,
+    parse_port,
+)
 
 OPTIONS: Mapping[str, Option] = {option.name: option for option in (NODE_NAME_OPTION, *PINNED_OPTIONS, *AGENT_OPTIONS)}
 OFFICE, HOME, CLUSTER = map(ip_network, ("192.168.7.0/24", "192.168.1.20/32", "fd00:7::/64"))
@@ -207,28 +217,12 @@ def test_a_wrong_command_line_ends_with_status_2(argv: list[str], capsys: pytest
 )
 def test_an_ipv6_overlay_needs_an_mtu_of_at_least_1280(net: str, mtu: int, is_valid: bool) -> None:
     """With a smaller one, Linux removes IPv6 from the link."""
-    values = {
-        "overlay-net": ip_network(net),
-        "interface": "wg0",
-        "wireguard-port": 1,
-        "mtu": mtu,
-        "max-peers": 1,
-        "keepalive": 0,
-        "no-etc-hosts": False,
-        "hosts-file": "/h",
-        "hosts-suffix": None,
-        "static-addresses": False,
-        "address": None,
-        "owner": None,
-        "unsigned": None,
-        "peers": None,
-        "accept-routes": None,
-    }
+    options = StartOptions.from_values({"overlay_net": ip_network(net), "mtu": mtu})
     if is_valid:
-        assert mtu == build_pinned("node-a", values).mtu
+        assert mtu == build_pinned("node-a", options).mtu
     else:
         with pytest.raises(ValueError, match="at least 1280"):
-            build_pinned("node-a", values)
+            build_pinned("node-a", options)
 
 
 @pytest.mark.parametrize(
@@ -289,3 +283,8 @@ def test_names_that_are_signed_can_choose_peers_and_gateways() -> None:
     argv = ["--node-name=node-a", *OWNED, "--unsigned=go1", "--peers=db*,go1", "--accept-routes=192.168.7.0/24=gw1"]
     pinned = parse_arguments(argv, {}).pinned
     assert (("db*", "go1"), (AcceptedSubnet(OFFICE, ("gw1",)),)) == (pinned.peers, pinned.accept_routes)
+
+
+def test_every_option_has_a_field_in_the_typed_record() -> None:
+    names = {one.name for one in fields(StartOptions)} - {"explicit_names", "command_line_names"}
+    assert names == {option.field_name for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}

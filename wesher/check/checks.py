@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
 from wesher.check import machine, network
 from wesher.check.start import CheckOutput, Component, Finding, PlannedStart, plan_start, run_check
 from wesher.faults import qualify_commands
+from wesher.launcher.start_options import StartOptions
 
 
 class Check(NamedTuple):
@@ -48,12 +49,10 @@ CHECKS: Final = (
 )
 
 
-def run_checks(
-    values: Mapping[str, Any], explicit_names: Collection[str], command_line_names: Collection[str]
-) -> list[Finding]:
+def run_checks(options: StartOptions) -> list[Finding]:
     """Run the checks that this start needs, and return their findings. The arguments are those of `make_plan` in
     launcher/plan.py. Raises OptionConflict."""
-    start = plan_start(values, explicit_names, command_line_names)
+    start = plan_start(options)
     rows = [row for row in CHECKS if row.components & start.components]
     return [
         Finding(level, row.name, qualify_commands(text)) for row in rows for level, text in run_check(row.run, start)

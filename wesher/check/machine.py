@@ -13,8 +13,7 @@ import errno
 import os
 import stat
 import sys
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Sequence
 
 from privhelper.hosts import MAX_FILE, parse_names
 from privhelper.policy import HostsVerdict, Pinned, hosts_name, name_verdict
@@ -34,11 +33,12 @@ from wesher.launcher.directories import (
     open_hosts_file,
 )
 from wesher.launcher.keys import locate_node_key, read_node_key
-from wesher.launcher.plan import find_key_file, locate_control_socket
+from wesher.launcher.plan import find_key_file
 from wesher.launcher.sandbox import prepare as sandboxes
+from wesher.launcher.start_options import StartOptions
 from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
-from wesher.options import KEY_DIR_OPTION, SANDBOX_OFF
+from wesher.options import SANDBOX_OFF
 from wesher.text import abbreviate_list, escape_name
 
 
@@ -67,7 +67,7 @@ def check_privileges(start: PlannedStart) -> CheckOutput:
 
 def check_daemon(start: PlannedStart) -> CheckOutput:
     """Check whether a daemon already runs on this interface."""
-    path, interface = locate_control_socket(start.values), start.config.interface
+    path, interface = start.options.control_socket, start.config.interface
     if start.is_running:
         yield ok(f"wesher runs on interface {interface} ({path} answers); stop it before another start")
     elif start.is_running is None:
@@ -113,10 +113,11 @@ def check_sandbox(start: PlannedStart) -> CheckOutput:
 
 def check_helper_socket(start: PlannedStart) -> CheckOutput:
     """Check the helper's socket without a connection, because a waiting helper would take it for its agent."""
-    if isinstance(start.users, START_FAILURES):
+    path = start.options.helper_socket
+    if path is None or isinstance(start.users, START_FAILURES):
         return
-    path, agent = start.values["helper-socket"], start.users[0]
-    if path == start.values["listen"] and not os.path.exists(path):
+    agent = start.users[0]
+    if path == start.options.listen and not os.path.exists(path):
         yield ok(f"{path} will be made by the helper")
         return
     try:
@@ -142,7 +143,7 @@ def check_state_directory(start: PlannedStart) -> CheckOutput:
     """Check that the agent can use the state directory, or that it can be made."""
     if isinstance(start.users, START_FAILURES):
         return
-    path = start.values["state-dir"]
+    path = start.options.state_dir
     is_there = hand_over_state(path, start.config.state_file, start.users[0], dry_run=True)
     yield ok(f"{path} can be used" if is_there else f"{path} will be made")
 
@@ -151,9 +152,9 @@ def check_runtime_directory(start: PlannedStart) -> CheckOutput:
     """Check that the agent can use the runtime directory, or that it can be made."""
     if isinstance(start.users, START_FAILURES):
         return
-    path = start.values["runtime-dir"]
+    path = start.options.runtime_dir
     is_there = hand_over_runtime(path, start.users[0], dry_run=True)
-    if _is_directory(locate_control_socket(start.values)):
+    if _is_directory(start.options.control_socket):
         yield error(f"control socket in {path} cannot be made: {os.strerror(errno.EISDIR)}")
     elif is_there and os.statvfs(path).f_flag & os.ST_RDONLY:
         yield error(f"control socket in {path} cannot be made: {os.strerror(errno.EROFS)}")
@@ -165,7 +166,7 @@ def check_node_key(start: PlannedStart) -> CheckOutput:
     """Check that the helper can use the node key, or that it can be made. Only a mesh with an owner has one."""
     if isinstance(start.users, START_FAILURES) or not start.pinned.owners:
         return
-    directory, helper = start.values[KEY_DIR_OPTION.name], start.users[1]
+    directory, helper = start.options.key_dir, start.users[1]
     path = locate_node_key(directory, start.pinned.interface)
     if hand_over_keys(directory, helper, dry_run=True) and read_node_key(path, helper) is not None:
         yield ok(f"{path} can be used")
@@ -220,7 +221,7 @@ def _contents(saved: SavedState) -> str:
 
 
 def _check_writable(start: PlannedStart) -> CheckOutput:
-    directory, new_file = start.values["state-dir"], f"{start.config.state_file}.new"
+    directory, new_file = start.options.state_dir, f"{start.config.state_file}.new"
     if os.path.isdir(directory) and os.statvfs(directory).f_flag & os.ST_RDONLY:
         reason, remedy = f"{directory} is read-only", "make it writable"
     elif _is_directory(new_file):
@@ -246,7 +247,7 @@ def check_cluster_key(start: PlannedStart) -> CheckOutput:
         raise start.given_key
     ring = start.saved_keys
     if start.given_key is not None:
-        yield ok(f"given {_describe_key_source(start.values)}")
+        yield ok(f"given {_describe_key_source(start.options)}")
         if ring is not None:
             yield from _compare_with_saved_keys(ring, start.given_key)
     elif ring is not None:
@@ -271,13 +272,13 @@ def _compare_with_saved_keys(keys: ClusterKeys, key: bytes) -> CheckOutput:
         )
 
 
-def _describe_key_source(values: Mapping[str, Any]) -> str:
+def _describe_key_source(options: StartOptions) -> str:
     """Return where the key was given. The path of a file in memory means an option or a variable, because
     cli/main.py moves their keys to such a file."""
-    path = find_key_file(values)
+    path = find_key_file(options)
     if path is None or path.startswith("/proc/self/fd/"):
         return "as an option or variable"
-    return f"in {path}" if values["cluster-key-file"] is not None else f"as a credential, {path}"
+    return f"in {path}" if options.cluster_key_file is not None else f"as a credential, {path}"
 
 
 def check_hosts_file(start: PlannedStart) -> CheckOutput:
@@ -299,7 +300,7 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
         yield warning(f"{pinned.hosts_file} is larger than {MAX_FILE} bytes, so no names of members are written")
         return
     yield ok(f"{pinned.hosts_file} can be written")
-    yield from _check_own_name(pinned, ip_as_name=start.values["ip-as-name"])
+    yield from _check_own_name(pinned, ip_as_name=start.options.ip_as_name)
     yield from _check_saved_names(pinned, [node.name for node in start.known_state.nodes], parse_names(content))
 
 
@@ -327,8 +328,8 @@ def _find_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[st
     return "" if accepted else f"{escape_name(name)}: {Fault[f'HOSTS_{verdict.name}'].cause}"
 
 
-def check_service(service: Service, values: Mapping[str, Any]) -> CheckOutput:
-    """Check what systemd does before the program can report errors. `values` are the parsed options by name."""
+def check_service(service: Service, hosts_file: str) -> CheckOutput:
+    """Check what systemd does before the program can report errors."""
     for settings in filter(None, (service.settings, service.helper)):
         if settings["NeedDaemonReload"]:
             yield warning(
@@ -337,12 +338,11 @@ def check_service(service: Service, values: Mapping[str, Any]) -> CheckOutput:
             )
     # systemd reports that it opens a file as standard input, but not which one. The helper needs its hosts file there.
     if service.helper and service.helper["StandardInput"] == "file":
-        path = values["hosts-file"]
-        reason = _find_open_error(path)
+        reason = _find_open_error(hosts_file)
         if reason is not None:
             yield error(
-                f"{path} cannot be opened ({reason}), and systemd hands it to the helper, which would never start; "
-                "make it writable, or take the drop-in no-hosts-file.conf"
+                f"{hosts_file} cannot be opened ({reason}), and systemd hands it to the helper, which would never "
+                "start; make it writable, or take the drop-in no-hosts-file.conf"
             )
 
 

@@ -67,7 +67,7 @@ def check_gossip_port(start: PlannedStart) -> CheckOutput:
 
 def check_metrics(start: PlannedStart) -> CheckOutput:
     """Check that the address and port of --metrics can be bound. If not, a start only warns."""
-    endpoint = start.values["metrics"]
+    endpoint = start.options.metrics
     if endpoint is None:
         return
     try:
@@ -141,7 +141,7 @@ def check_backend(start: PlannedStart) -> CheckOutput:
     if Component.HELPER in start.components:
         yield from _check_helper_backend(start)
         return
-    kind = start.values["wireguard"]
+    kind = start.options.wireguard
     in_kernel = kind != "userspace" and predict_kernel_wireguard()
     if in_kernel:
         yield ok("the kernel's")
@@ -156,7 +156,7 @@ def check_backend(start: PlannedStart) -> CheckOutput:
 
 def _check_helper_backend(start: PlannedStart) -> CheckOutput:
     with closing(Preflight(start.pinned)) as preflight:
-        found = preflight.predict_helper_link_kind(start.values["wireguard"])
+        found = preflight.predict_helper_link_kind(start.options.wireguard)
     if found is None:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
     elif found == "tun":
@@ -221,7 +221,7 @@ def _describe_helper_link(start: PlannedStart) -> str:
         if preflight.is_helper_link():
             return f"{name} belongs to a helper, and will be used again"
         try:
-            is_userspace = preflight.predict_helper_link_kind(start.values["wireguard"]) == "tun"
+            is_userspace = preflight.predict_helper_link_kind(start.options.wireguard) == "tun"
         except LaunchError:
             return ""
     return f"{name} belongs to wireguard-go, and will be used" if is_userspace else ""
@@ -229,7 +229,7 @@ def _describe_helper_link(start: PlannedStart) -> str:
 
 def _has_stale_link(start: PlannedStart) -> bool:
     """Return whether an earlier run left the link. Raises LaunchError if the link belongs to another program."""
-    in_kernel = bool(start.values["wireguard"] != "userspace" and predict_kernel_wireguard())
+    in_kernel = bool(start.options.wireguard != "userspace" and predict_kernel_wireguard())
     with closing(Preflight(start.pinned)) as preflight:
         return preflight.has_stale_link(in_kernel=in_kernel)
 
@@ -311,7 +311,7 @@ def join(networks: Sequence[Network]) -> str:
 def check_forwarding(start: PlannedStart) -> CheckOutput:
     """Warn if members do not reach the networks of --routes. The service that forwards starts with the daemon, so
     without a running daemon there is nothing to check."""
-    networks = [route.network for route in start.values["routes"] or ()]
+    networks = [route.network for route in start.options.routes]
     if not networks or start.is_running is False:
         return
     interface = start.pinned.interface

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Flag, StrEnum, auto
 from functools import cached_property
 from ipaddress import IPv4Address
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
@@ -34,14 +34,13 @@ from wesher.launcher.plan import (
     choose_users,
     choose_users_as_root,
     is_daemon_running,
-    is_split_layout,
     list_environment_warnings,
-    locate_control_socket,
     make_agent_config,
     pin_options,
     read_given_key,
 )
 from wesher.launcher.spawn import LaunchError
+from wesher.launcher.start_options import StartOptions
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.io import Endpoint, make_endpoint
@@ -115,7 +114,7 @@ class PlannedStart:
     """
 
     components: Component
-    values: Mapping[str, Any]
+    options: StartOptions
     environment_warnings: Sequence[str]
     is_root_assumed: bool
     is_running: bool | None
@@ -202,27 +201,25 @@ class PlannedStart:
         return saved_keys if given is None else (given, *(key for key in saved_keys if key != given))
 
 
-def plan_start(
-    values: Mapping[str, Any], explicit_names: Collection[str], command_line_names: Collection[str]
-) -> PlannedStart:
+def plan_start(options: StartOptions) -> PlannedStart:
     """Return the start that `make_plan` would plan with the same arguments. Raises OptionConflict."""
-    components = _find_components(values)
-    check_option_conflicts(values, () if Component.HELPER in components else command_line_names)
+    components = _find_components(options)
+    check_option_conflicts(replace(options, command_line_names=()) if Component.HELPER in components else options)
     is_root_assumed = components != Component.AGENT and os.geteuid() != 0 and not has_capability(NET_ADMIN)
-    bound = _catch_failure(lambda: choose_bind_address(values))
+    bound = _catch_failure(lambda: choose_bind_address(options))
     address = BindAddress(IPv4Address(0), b"") if isinstance(bound, START_FAILURES) else bound
     key_warnings: list[str] = []
-    key = _catch_failure(lambda: read_given_key(values, key_warnings.append))
-    config = make_agent_config(values, explicit_names, address, None if isinstance(key, START_FAILURES) else key)
+    key = _catch_failure(lambda: read_given_key(options, key_warnings.append))
+    config = make_agent_config(options, address, None if isinstance(key, START_FAILURES) else key)
     return PlannedStart(
         components=components,
-        values=values,
-        environment_warnings=list_environment_warnings(values, command_line_names),
+        options=options,
+        environment_warnings=list_environment_warnings(options),
         is_root_assumed=is_root_assumed,
-        is_running=is_daemon_running(locate_control_socket(values)),
+        is_running=is_daemon_running(options.control_socket),
         bind_address=bound,
-        pinned=_pinned(values, address, components),
-        users=_catch_failure(lambda: _users(values, command_line_names, components, is_root_assumed=is_root_assumed)),
+        pinned=_pinned(options, address, components),
+        users=_catch_failure(lambda: _users(options, components, is_root_assumed=is_root_assumed)),
         given_key=key,
         key_warnings=key_warnings,
         config=config,
@@ -230,15 +227,15 @@ def plan_start(
     )
 
 
-def _find_components(values: Mapping[str, Any]) -> Component:
-    agent = Component.AGENT if is_split_layout(values) else Component(0)
-    helper = Component.HELPER if values["listen"] is not None else Component(0)
+def _find_components(options: StartOptions) -> Component:
+    agent = Component.AGENT if options.has_separate_helper else Component(0)
+    helper = Component.HELPER if options.listen is not None else Component(0)
     return agent | helper or Component.LAUNCHER
 
 
-def _pinned(values: Mapping[str, Any], bound: BindAddress, components: Component) -> Pinned:
-    pinned = pin_options(values, bound)
-    name = values["node-name"]
+def _pinned(options: StartOptions, bound: BindAddress, components: Component) -> Pinned:
+    pinned = pin_options(options, bound)
+    name = options.node_name
     return pinned if name is None or Component.HELPER not in components else replace(pinned, node_name=name)
 
 
@@ -249,15 +246,13 @@ def _catch_failure(make: Callable[[], T]) -> T | StartFailure:
         return error
 
 
-def _users(
-    values: Mapping[str, Any], command_line_names: Collection[str], components: Component, *, is_root_assumed: bool
-) -> tuple[Credentials, Credentials]:
+def _users(options: StartOptions, components: Component, *, is_root_assumed: bool) -> tuple[Credentials, Credentials]:
     """Return the identities of agent and helper, as the checked process would find them. Raises LaunchError."""
     if Component.HELPER not in components:
-        return choose_users_as_root(values) if is_root_assumed else choose_users(values, command_line_names)
+        return choose_users_as_root(options) if is_root_assumed else choose_users(options)
     can_change_user = is_root_assumed or has_capability(SETUID)
     try:
-        return resolve_helper_service_users(values["user"], values["agent-uid"], can_change_user=can_change_user)
+        return resolve_helper_service_users(options.user, options.agent_uid, can_change_user=can_change_user)
     except BadUsers as error:
         raise LaunchError(str(error)) from None
 

@@ -12,7 +12,8 @@ import click
 from wesher.check.checks import run_checks
 from wesher.check.machine import check_service
 from wesher.check.start import Finding, Level, format_findings
-from wesher.cli.options import HELP_SETTINGS, GroupedCommand, collect_options, complete_service, make_click_option
+from wesher.cli.options import HELP_SETTINGS, GroupedCommand, complete_service, make_click_option
+from wesher.cli.run import collect_options
 from wesher.faults import use_service
 from wesher.host.systemd import NoUnit, extract_option, read_service
 from wesher.launcher.plan import OptionConflict
@@ -50,11 +51,11 @@ def _run_check(as_json: bool, **values: Any) -> None:
     options = collect_options(values)
     service = click.get_current_context().obj  # of --unit
     try:
-        findings = run_checks(*options)
+        findings = run_checks(options)
     except OptionConflict as error:
         raise click.UsageError(str(error)) from None
     if service is not None:
-        findings += [Finding(level, "unit", text) for level, text in check_service(service, options.values)]
+        findings += [Finding(level, "unit", text) for level, text in check_service(service, options.hosts_file)]
     if as_json:
         click.echo(json.dumps({"findings": [finding._asdict() for finding in findings]}, indent=2))
     else:

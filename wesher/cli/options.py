@@ -9,14 +9,13 @@ The launcher imports this module as root. Whatever only a client of the daemon n
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
 from glob import glob
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 from click.shell_completion import CompletionItem
 
 from wesher.faults import use_interface
@@ -152,25 +151,6 @@ class GroupedCommand(click.Command):
             if rows:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
-
-
-class ParsedOptions(NamedTuple):
-    """The parsed options of a command by name, such as `log-level`. `explicit_names` were set on the command line or by
-    a variable, and `command_line_names` on the command line."""
-
-    values: dict[str, Any]
-    explicit_names: set[str]
-    command_line_names: set[str]
-
-
-def collect_options(values: Mapping[str, Any]) -> ParsedOptions:
-    """Return the options of the running command. `values` are the keyword arguments that it gets from click."""
-    sources = {name.replace("_", "-"): click.get_current_context().get_parameter_source(name) for name in values}
-    return ParsedOptions(
-        values={name.replace("_", "-"): value for name, value in values.items()},
-        explicit_names={name for name, source in sources.items() if source is not ParameterSource.DEFAULT},
-        command_line_names={name for name, source in sources.items() if source is ParameterSource.COMMANDLINE},
-    )
 
 
 def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
-from wesher.cli.options import HELP_SETTINGS, GroupedCommand, collect_options, make_click_option
+from wesher.cli.options import HELP_SETTINGS, GroupedCommand, make_click_option
 from wesher.launcher.launch import launch, launch_agent, launch_wireguard_go
 from wesher.launcher.plan import OptionConflict, make_plan
+from wesher.launcher.start_options import StartOptions
 from wesher.options import DAEMON_OPTIONS
 from wesher.version import VERSION
 
 _WIREGUARD_GO_OPTIONS: Final = ("interface", "user", "sandbox")
+
+
+def collect_options(values: Mapping[str, Any]) -> StartOptions:
+    """Return the options of the running command. `values` are the keyword arguments that it gets from click."""
+    sources = {name.replace("_", "-"): click.get_current_context().get_parameter_source(name) for name in values}
+    return StartOptions.from_values(
+        values,
+        explicit_names={name for name, source in sources.items() if source is not ParameterSource.DEFAULT},
+        command_line_names={name for name, source in sources.items() if source is ParameterSource.COMMANDLINE},
+    )
 
 
 def _run_agent(**values: Any) -> None:
@@ -23,12 +36,11 @@ def _run_agent(**values: Any) -> None:
     """
     options = collect_options(values)
     try:
-        plan = make_plan(*options)
+        plan = make_plan(options)
     except OptionConflict as error:
         raise click.UsageError(str(error)) from None
-    helper_socket = options.values["helper-socket"]
-    if helper_socket is not None:
-        launch_agent(plan, helper_socket)
+    if options.helper_socket is not None:
+        launch_agent(plan, options.helper_socket)
     launch(plan)
 
 

@@ -19,13 +19,13 @@ from typing import Any, Final
 from privhelper.log import printable
 from privhelper.policy import Pinned
 from wesher import messages
+from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.options import (
     HELPER_OPTIONS,
     LOG_OPTIONS,
     NODE_NAME_OPTION,
     Option,
     OptionGroup,
-    build_pinned,
     find_unknown_variables,
     unquote_variables,
 )
@@ -74,9 +74,9 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
     groups = {group: parser.add_argument_group(group) for group in OptionGroup}
     for option in _OPTIONS:
         _add_option(parser, groups[option.group].add_argument, option, environment)
-    given = {name.replace("_", "-"): value for name, value in vars(parser.parse_args(argv)).items()}
+    options = StartOptions.from_values(vars(parser.parse_args(argv)))
     try:
-        pinned = build_pinned(given["node-name"] or NODE_NAME_OPTION.parse(socket.gethostname()), given)
+        pinned = build_pinned(options.node_name or NODE_NAME_OPTION.parse(socket.gethostname()), options)
     except ValueError as error:
         parser.error(str(error))
     unknown = find_unknown_variables(environment)
@@ -85,15 +85,15 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         messages.warn(f"unknown environment variables are ignored: {names}")
     return HelperArguments(
         pinned=pinned,
-        wireguard_mode=given["wireguard"],
-        users=given["user"],
-        sandbox=given["sandbox"],
-        listen=given["listen"],
-        agent_uid=given["agent-uid"],
-        linger=given["linger"],
-        key_dir=given["key-dir"],
-        log_level=given["log-level"],
-        log_format=given["log-format"],
+        wireguard_mode=options.wireguard,
+        users=options.user,
+        sandbox=options.sandbox,
+        listen=options.listen,
+        agent_uid=options.agent_uid,
+        linger=options.linger,
+        key_dir=options.key_dir,
+        log_level=options.log_level,
+        log_format=options.log_format,
     )
 
 

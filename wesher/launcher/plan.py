@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address
-from typing import Any, Final
+from typing import Final
 
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
@@ -27,12 +27,13 @@ from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
 from wesher.launcher.sockets import is_for_overlay, open_gossip_sockets, open_with_metrics
 from wesher.launcher.spawn import LaunchError
+from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.options import (
     KEY_DIR_OPTION,
     NODE_NAME_OPTION,
+    OPTIONS_BY_NAME,
     PINNED_OPTIONS,
     WIREGUARD_OPTION,
-    build_pinned,
     check_networks,
     describe_value,
     find_unknown_variables,
@@ -50,118 +51,106 @@ class OptionConflict(Exception):
     """Options that exclude each other, or do not fit together. The text is a usage error in one line."""
 
 
-def make_plan(
-    values: Mapping[str, Any], explicit_names: Collection[str], command_line_names: Collection[str]
-) -> LaunchPlan:
-    """Return the plan for a start. `values` are all options, parsed. `explicit_names` are the options that were set at
-    all, `command_line_names` those on the command line. Raises OptionConflict, LaunchError, BadKeyFile."""
-    for remark in list_environment_warnings(values, command_line_names):
+def make_plan(options: StartOptions) -> LaunchPlan:
+    """Return the plan for a start. Raises OptionConflict, LaunchError, BadKeyFile."""
+    for remark in list_environment_warnings(options):
         messages.warn(remark)
-    check_option_conflicts(values, command_line_names)
-    is_service = is_split_layout(values) and "NOTIFY_SOCKET" in os.environ
-    bound, no_address_error = _await_bind_address(values) if is_service else (choose_bind_address(values), "")
-    pinned = pin_options(values, bound)
-    key = read_given_key(values, messages.warn)
-    agent, helper = choose_users(values, command_line_names)
-    path = locate_control_socket(values)
+    check_option_conflicts(options)
+    is_service = options.has_separate_helper and "NOTIFY_SOCKET" in os.environ
+    bound, no_address_error = _await_bind_address(options) if is_service else (choose_bind_address(options), "")
+    pinned = pin_options(options, bound)
+    key = read_given_key(options, messages.warn)
+    agent, helper = choose_users(options)
+    path = options.control_socket
     if is_daemon_running(path):
         raise LaunchError(
             f"wesher runs already on interface {pinned.interface} ({path} answers); stop it, or give --interface"
         )
-    config = make_agent_config(values, explicit_names, bound, key)
+    config = make_agent_config(options, bound, key)
     config = replace(config, is_service=is_service, no_address_error=no_address_error)
-    open_sockets = partial(open_gossip_sockets, bound.bind, values["cluster-port"])
-    metrics = values["metrics"]
+    open_sockets = partial(open_gossip_sockets, bound.bind, options.cluster_port)
+    metrics = options.metrics
     if metrics is not None and not no_address_error:
         config = replace(config, has_metrics_for_overlay=is_for_overlay(metrics, pinned.overlay_net))
         open_sockets = partial(open_with_metrics, open_sockets, metrics, pinned.overlay_net)
     return LaunchPlan(
         pinned=pinned,
-        wireguard_mode=values["wireguard"],
+        wireguard_mode=options.wireguard,
         agent_user=agent,
         helper_user=helper,
         agent_config=config,
         open_sockets=open_sockets,
-        state_dir=values["state-dir"],
-        key_dir=values["key-dir"],
+        state_dir=options.state_dir,
+        key_dir=options.key_dir,
     )
 
 
-def _await_bind_address(values: Mapping[str, Any]) -> tuple[BindAddress, str]:
+def _await_bind_address(options: StartOptions) -> tuple[BindAddress, str]:
     """Return the address and "", or else a loopback address on which nothing is served, and the error."""
     try:
-        return wait_for_address(partial(choose_bind_address, values)), ""
+        return wait_for_address(partial(choose_bind_address, options)), ""
     except LaunchError as error:
         return BindAddress(IPv4Address("127.0.0.1"), b""), str(error)
 
 
-def make_agent_config(
-    values: Mapping[str, Any], explicit_names: Collection[str], bind_address: BindAddress, key: bytes | None
-) -> AgentConfig:
-    split = is_split_layout(values)
+def make_agent_config(options: StartOptions, bind_address: BindAddress, key: bytes | None) -> AgentConfig:
+    split = options.has_separate_helper
     return AgentConfig(
         cluster_key=key,
-        join=values["join"] or (),
-        init=values["init"],
+        join=options.join,
+        init=options.init,
         bind_addr=str(bind_address.bind),
         advertised_addr=bind_address.announced,
-        is_advertised_addr_automatic=_is_advertised_addr_automatic(values),
+        is_advertised_addr_automatic=_is_advertised_addr_automatic(options),
         guest_interfaces=bind_address.guest_interfaces,
-        is_relay=not values["no-relay"] and bind_address.bind.is_unspecified,
-        bind_iface=values["bind-iface"] or "",
-        cluster_port=values["cluster-port"],
-        profile=values["profile"],
-        meta_format=values["meta-format"],
-        retain_failed=values["retain-failed"],
-        forget_after=values["forget-after"],
-        interface=values["interface"],
-        state_file=f"{values['state-dir']}/{values['interface']}.json",
-        runtime_dir=values["runtime-dir"],
-        log_level=values["log-level"],
-        log_format=values["log-format"],
-        sandbox=values["sandbox"],
+        is_relay=not options.no_relay and bind_address.bind.is_unspecified,
+        bind_iface=options.bind_iface or "",
+        cluster_port=options.cluster_port,
+        profile=options.profile,
+        meta_format=options.meta_format,
+        retain_failed=options.retain_failed,
+        forget_after=options.forget_after,
+        interface=options.interface,
+        state_file=f"{options.state_dir}/{options.interface}.json",
+        runtime_dir=options.runtime_dir,
+        log_level=options.log_level,
+        log_format=options.log_format,
+        sandbox=options.sandbox,
         show_key=os.isatty(2),  # the agent's output goes there, through the log process
         has_separate_helper=split,
         watchdog_interval=ServiceManager(os.environ).interval,
-        expected_pinned_options=_expected(values, explicit_names) if split else (),
-        has_owner=bool(values["owner"]),
-        routes=values["routes"] or (),
+        expected_pinned_options=_expected(options) if split else (),
+        has_owner=bool(options.owner),
+        routes=options.routes,
     )
 
 
-def _is_advertised_addr_automatic(values: Mapping[str, Any]) -> bool:
-    given = values["bind-addr"]
-    return values["advertise-addr"] is None and (given is None or given.is_unspecified)
+def _is_advertised_addr_automatic(options: StartOptions) -> bool:
+    given = options.bind_addr
+    return options.advertise_addr is None and (given is None or given.is_unspecified)
 
 
-def is_split_layout(values: Mapping[str, Any]) -> bool:
-    """Return whether the helper is a separate service."""
-    return values["helper-socket"] is not None
-
-
-def list_environment_warnings(values: Mapping[str, Any], command_line_names: Collection[str]) -> list[str]:
+def list_environment_warnings(options: StartOptions) -> list[str]:
     """Return warnings about unknown environment variables and WESHER_INIT. They do not prevent a start."""
     found = []
     unknown = find_unknown_variables(os.environ)
     if unknown:
         found.append(f"unknown environment variables are ignored: {', '.join(unknown)}")
-    if values["init"] and "init" not in command_line_names:
+    if options.init and "init" not in options.command_line_names:
         found.append("WESHER_INIT is set, so every start makes a new cluster; unset it after the first start")
     return found
 
 
-def check_option_conflicts(values: Mapping[str, Any], command_line_names: Collection[str]) -> None:
+def check_option_conflicts(options: StartOptions) -> None:
     """Raise OptionConflict if options exclude each other. This does not look at this host."""
-    if is_split_layout(values):
-        _check_split(command_line_names)
-    if values["bind-addr"] is not None and values["bind-iface"] is not None:
+    if options.has_separate_helper:
+        _check_split(options.command_line_names)
+    if options.bind_addr is not None and options.bind_iface is not None:
         raise OptionConflict("setting both bind address and bind interface is not supported; give one of them")
-    if values["cluster-key"] is not None and values["cluster-key-file"] is not None:
+    if options.cluster_key is not None and options.cluster_key_file is not None:
         raise OptionConflict("--cluster-key and --cluster-key-file exclude each other; give one of them")
-    if values["metrics"] is not None and values["metrics"].port == values["cluster-port"]:
-        raise OptionConflict(
-            f"--metrics and gossip both have port {values['cluster-port']}; give --metrics another port"
-        )
+    if options.metrics is not None and options.metrics.port == options.cluster_port:
+        raise OptionConflict(f"--metrics and gossip both have port {options.cluster_port}; give --metrics another port")
 
 
 def _check_split(typed: Collection[str]) -> None:
@@ -172,26 +161,28 @@ def _check_split(typed: Collection[str]) -> None:
         raise OptionConflict("--ip-as-name cannot be used with --helper-socket; give wesher-privhelper --node-name")
 
 
-def _expected(values: Mapping[str, Any], given: Collection[str]) -> tuple[tuple[str, str], ...]:
+def _expected(options: StartOptions) -> tuple[tuple[str, str], ...]:
     """Return the pinned options given to this agent, its interface and its owner. The helper must have the same."""
-    names = {option.name for option in PINNED_OPTIONS} & {*given, "interface", "owner"} - set(_HELPER_ONLY_OPTIONS)
-    return tuple((name, describe_value(values[name])) for name in sorted(names))
+    names = {option.name for option in PINNED_OPTIONS} & {*options.explicit_names, "interface", "owner"} - set(
+        _HELPER_ONLY_OPTIONS
+    )
+    return tuple((name, describe_value(getattr(options, OPTIONS_BY_NAME[name].field_name))) for name in sorted(names))
 
 
-def pin_options(values: Mapping[str, Any], bind_address: BindAddress) -> Pinned:
+def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
     """Return the options that no request can change later, with this node's name. Raises OptionConflict."""
     try:
         address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
-        is_named = values["ip-as-name"] and address is not None
-        check_networks("routes", [route.network for route in values["routes"] or ()], values["overlay-net"])
-        return build_pinned(NODE_NAME_OPTION.parse(str(address) if is_named else socket.gethostname()), values)
+        is_named = options.ip_as_name and address is not None
+        check_networks("routes", [route.network for route in options.routes], options.overlay_net)
+        return build_pinned(NODE_NAME_OPTION.parse(str(address) if is_named else socket.gethostname()), options)
     except ValueError as error:
         raise OptionConflict(str(error)) from None
 
 
-def choose_bind_address(values: Mapping[str, Any]) -> BindAddress:
+def choose_bind_address(options: StartOptions) -> BindAddress:
     """Return the address that gossip binds, and the one that it announces at the start. Raises LaunchError."""
-    named, advertised = values["bind-addr"], values["advertise-addr"]
+    named, advertised = options.bind_addr, options.advertise_addr
     is_named = named is not None and not named.is_unspecified
     try:
         guests = {} if is_named else find_guest_interfaces()
@@ -199,11 +190,11 @@ def choose_bind_address(values: Mapping[str, Any]) -> BindAddress:
         raise LaunchError(
             f"this host's addresses cannot be read: {error.strerror}; allow netlink sockets, or give --bind-addr"
         ) from None
-    found = InterfaceReader(guests, values["interface"]).read()
+    found = InterfaceReader(guests, options.interface).read()
     try:
-        bound = select_bind_address(named, values["bind-iface"], found, find_default_route_sources())
+        bound = select_bind_address(named, options.bind_iface, found, find_default_route_sources())
     except NoAddress as error:
-        if advertised is None or values["bind-iface"] is not None:
+        if advertised is None or options.bind_iface is not None:
             raise LaunchError(str(error)) from None
         bound = BindAddress(named or IPv4Address(0), b"")
     if advertised is not None:
@@ -211,35 +202,33 @@ def choose_bind_address(values: Mapping[str, Any]) -> BindAddress:
     return replace(bound, guest_interfaces=guests)
 
 
-def read_given_key(values: Mapping[str, Any], warn: Callable[[str], None]) -> bytes | None:
+def read_given_key(options: StartOptions, warn: Callable[[str], None]) -> bytes | None:
     """Return the key given as text, as a file or as a credential; None if there is none. Raises BadKeyFile."""
-    path = find_key_file(values)
+    path = find_key_file(options)
     if path is not None:
         return read_key_file(path, warn)
-    key = values["cluster-key"]
-    assert key is None or isinstance(key, bytes)  # noqa: S101 - what its parser returns
-    return key
+    return options.cluster_key
 
 
-def find_key_file(values: Mapping[str, Any]) -> str | None:
+def find_key_file(options: StartOptions) -> str | None:
     """Return the path of the key file: that of `--cluster-key-file`, or the credential if no other key was given."""
-    if values["cluster-key-file"] is not None:
-        return str(values["cluster-key-file"])
+    if options.cluster_key_file is not None:
+        return options.cluster_key_file
     directory = os.environ.get("CREDENTIALS_DIRECTORY", "")
     credential = f"{directory}/cluster-key"
-    given = values["cluster-key"] is None and directory.startswith("/") and os.path.exists(credential)
+    given = options.cluster_key is None and directory.startswith("/") and os.path.exists(credential)
     return credential if given else None
 
 
-def choose_users(values: Mapping[str, Any], command_line_names: Collection[str]) -> tuple[Credentials, Credentials]:
+def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:
     """Return the users of agent and helper. Raises OptionConflict, LaunchError. If an ordinary user starts wesher, both
     run as this user. That needs CAP_NET_ADMIN, unless the helper runs already."""
     if os.geteuid() == 0:
-        _check_root_capabilities(values)
-        return choose_users_as_root(values)
-    if "user" in command_line_names:
+        _check_root_capabilities(options)
+        return choose_users_as_root(options)
+    if "user" in options.command_line_names:
         raise OptionConflict("--user needs root; start wesher as root, or remove --user")
-    if not is_split_layout(values) and not has_capability(NET_ADMIN):
+    if not options.has_separate_helper and not has_capability(NET_ADMIN):
         raise LaunchError(
             "wesher must be started as root, or with CAP_NET_ADMIN, to make a network interface; use sudo, or give "
             "--helper-socket if wesher-privhelper runs"
@@ -248,31 +237,26 @@ def choose_users(values: Mapping[str, Any], command_line_names: Collection[str])
     return me, me
 
 
-def choose_users_as_root(values: Mapping[str, Any]) -> tuple[Credentials, Credentials]:
+def choose_users_as_root(options: StartOptions) -> tuple[Credentials, Credentials]:
     """Return the users for a start as root. If the helper runs already, both are the agent's. Raises LaunchError."""
     try:
-        if is_split_layout(values):
-            agent = resolve_agent_user(values["user"])
+        if options.has_separate_helper:
+            agent = resolve_agent_user(options.user)
             return agent, agent
-        return resolve_users(values["user"])
+        return resolve_users(options.user)
     except BadUsers as error:
         raise LaunchError(str(error)) from None
 
 
-def _check_root_capabilities(values: Mapping[str, Any]) -> None:
+def _check_root_capabilities(options: StartOptions) -> None:
     """Raise LaunchError if root lacks a capability, as in a container."""
-    needed = {} if is_split_layout(values) else {"CAP_NET_ADMIN": NET_ADMIN}
+    needed = {} if options.has_separate_helper else {"CAP_NET_ADMIN": NET_ADMIN}
     missing = [name for name, number in (needed | _CAPABILITIES_TO_CHANGE_USER).items() if not has_capability(number)]
     if missing:
         raise LaunchError(
             f"root lacks these capabilities: {', '.join(missing)}; add them (in a container: --cap-add), or run helper "
             "and agent as two services"
         )
-
-
-def locate_control_socket(values: Mapping[str, Any]) -> str:
-    """Return the path of the control socket of a daemon with these options."""
-    return f"{values['runtime-dir']}/{values['interface']}.sock"
 
 
 def is_daemon_running(path: str) -> bool | None:

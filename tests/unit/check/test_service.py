@@ -213,7 +213,7 @@ def test_the_options_of_the_service_replace_the_variables_of_the_shell(
 
 def findings(service: Service, hosts_file: object = "/etc/hosts") -> list[tuple[Level, str]]:
     """Return the findings about a service with these options."""
-    return list(check_service(service, {"hosts-file": str(hosts_file)}))
+    return list(check_service(service, str(hosts_file)))
 
 
 def test_a_hosts_file_that_systemd_cannot_open_for_the_helper_is_an_error(systemd: Systemd, tmp_path: Path) -> None:

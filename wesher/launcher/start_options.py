@@ -1,0 +1,156 @@
+"""The parsed options of a start as one typed record, and the part of them that is pinned for the helper."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from privhelper.addressing import Address, Network, is_edge
+from privhelper.policy import AcceptedSubnet, Pinned, matches_name
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, MIN_MTU_IPV6, Contact, MetricsEndpoint, Route, check_networks
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartOptions:
+    """One field for each option of the daemon and the helper. Types and defaults are those of the tables in
+    wesher/options.py; a default here stands for an option that has none there and was not set."""
+
+    explicit_names: Collection[str]
+    """The options that were set, on the command line or by a variable, by names such as `log-level`."""
+    command_line_names: Collection[str]
+
+    # The agent
+    join: tuple[Contact, ...] = ()
+    cluster_key: bytes | None = field(default=None, repr=False)
+    cluster_key_file: str | None = None
+    cluster_port: int
+    bind_addr: Address | None = None
+    bind_iface: str | None = None
+    ip_as_name: bool = False
+    advertise_addr: Address | None = None
+    no_relay: bool = False
+    routes: tuple[Route, ...] = ()
+    profile: str
+    meta_format: str
+    retain_failed: float
+    forget_after: float
+    metrics: MetricsEndpoint | None = None
+    helper_socket: str | None = None
+    state_dir: str
+    runtime_dir: str
+    init: bool = False
+
+    # Pinned for the helper
+    overlay_net: Network
+    static_addresses: bool = False
+    address: Address | None = None
+    interface: str
+    wireguard_port: int
+    mtu: int
+    max_peers: int
+    keepalive: int
+    hosts_file: str
+    hosts_suffix: str = ""
+    no_etc_hosts: bool = False
+    accept_routes: tuple[AcceptedSubnet, ...] = ()
+    owner: tuple[bytes, ...] = ()
+    peers: tuple[str, ...] = ()
+    unsigned: tuple[str, ...] = ()
+
+    # Only wesher-privhelper
+    node_name: str | None = None
+    listen: str | None = None
+    agent_uid: int | None = None
+    linger: int
+
+    # Both programs
+    key_dir: str
+    wireguard: str
+    user: str
+    sandbox: str
+    log_level: str
+    log_format: str
+
+    @classmethod
+    def from_values(
+        cls, values: Mapping[str, Any], explicit_names: Collection[str] = (), command_line_names: Collection[str] = ()
+    ) -> StartOptions:
+        """Take parsed values by field name, as click and argparse return them. Missing options get their defaults."""
+        with_default = (option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if option.default)
+        fields = {option.field_name: option.parse(option.default) for option in with_default}
+        fields |= {name: value for name, value in values.items() if value is not None}
+        return cls(**fields, explicit_names=explicit_names, command_line_names=command_line_names)
+
+    @property
+    def has_separate_helper(self) -> bool:
+        return self.helper_socket is not None
+
+    @property
+    def control_socket(self) -> str:
+        return f"{self.runtime_dir}/{self.interface}.sock"
+
+
+def build_pinned(node_name: str, options: StartOptions) -> Pinned:
+    """Return the options that the agent cannot change. Raises ValueError if two of them contradict each other."""
+    net, mtu = options.overlay_net, options.mtu
+    if net.version == 6 and mtu < MIN_MTU_IPV6:
+        raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; give at least {MIN_MTU_IPV6}")
+    _check_address(options.address, net, is_static=options.static_addresses)
+    accepted = options.accept_routes
+    check_networks("accept-routes", [one.network for one in accepted], net)
+    if any(options.address in one.network for one in accepted if options.address is not None):
+        raise ValueError(f"--address {options.address} lies in a network of --accept-routes; give another")
+    _check_names(options, [name for one in accepted for name in one.gateways])
+    return Pinned(
+        node_name=node_name,
+        overlay_net=net,
+        interface=options.interface,
+        wireguard_port=options.wireguard_port,
+        mtu=mtu,
+        max_peers=options.max_peers,
+        keepalive=options.keepalive,
+        etc_hosts=not options.no_etc_hosts,
+        hosts_file=options.hosts_file,
+        hosts_suffix=options.hosts_suffix,
+        static_addresses=options.static_addresses,
+        address=options.address,
+        owners=options.owner,
+        unsigned=options.unsigned,
+        accept_routes=accepted,
+        peers=options.peers,
+    )
+
+
+def _check_names(options: StartOptions, gateways: Sequence[str]) -> None:
+    """Raise ValueError if another member could take the name of a peer or of a gateway, because it is not signed."""
+    unsigned = options.unsigned
+    for name, value in (("unsigned", unsigned), ("peers", options.peers)):
+        if value and not options.owner:
+            raise ValueError(f"--{name} means something only with --owner; give both or neither")
+    if gateways and not options.owner:
+        raise ValueError("--accept-routes names gateways, which means something only with --owner; remove the names")
+    if options.peers and "" in unsigned:
+        raise ValueError(
+            "--peers protects nothing with --unsigned all, because any node could take such a name; give one"
+        )
+    if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
+        raise ValueError(
+            "--accept-routes names a gateway that --unsigned names too, so any node could take its place; give only one"
+        )
+
+
+def _check_address(address: Address | None, net: Network, *, is_static: bool) -> None:
+    if address is None:
+        return
+    if not is_static:
+        raise ValueError(
+            f"--address {address} follows from no name, so others refuse it; give every node --static-addresses, or no "
+            "--address"
+        )
+    if address not in net:
+        raise ValueError(f"--address {address} lies outside the overlay net {net}; give one inside it")
+    if is_edge(net, address):
+        raise ValueError(
+            f"--address {address} is the first or last of {net}, which much software refuses; give another"
+        )
