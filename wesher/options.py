@@ -339,7 +339,7 @@ def parse_routes(text: str) -> tuple[Route, ...]:
 
 def _parse_route(text: str) -> Route:
     network, equals, asked = text.partition("=")
-    route = Route(parse_network(network))
+    route = Route(parse_subnet(network))
     if not equals:
         return route
     try:
@@ -361,14 +361,14 @@ def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
         gateways = tuple(map(_parse_name_pattern, names.split("+"))) if equals else ()
         if len(gateways) > MAX_GATEWAYS:
             raise ValueError(f"{network} has {len(gateways)} gateways; give up to {MAX_GATEWAYS}")
-        accepted.append(AcceptedSubnet(parse_network(network), gateways))
+        accepted.append(AcceptedSubnet(parse_subnet(network), gateways))
     if len(accepted) > MAX_ACCEPTED_ROUTES:
         raise ValueError(f"there are {len(accepted)} networks; give up to {MAX_ACCEPTED_ROUTES}")
     _refuse_overlaps([one.network for one in accepted])
     return tuple(accepted)
 
 
-def parse_network(text: str) -> Network:
+def parse_subnet(text: str) -> Network:
     """Return a network in which hosts can have addresses."""
     try:
         network = ip_network(text)
@@ -582,7 +582,7 @@ def unquote_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return found
 
 
-def check_networks(option_name: str, networks: Sequence[Network], overlay_net: Network) -> None:
+def check_subnets(option_name: str, networks: Sequence[Network], overlay_net: Network) -> None:
     """Raise ValueError if a tunnel cannot lead to one of `networks`, which were given with the option."""
     for network in networks:
         if network.version != overlay_net.version:

@@ -53,7 +53,7 @@ def outcome(call: list) -> str:
 
 profile = None if sys.argv[1] == "none" else getattr(profiles, f"{sys.argv[1]}_PROFILE")
 calls = json.load(sys.stdin)
-prepared = prepare.prepare("available", profile or (), Grants())
+prepared = prepare.prepare_sandbox("available", profile or (), Grants())
 if os.geteuid() == 0:
     NOBODY.assume()
 drop_privileges()

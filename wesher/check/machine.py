@@ -24,7 +24,7 @@ from wesher.host.systemd import Service
 from wesher.host.users import has_capability
 from wesher.launcher.directories import (
     HostsFileUnavailable,
-    check_reachable,
+    check_installation_readable,
     hand_over_keys,
     hand_over_runtime,
     hand_over_state,
@@ -34,7 +34,10 @@ from wesher.launcher.directories import (
 )
 from wesher.launcher.keys import locate_node_key, read_node_key
 from wesher.launcher.plan import find_key_file
-from wesher.launcher.sandbox import prepare as sandboxes
+from wesher.launcher.sandbox.prepare import (
+    check_kernel_support,
+    list_missing_features,
+)
 from wesher.launcher.start_options import StartOptions
 from wesher.mesh.cluster_keys import ClusterKeys, apply_configured_key
 from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
@@ -92,7 +95,7 @@ def check_program(start: PlannedStart) -> CheckOutput:
     if isinstance(start.users, START_FAILURES):
         return
     agent, helper = start.users
-    check_reachable(sys.executable, (agent, agent if start.config.has_separate_helper else helper))
+    check_installation_readable(sys.executable, (agent, agent if start.config.has_separate_helper else helper))
     yield ok(f"these users can run {sys.executable}")
 
 
@@ -103,11 +106,11 @@ def check_sandbox(start: PlannedStart) -> CheckOutput:
         yield warning("off: neither seccomp nor landlock will restrict the processes")
         return
     try:
-        sandboxes.check_kernel_support(mode)
+        check_kernel_support(mode)
     except NoSandbox as refused:
         yield error(str(refused))
         return
-    missing = sandboxes.list_missing_features()
+    missing = list_missing_features()
     yield ok(f"{mode}, without {', '.join(missing)}" if missing else f"{mode}, and this kernel has every part of it")
 
 

@@ -53,7 +53,7 @@ from wesher.host.programs import BASE_ENVIRONMENT, run_program
 from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
 from wesher.messages import CommandError, UserError
-from wesher.options import parse_accepted_routes, parse_network, parse_port
+from wesher.options import parse_accepted_routes, parse_port, parse_subnet
 from wesher.text import escape_name, format_duration, format_table
 
 _BORDER: Final = 2  # modules; half of what the standard asks for, and phones still find the code
@@ -221,7 +221,7 @@ def _parse_endpoint(_ctx: click.Context, _param: click.Parameter, text: str | No
 
 def _parse_networks(_ctx: click.Context, _param: click.Parameter, text: str | None) -> tuple[Network, ...]:
     try:
-        return () if text is None else tuple(parse_network(part.strip()) for part in text.split(","))
+        return () if text is None else tuple(parse_subnet(part.strip()) for part in text.split(","))
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 

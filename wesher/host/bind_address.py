@@ -34,7 +34,7 @@ class BindAddress:
     (host/addresses.py)."""
 
     bind: Address
-    announced: bytes
+    advertised: bytes
     why: str = ""
     public: Address | None = None
     guest_interfaces: Mapping[str, bool] = field(default_factory=dict)

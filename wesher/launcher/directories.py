@@ -27,7 +27,7 @@ from wesher.messages import explain_open_error
 _LEGACY_FILE_NAME: Final = "state.json"  # wesher 0.2.6's; wesher/agent/state.py reads it in the same case
 
 
-def check_reachable(executable: str, users: Sequence[Credentials]) -> None:
+def check_installation_readable(executable: str, users: Sequence[Credentials]) -> None:
     """Raise LaunchError if one of `users` cannot run `executable`, or load the modules that this process has loaded.
     The reason may be a private directory above, such as /root, or an installation under umask 077."""
     needed: dict[str, int] = {}

@@ -24,8 +24,11 @@ from wesher.host.running_helper import publish_settings
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.launcher import spawn
 from wesher.launcher.keys import NodeKeys
-from wesher.launcher.sandbox import prepare
 from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.prepare import (
+    make_memfd,
+    prepare_sandbox,
+)
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.blocking import restore_for_helper
@@ -91,7 +94,7 @@ def exec_helper(config: HelperConfig) -> NoReturn:
 
 def _exec_helper(config: HelperConfig) -> NoReturn:
     # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
-    prepared = prepare.prepare(config.sandbox, HELPER_PROFILE, Grants(signals=True))
+    prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
     routing, changes = open_rtnetlink(), connect(socket.NETLINK_ROUTE, GROUPS)
     changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # the kernel gives less
     with suppress(PermissionError):  # root of an unprivileged container may not have more than others
@@ -138,7 +141,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     environment = build_main_environment(config.log_fd)
     # The log must not block the helper. If a terminal is stopped or a reader is slow, log lines are lost.
     output = reopen_for_append(config.log_fd, os.O_NONBLOCK)
-    configuration = prepare.make_memfd("wesher-helper", start.to_json())
+    configuration = make_memfd("wesher-helper", start.to_json())
     install_fds(
         [
             open_dev_null(),

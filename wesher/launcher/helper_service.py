@@ -25,7 +25,9 @@ from wesher.launcher.directories import open_hosts_file_or_warn
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.keys import NodeKeys, open_node_keys
 from wesher.launcher.preflight import Preflight, make_no_wireguard_error, make_start_error
-from wesher.launcher.sandbox import prepare
+from wesher.launcher.sandbox.prepare import (
+    check_kernel_support,
+)
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.messages import fill_standard_descriptors
@@ -55,7 +57,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     use_interface(arguments.pinned.interface)
     if not has_capability(NET_ADMIN):
         raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
-    prepare.check_kernel_support(arguments.sandbox)
+    check_kernel_support(arguments.sandbox)
     agent, user = _resolve_users(arguments)
     listener, hosts = _take_inherited_fds()
     if listener is None:

@@ -34,12 +34,21 @@ from wesher.agent.config import HELPER_FD, AgentConfig
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.users import SETUID, BadUsers, Credentials, act_as, has_capability, resolve_users, set_resource_limits
 from wesher.launcher import helper_process
-from wesher.launcher.directories import check_reachable, hand_over_runtime, hand_over_state, open_hosts_file_or_warn
+from wesher.launcher.directories import (
+    check_installation_readable,
+    hand_over_runtime,
+    hand_over_state,
+    open_hosts_file_or_warn,
+)
 from wesher.launcher.helper_process import build_main_environment, exec_python_module
 from wesher.launcher.keys import open_node_keys
 from wesher.launcher.log_process import start_log_process
-from wesher.launcher.preflight import ENDING_TIMEOUT_S, Preflight, make_start_error, try_kernel_wireguard
-from wesher.launcher.sandbox import agent, prepare
+from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error, try_kernel_wireguard
+from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
+from wesher.launcher.sandbox.prepare import (
+    check_kernel_support,
+    make_memfd,
+)
 from wesher.launcher.sockets import restore_sockets, store_sockets
 from wesher.launcher.spawn import (
     LaunchError,
@@ -158,7 +167,7 @@ def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoRetu
     if not has_capability(NET_ADMIN):
         raise LaunchError("wireguard-go needs CAP_NET_ADMIN to make its interface; start it as root")
     try:
-        prepare.check_kernel_support(sandbox_mode)
+        check_kernel_support(sandbox_mode)
         user = resolve_users(users)[1] if has_capability(SETUID) else Credentials(os.getuid(), os.getgid())
         wireguard_go.exec_wireguard_go(interface, user, sandbox_mode)
     except (BadUsers, NoSandbox) as error:
@@ -190,9 +199,9 @@ def _reset_process_state() -> None:
 
 def _prepare(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
     _reset_process_state()
-    check_reachable(sys.executable, users)
+    check_installation_readable(sys.executable, users)
     try:
-        prepare.check_kernel_support(plan.agent_config.sandbox)
+        check_kernel_support(plan.agent_config.sandbox)
     except NoSandbox as error:
         raise LaunchError(str(error)) from None
 
@@ -207,7 +216,7 @@ def _run_preflight(plan: LaunchPlan) -> bool:
             preflight.delete_stale_link()
         if not in_kernel:
             wireguard_go.find_program()
-        preflight.check_port(ENDING_TIMEOUT_S)
+        preflight.check_port(EXIT_TIMEOUT_S)
     if warning is not None:
         messages.warn(warning)
     return in_kernel
@@ -235,11 +244,11 @@ def _open_socket_fds(plan: LaunchPlan) -> list[int]:
 def _prepare_agent_fds(plan: LaunchPlan, sockets: Sequence[int]) -> list[int]:
     """Return the descriptors that the agent gets: its configuration, `sockets`, its sandbox. Raises LaunchError."""
     try:
-        prepared = agent.prepare(plan.agent_config)
+        prepared = prepare_agent_sandbox(plan.agent_config)
     except NoSandbox as error:
         raise LaunchError(str(error)) from None
-    config = agent.with_sandbox(plan.agent_config, prepared, len(sockets))
-    return [prepare.make_memfd("wesher-agent", config.to_json()), *sockets, *prepared.list_fds()]
+    config = add_sandbox_to_config(plan.agent_config, prepared, len(sockets))
+    return [make_memfd("wesher-agent", config.to_json()), *sockets, *prepared.list_fds()]
 
 
 def _limit_agent_resources(plan: LaunchPlan) -> None:

@@ -14,8 +14,11 @@ from typing import Final
 from privhelper.sandbox import drop_privileges
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.users import Credentials, set_resource_limits
-from wesher.launcher.sandbox import prepare
 from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.prepare import (
+    enter_sandbox,
+    prepare_sandbox,
+)
 from wesher.launcher.sandbox.profiles import LOG_PROFILE
 from wesher.launcher.spawn import block_signals, reopen_for_append, spawn
 from wesher.options import SANDBOX_OFF
@@ -38,10 +41,10 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
         user.assume()
         if sandbox_mode == SANDBOX_OFF:
             return
-        prepared = prepare.prepare(sandbox_mode, LOG_PROFILE, Grants(read=_READ_AT_START, execute=_PROGRAM_DIRECTORIES))
+        prepared = prepare_sandbox(sandbox_mode, LOG_PROFILE, Grants(read=_READ_AT_START, execute=_PROGRAM_DIRECTORIES))
         drop_privileges()
         set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
-        prepare.enter(prepared)
+        enter_sandbox(prepared)
 
     errors = reopen_for_append(2)
     # Without a locale, because its tables would take as much memory as the program.

@@ -34,7 +34,7 @@ from wesher.options import (
     OPTIONS_BY_NAME,
     PINNED_OPTIONS,
     WIREGUARD_OPTION,
-    check_networks,
+    check_subnets,
     describe_value,
     find_unknown_variables,
 )
@@ -100,7 +100,7 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         join=options.join,
         init=options.init,
         bind_addr=str(bind_address.bind),
-        advertised_addr=bind_address.announced,
+        advertised_addr=bind_address.advertised,
         is_advertised_addr_automatic=_is_advertised_addr_automatic(options),
         guest_interfaces=bind_address.guest_interfaces,
         is_relay=not options.no_relay and bind_address.bind.is_unspecified,
@@ -174,7 +174,7 @@ def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
     try:
         address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
         is_named = options.ip_as_name and address is not None
-        check_networks("routes", [route.network for route in options.routes], options.overlay_net)
+        check_subnets("routes", [route.network for route in options.routes], options.overlay_net)
         return build_pinned(NODE_NAME_OPTION.parse(str(address) if is_named else socket.gethostname()), options)
     except ValueError as error:
         raise OptionConflict(str(error)) from None
@@ -198,7 +198,7 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
             raise LaunchError(str(error)) from None
         bound = BindAddress(named or IPv4Address(0), b"")
     if advertised is not None:
-        bound = replace(bound, announced=advertised.packed, why="from --advertise-addr")
+        bound = replace(bound, advertised=advertised.packed, why="from --advertise-addr")
     return replace(bound, guest_interfaces=guests)
 
 

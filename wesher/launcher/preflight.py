@@ -26,7 +26,7 @@ from wesher.launcher.wireguard.link import is_stale_go_link
 
 _MODULES: Final = "/lib/modules"
 
-ENDING_TIMEOUT_S: Final = 5.0  # seconds until the wireguard-go of an earlier run has ended
+EXIT_TIMEOUT_S: Final = 5.0  # seconds until the wireguard-go of an earlier run has ended
 
 
 class Preflight:

@@ -8,7 +8,7 @@ from typing import Any
 
 from privhelper.addressing import Address, Network, is_edge
 from privhelper.policy import AcceptedSubnet, Pinned, matches_name
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, MIN_MTU_IPV6, Contact, MetricsEndpoint, Route, check_networks
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, MIN_MTU_IPV6, Contact, MetricsEndpoint, Route, check_subnets
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +98,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; give at least {MIN_MTU_IPV6}")
     _check_address(options.address, net, is_static=options.static_addresses)
     accepted = options.accept_routes
-    check_networks("accept-routes", [one.network for one in accepted], net)
+    check_subnets("accept-routes", [one.network for one in accepted], net)
     if any(options.address in one.network for one in accepted if options.address is not None):
         raise ValueError(f"--address {options.address} lies in a network of --accept-routes; give another")
     _check_names(options, [name for one in accepted for name in one.gateways])

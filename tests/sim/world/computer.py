@@ -101,4 +101,4 @@ class Computer(Machine):
     def _config(self, contacts: tuple[Contact, ...]) -> AgentConfig:
         best = select_bind_address(None, None, self._list_interfaces(), list(self.host.addresses.values()))
         join = tuple(Contact(host, 0) for host in self.contacts)
-        return replace(super()._config(join), advertised_addr=best.announced, is_relay=True)
+        return replace(super()._config(join), advertised_addr=best.advertised, is_relay=True)

@@ -33,7 +33,7 @@ def choose(found, *, addr=None, iface=None, default_sources=()) -> tuple[str, by
         None if addr is None else ip_address(addr), iface, found, [ip_address(way) for way in default_sources]
     )
     assert isinstance(choice, BindAddress)
-    return str(choice.bind), choice.announced
+    return str(choice.bind), choice.advertised
 
 
 LAN = "eth0 192.168.1.10/24"

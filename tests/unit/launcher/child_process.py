@@ -23,11 +23,11 @@ def load(profile):
     Sandbox(program=seccomp.make_filter(profile), seccomp=seccomp.resolve_syscall_number("seccomp")).restrict_calls()
 def enter(mode, profile=profiles.HELPER_PROFILE):
     "Enter the whole sandbox. Return the texts for the log."
-    prepared = sandbox.prepare(mode, profile, Grants())
+    prepared = sandbox.prepare_sandbox(mode, profile, Grants())
     drop_privileges()
     if mode != "off":
         set_resource_limits(64)
-    return [prepared.remark, *sandbox.enter(prepared)]
+    return [prepared.remark, *sandbox.enter_sandbox(prepared)]
 def call(number, *arguments):
     "Return the result of a system call: a number, or the name of an error."
     result = libc.syscall(ctypes.c_long(number), *arguments)

@@ -14,7 +14,7 @@ import pytest
 
 from wesher.host.users import Credentials
 from wesher.launcher import directories as handover
-from wesher.launcher.directories import check_reachable, hand_over_runtime, hand_over_state
+from wesher.launcher.directories import check_installation_readable, hand_over_runtime, hand_over_state
 from wesher.launcher.spawn import LaunchError
 
 AGENT = Credentials(61001, 61001)
@@ -214,15 +214,15 @@ def test_a_program_that_the_two_users_cannot_reach_is_an_error(home: Path) -> No
     bin_directory.mkdir(parents=True)
     (bin_directory / "python").symlink_to("/bin/sh")
     home.chmod(0o755)
-    check_reachable(str(bin_directory / "python"), (AGENT, HELPER))
+    check_installation_readable(str(bin_directory / "python"), (AGENT, HELPER))
     (home / "closed").chmod(0o750)
-    why = get_error(lambda: check_reachable(str(bin_directory / "python"), (AGENT, HELPER)))
+    why = get_error(lambda: check_installation_readable(str(bin_directory / "python"), (AGENT, HELPER)))
     assert f"uid 61001 and 61002 cannot run wesher: no permission for {home}/closed; install" in why
     os.chown(home / "closed", 61001, 61002)
-    check_reachable(str(bin_directory / "python"), (AGENT, HELPER))  # owner and group
+    check_installation_readable(str(bin_directory / "python"), (AGENT, HELPER))  # owner and group
     (home / "closed").chmod(0o700)
     assert f"no permission for {home}/closed" in get_error(
-        lambda: check_reachable(str(bin_directory / "python"), (AGENT, HELPER))
+        lambda: check_installation_readable(str(bin_directory / "python"), (AGENT, HELPER))
     )
 
 
@@ -246,7 +246,7 @@ def test_the_error_about_a_strict_umask_names_a_command_that_repairs_the_install
     )
     start = f"""import sys; from wesher.launcher.directories import *
 from wesher.launcher.spawn import LaunchError
-try: check_reachable(sys.executable, ({AGENT}, {HELPER}))
+try: check_installation_readable(sys.executable, ({AGENT}, {HELPER}))
 except LaunchError as error: print(error)"""
 
     def check_start() -> str:
@@ -262,9 +262,9 @@ except LaunchError as error: print(error)"""
 def test_a_program_that_all_users_may_run_is_reachable() -> None:
     """This also needs permissions for all modules that this process has loaded."""
     if ME.uid != 0:
-        check_reachable(sys.executable, (ME, ME))
+        check_installation_readable(sys.executable, (ME, ME))
     else:
-        check_reachable("/bin/sh", (AGENT, HELPER))
+        check_installation_readable("/bin/sh", (AGENT, HELPER))
 
 
 # --- by an ordinary user -----------------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ def test_a_start_waits_for_the_wireguard_go_of_an_earlier_run(
         with pytest.raises(LaunchError, match="Address already in use; stop the program that"):
             checks.check_port()
         monkeypatch.setattr(preflight.time, "sleep", lambda _: ending.communicate())
-        checks.check_port(preflight.ENDING_TIMEOUT_S)
+        checks.check_port(preflight.EXIT_TIMEOUT_S)
 
 
 def test_another_program_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:

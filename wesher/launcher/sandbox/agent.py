@@ -20,9 +20,11 @@ from typing import Final
 from wesher.agent.config import FIRST_SOCKET_FD, AgentConfig
 from wesher.gateway.verdicts import GATEWAY_DIR
 from wesher.host.files import umask
-from wesher.launcher.sandbox import prepare as sandbox
 from wesher.launcher.sandbox.landlock import Grants
-from wesher.launcher.sandbox.prepare import PreparedSandbox
+from wesher.launcher.sandbox.prepare import (
+    PreparedSandbox,
+    prepare_sandbox,
+)
 from wesher.launcher.sandbox.profiles import AGENT_PROFILE
 
 _RESOLV_CONF: Final = "/etc/resolv.conf"
@@ -41,15 +43,15 @@ def build_grants(config: AgentConfig) -> Grants:
     )
 
 
-def prepare(config: AgentConfig) -> PreparedSandbox:
+def prepare_agent_sandbox(config: AgentConfig) -> PreparedSandbox:
     """Make the agent's sandbox. Raises NoSandbox."""
     if config.routes:  # landlock can only grant what exists, and `wesher gateway` may run later
         with suppress(OSError), umask(0o022):
             os.mkdir(GATEWAY_DIR)
-    return sandbox.prepare(config.sandbox, AGENT_PROFILE, build_grants(config))
+    return prepare_sandbox(config.sandbox, AGENT_PROFILE, build_grants(config))
 
 
-def with_sandbox(config: AgentConfig, prepared: PreparedSandbox, socket_count: int) -> AgentConfig:
+def add_sandbox_to_config(config: AgentConfig, prepared: PreparedSandbox, socket_count: int) -> AgentConfig:
     """Return the configuration with the agent's sandbox, whose descriptors follow `socket_count` sockets. If the helper
     is separate, also add the sandbox's remark, which the agent then logs itself."""
     return replace(

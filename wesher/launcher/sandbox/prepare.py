@@ -68,7 +68,7 @@ def list_missing_features() -> list[str]:
     return found + (landlock.list_missing_features(version) if version else ["landlock"])
 
 
-def prepare(mode: str, profile: Profile, grants: Grants) -> PreparedSandbox:
+def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSandbox:
     """Make a sandbox that allows only `grants` and the system calls of `profile`. Raises NoSandbox."""
     check_kernel_support(mode)
     if mode == SANDBOX_OFF:
@@ -90,7 +90,7 @@ def prepare(mode: str, profile: Profile, grants: Grants) -> PreparedSandbox:
     return PreparedSandbox(files, calls, mode == SANDBOX_STRICT, remark)
 
 
-def enter(prepared: PreparedSandbox) -> Sequence[str]:
+def enter_sandbox(prepared: PreparedSandbox) -> Sequence[str]:
     """Enter the sandbox, before the exec of a program that cannot do so itself. Return warnings. Raises NoSandbox."""
     sandbox = Sandbox(
         prepared.ruleset, prepared.program, seccomp.resolve_syscall_number("seccomp") or 0, is_strict=prepared.is_strict

@@ -26,8 +26,12 @@ from wesher.host.files import umask
 from wesher.host.processes import list_processes
 from wesher.host.programs import BASE_ENVIRONMENT, run_program
 from wesher.host.users import Credentials, set_no_new_privs, set_parent_death_signal, set_resource_limits
-from wesher.launcher.sandbox import prepare, seccomp
+from wesher.launcher.sandbox import seccomp
 from wesher.launcher.sandbox.landlock import Grants
+from wesher.launcher.sandbox.prepare import (
+    enter_sandbox,
+    prepare_sandbox,
+)
 from wesher.launcher.sandbox.profiles import WIREGUARD_GO_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, spawn
 from wesher.launcher.wireguard.link import UAPI_DIRECTORY, locate_uapi_socket
@@ -109,10 +113,10 @@ def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | N
     if not is_filtered:
         set_no_new_privs()
         return
-    prepared = prepare.prepare(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *_LIBRARIES)))
+    prepared = prepare_sandbox(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *_LIBRARIES)))
     drop_privileges()
     set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
-    prepare.enter(prepared)
+    enter_sandbox(prepared)
 
 
 def _environment(*, logs: bool) -> dict[str, str]:

@@ -86,7 +86,7 @@ def test_a_strict_sandbox_without_seccomp_prevents_the_start(monkeypatch: pytest
     """Otherwise wireguard-go would run with CAP_NET_ADMIN and without a filter."""
     monkeypatch.setattr(launch, "_reset_process_state", lambda: None)
     monkeypatch.setattr(launch, "has_capability", lambda _: True)
-    monkeypatch.setattr(launch.prepare.seccomp, "is_available", lambda: False)
+    monkeypatch.setattr(wireguard_go.seccomp, "is_available", lambda: False)
     monkeypatch.setattr(launch.wireguard_go, "exec_wireguard_go", lambda *_: pytest.fail("it starts"))
     with pytest.raises(LaunchError, match="this kernel has no seccomp"):
         launch.launch_wireguard_go("wg0", "0:0", "strict")
