@@ -49,7 +49,7 @@ def test_a_route_without_an_active_peer_is_a_fault(monkeypatch):
 
 def test_an_address_that_is_open_without_its_tunnel_is_a_fault(monkeypatch):
     """The link leaves all addresses open here."""
-    monkeypatch.setattr(FakeLink, "_close", lambda self, address: None)
+    monkeypatch.setattr(FakeLink, "_block", lambda self, address: None)
     assert ends_with_fault("addresses that would be open without their tunnels", "one_moves")
 
 
