@@ -189,8 +189,8 @@ class Life:
             accept_routes=tuple(map(AcceptedSubnet, accepted)),
         )
         self.hosts = Hosts(self.kernel, self.pinned)
-        doubles: Any = self.device, self.link, self.hosts if self.pinned.etc_hosts else None, lambda: 0.0
-        self.tunnels = Tunnels(self.pinned, KEYS[0], *doubles, append_revoked=len)
+        doubles: tuple[Any, Any, Any] = self.device, self.link, self.hosts if self.pinned.etc_hosts else None
+        self.tunnels = Tunnels(self.pinned, KEYS[0], *doubles, lambda: 0.0, append_revoked=len)
         self.sound = True
         self.broken = False
         self.judged: tuple[Surroundings, dict[Address, PeerVerdict]] | None = None
