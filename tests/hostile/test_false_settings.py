@@ -62,6 +62,10 @@ ANSWER: Final = {
     "cluster_port": 7946,
     "wireguard_port": 51820,
     "hosts_suffix": "",
+    "owner": "",
+    "name": "node1",
+    "hidden": False,
+    "dns_names": [],
 }
 
 

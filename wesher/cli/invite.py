@@ -53,7 +53,7 @@ def invite(daemon: Daemon, at: str) -> None:
     if lacks_address and os.isatty(0) and os.isatty(1):
         public_addr = _ask_for_address(contacts[0][1], overlay_net)
     if public_addr is not None:
-        contacts = [*dict.fromkeys([(answer.name or contacts[0][0], public_addr), *contacts])]
+        contacts = [*dict.fromkeys([(answer.name, public_addr), *contacts])]
     # A name in --join may be any member's, but `wesher join` doesn't rely on the names of contacts.
     contacts = [*dict.fromkeys([*contacts, *((contacts[0][0], name) for name in answer.dns_names)])]
     invitation = Invitation(

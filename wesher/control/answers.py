@@ -2,7 +2,7 @@
 
 An attacker may control the agent that answers, and the command may run as root. So each field has a type that can hold
 no command and no control character (wesher/bounded_json.py). Commands see nothing else of an answer. A class with a
-PATH is the whole answer to that request. Fields with a default are missing in the answers of older daemons.
+PATH is the whole answer to that request.
 """
 
 from __future__ import annotations
@@ -117,14 +117,14 @@ class OwnNode:
     overlay_addr: Address
     public_key: PublicKey
     gossip_addr: GossipAddress
-    local_addr: Address | None = None
-    hidden: bool = False
+    local_addr: Address | None
+    hidden: bool
     interface: MemberName  # the kernel accepts as many characters as members do
     wireguard_port: Port
     backend: Word
-    keepalive_s: int = 0
+    keepalive_s: int
     uptime_s: float
-    signed: bool | None = None
+    signed: bool | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,15 +152,15 @@ class RefusedMember:
 class _KnownMember:
     name: MemberName
     state: State
-    retained: bool = False
-    since_s: float | None = None
+    retained: bool
+    since_s: float | None
     gossip_addr: GossipAddress | None
     overlay_addr: Address | None
     public_key: PublicKey | None
-    meta_format: Version | None = None
-    version: Version | None = None
-    signed: bool | None = None  # None without an owner
-    chooses_peers: bool = False
+    meta_format: Version | None
+    version: Version | None
+    signed: bool | None  # None without an owner
+    chooses_peers: bool
 
     @property
     def is_hidden(self) -> bool:
@@ -173,13 +173,13 @@ class ListedPeer(_KnownMember):
     """Another member, and the tunnel to it."""
 
     endpoint: Address | None
-    relay: MemberName | None = None
+    relay: MemberName | None
     last_handshake_s: float | None
     rx_bytes: int
     tx_bytes: int
     rtt_ms: float | None
-    missed_pings: int = 0
-    failed_dials: int = 0
+    missed_pings: int
+    failed_dials: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -218,10 +218,10 @@ class NodeStatus:
     version: Version
     node: OwnNode
     cluster: Cluster
-    problems: tuple[Problem, ...] = ()
+    problems: tuple[Problem, ...]
     refused: tuple[RefusedMember, ...]
-    networks: tuple[ListedSubnet, ...] = ()
-    routes: tuple[ListedRoute, ...] = ()
+    networks: tuple[ListedSubnet, ...]
+    routes: tuple[ListedRoute, ...]
     peers: tuple[ListedPeer, ...]
 
     @property
@@ -234,11 +234,11 @@ class NodeStatus:
 class ListedMember(_KnownMember):
     """A member that this node remembers, or this node itself. `networks` are those behind it."""
 
-    networks: tuple[NetworkNumbers, ...] = ()
-    certificate: Signature | None = None
-    incarnation: int | None = None
-    last_seen_s: float | None = None
-    in_gossip: bool | None = None
+    networks: tuple[NetworkNumbers, ...]
+    certificate: Signature | None
+    incarnation: int | None
+    last_seen_s: float | None
+    in_gossip: bool | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,7 +271,7 @@ class GraphReport:
     observers: tuple[Observer, ...]
     not_asked: int
     names_left_out: int
-    choosing: tuple[MemberName, ...] = ()
+    choosing: tuple[MemberName, ...]
 
     def __post_init__(self) -> None:
         rows = (row for observer in self.observers for row in (observer.sees, observer.handshakes) if row is not None)
@@ -314,7 +314,7 @@ class ListedKey:
     epoch: Annotated[int, _read_gossip_time] | None
     seconds_left: float | None
     without: tuple[MemberName, ...]
-    untold: tuple[MemberName, ...] = ()
+    untold: tuple[MemberName, ...]
     not_sealing: tuple[MemberName, ...]
 
 
@@ -326,7 +326,7 @@ class Keys:
 
     size: int
     go: tuple[MemberName, ...]
-    absent: tuple[MemberName, ...] = ()
+    absent: tuple[MemberName, ...]
     keys: tuple[ListedKey, ...]
 
 
@@ -388,8 +388,7 @@ class ContactAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InvitationData:
-    """The answer to `wesher invite`. The settings are only compared with those of the administrator. In the answer of
-    an older daemon, which has no `name`, the first contact is always that node."""
+    """The answer to `wesher invite`. The settings are only compared with those of the administrator."""
 
     PATH: ClassVar = "/invitation"
 
@@ -399,10 +398,10 @@ class InvitationData:
     cluster_port: Port
     wireguard_port: Port
     hosts_suffix: MemberName
-    owner: Annotated[str, _read_owners] = ""
-    name: MemberName | None = None
-    hidden: bool = False
-    dns_names: tuple[Annotated[str, _read_dns_name], ...] = ()
+    owner: Annotated[str, _read_owners]
+    name: MemberName
+    hidden: bool
+    dns_names: tuple[Annotated[str, _read_dns_name], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

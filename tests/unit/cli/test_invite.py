@@ -12,7 +12,7 @@ from tests.lab.until import until
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.terminal import KEY, Terminal
 from tests.unit.command_line import Run
-from wesher.joining.token import TokenContact, decode_token
+from wesher.joining.token import decode_token
 
 PUBLIC, PRIVATE = "45.33.32.11", "172.31.5.2"
 QUESTION = b"In a cloud, give its public address, which you use for ssh. Elsewhere, press Enter: "
@@ -30,6 +30,8 @@ def invitation(tmp_path: Path) -> Iterator[dict[str, Any]]:
         "cluster_port": 7946,
         "wireguard_port": 51820,
         "hosts_suffix": "",
+        "owner": "",
+        "dns_names": [],
     }
     with serving(tmp_path, {"/invitation": answer}):
         yield answer
@@ -151,9 +153,3 @@ def test_an_address_that_cannot_work_is_refused(
 ) -> None:
     """Otherwise the new machine would try it in vain."""
     assert ask_daemon("invite", "--at", address) == (2, "", f"wesher: error: Invalid value for --at: {reason}\n")
-
-
-def test_an_older_daemon_has_no_name_in_its_answer(ask_daemon: Run, invitation: dict[str, Any]) -> None:
-    """Its first contact is always this machine."""
-    del invitation["name"], invitation["hidden"]
-    assert read_contacts(ask_daemon("invite", "--at", PUBLIC)[1])[0] == TokenContact("db1", PUBLIC)

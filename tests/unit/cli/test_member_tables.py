@@ -39,14 +39,6 @@ def test_the_status_shows_problems_and_refused_members_before_the_peers():
     ]
 
 
-def test_the_status_of_an_older_daemon_is_shown():
-    """It still runs during an upgrade, and does not report problems, versions, the keepalive and relays."""
-    older = status(peer())
-    del older["problems"], older["peers"][0]["version"], older["peers"][0]["relay"]
-    del older["node"]["keepalive_s"], older["node"]["hidden"], older["node"]["local_addr"]
-    assert show(format_status, older) == show(format_status, status(peer()))
-
-
 def test_the_tables_show_which_nodes_are_hidden_and_through_which_relay_a_tunnel_goes():
     """The gossip address of a hidden member is its overlay address, which is in another column already."""
     desk = peer(name="desk", gossip_addr="10.1.2.3:7946", endpoint="10.9.9.8", relay="web1")
@@ -166,14 +158,6 @@ def test_a_command_is_not_divided():
     problem = Fault.KEY_UNUSED.encode("a1b2c3d4")
     lines = show(format_status, status(problems=(problem,)), 44)
     assert "  sudo wesher key rotate" in lines
-
-
-def test_the_members_of_an_older_daemon_are_shown():
-    """It does not report when they were last alive, and which version they run."""
-    older = member(state="failed")
-    del older["last_seen_s"], older["in_gossip"], older["version"]
-    _, line = show(format_members, {"members": [older]})
-    assert line.split()[-2:] == ["60s", "-"]
 
 
 # --- a terminal of 80 columns

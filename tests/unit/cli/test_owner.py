@@ -48,9 +48,8 @@ class OwnersDaemon:
         certificate = b""
         if signed:
             (certificate,) = self.key.sign(NET, [make_certificate(NET, name, public_key, address)])
-        member = {
+        member = status_answers.member() | {
             "name": name,
-            "state": "alive",
             "gossip_addr": None,
             "overlay_addr": str(address),
             "public_key": public_key,
@@ -91,6 +90,7 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ask_daemon: Run) -> 
 def serve(directory: Path, made: OwnersDaemon) -> Iterator[None]:
     """Run the daemon behind a real control socket."""
     invitation = {"cluster_key": KEYS[0], "contacts": [], "overlay_net": str(NET), "cluster_port": 7946}
+    invitation |= {"name": "node1", "hidden": False, "owner": "", "dns_names": []}
     answers = {
         "/members": {"members": made.members},
         "/status": status_answers.status(name="node1"),

@@ -239,7 +239,7 @@ def test_the_client_connects_to_the_socket_that_it_has_checked(tmp_path, path, m
     with listening(path, 1) as ours, listening(str(tmp_path / "roots.sock"), 1) as another:
         os.symlink(tmp_path / "roots.sock", tmp_path / "other")
         with monkeypatch.context() as patched:
-            patched.setattr(client.os, "fstat", replace_and_stat)
+            patched.setattr(os, "fstat", replace_and_stat)
             connection = connect_control_socket(path)
         with connection:
             ours.accept()[0].close()

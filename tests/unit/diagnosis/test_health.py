@@ -246,19 +246,6 @@ def test_the_end_that_gets_no_packets_is_named():
     ]
 
 
-def test_the_answer_of_an_older_daemon_is_checked_without_the_missing_fields():
-    """The old daemon still runs during an upgrade of the package."""
-    older = status(peer(state="suspect"), peer(state="failed", gossip_addr=None))
-    del older["problems"]
-    for entry in older["peers"]:
-        del entry["since_s"], entry["retained"], entry["missed_pings"], entry["failed_dials"]
-    del older["node"]["keepalive_s"]
-    assert [finding.split(";")[0] for finding in find_degraded(older)] == [
-        "node-b failed",
-        "node-b does not answer",
-    ]
-
-
 @given(st.binary(max_size=255).map(lambda raw: raw.decode("utf-8", "surrogateescape")))
 def test_a_hostile_name_cannot_forge_a_finding(name):
     """It is one word without characters that a shell interprets."""

@@ -197,7 +197,7 @@ def _describe_limits(answer: GraphReport, graph: Graph, old_count: int) -> Itera
         )
     non_reporting = [name for name in graph.reporting_names if graph.views[name].handshakes is None]
     if non_reporting:
-        yield f"do not report handshakes (Go nodes, or older versions): {abbreviate_list(non_reporting)}"
+        yield f"do not report handshakes (Go nodes): {abbreviate_list(non_reporting)}"
     if answer.not_asked:
         yield f"not asked: {answer.not_asked} members; in a large mesh, each call asks other members"
     if answer.names_left_out:

@@ -90,7 +90,7 @@ def test_the_text_of_a_mixed_mesh():
         "older handshake   ! sees it, no handshake yet   ? suspects it   x considers it failed   l knows that it left"
         "   - does not know it",
         "last handshake more than 3m ago: 1 pairs; their tunnels are idle, or do not work",
-        "do not report handshakes (Go nodes, or older versions): go",
+        "do not report handshakes (Go nodes): go",
         "not asked: 2 members; in a large mesh, each call asks other members",
         "left out: 1 names that other members know and this node does not",
     ]
