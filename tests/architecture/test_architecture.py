@@ -78,7 +78,7 @@ HOMES = {  # a library, and the only modules that may import it
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
     "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
     "h11": {"wesher.agent.api.server"},
-    "click": {"wesher.cli", "wesher.joining.service"},
+    "click": {"wesher.cli"},
     "asyncio": {"wesher.agent"},
     "segno": {"wesher.cli.guest"},
     "pwd": {"wesher.host.users"},

@@ -9,9 +9,7 @@ import signal
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Final
-
-import click
+from typing import Final, NamedTuple
 
 from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
@@ -26,11 +24,18 @@ from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedNode, SavedState, StateError
 from wesher.messages import CommandError
 from wesher.options import DAEMON_OPTIONS, DEFAULT_USERS
-from wesher.text import replace_unprintable
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 _DEFAULTS: Final = {option.env_var: option.default for option in DAEMON_OPTIONS}
+
+
+class Finding(NamedTuple):
+    """An entry in the output of `wesher check --json`."""
+
+    level: str
+    what: str
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,32 +100,24 @@ class InstalledService:
         except StateError as error:
             raise CommandError(f"state file {file.path}: {error}; move it away") from None
 
-    def check_start(self, variables: Mapping[str, str], key: bytes) -> None:
-        """Run `wesher check` with these settings and this cluster key, and print its warnings. Raises CommandError if
-        the start would fail."""
+    def check_start(self, variables: Mapping[str, str], key: bytes) -> list[Finding]:
+        """Run `wesher check` with these settings and this cluster key, and return its errors and warnings. Raises
+        CommandError if the check itself fails."""
         command = [sys.executable, "-I", "-m", "wesher", "check", "--json", "--unit", self.name]
         command += [f"{_get_option_name(variable)}={value}" for variable, value in variables.items() if value]
         if not self.get_option("WESHER_CLUSTER_KEY"):
             command.append("--cluster-key-file=/dev/stdin")
         done = run_program(*command, given=base64.b64encode(key).decode("ascii"))
         try:
-            findings = json.loads(done.stdout)["findings"]
+            findings = [Finding(one["level"], one["what"], one["text"]) for one in json.loads(done.stdout)["findings"]]
         except (ValueError, KeyError):
             raise CommandError(
                 f"the check of this machine has failed: {done.stderr.strip()}; nothing was changed"
             ) from None
         # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
-        problems = [
-            one
-            for one in findings
-            if one["level"] == "error" or (one["level"] == "warning" and one["what"] != "cluster key")
+        return [
+            one for one in findings if one.level == "error" or (one.level == "warning" and one.what != "cluster key")
         ]
-        for finding in problems:
-            click.echo(replace_unprintable(f"{finding['level']}: {finding['what']}: {finding['text']}"), err=True)
-        if any(finding["level"] == "error" for finding in problems):
-            raise CommandError(
-                "this machine cannot join yet, and nothing was changed; correct the errors, and try again"
-            )
 
     def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
         """Start the service with these settings, and let systemd start it at each boot. It begins with these members,

@@ -13,8 +13,9 @@ from ipaddress import ip_network
 from typing import Final
 
 from wesher.host.systemd import read_variables
+from wesher.joining.token import Invitation
 from wesher.messages import CommandError
-from wesher.options import DAEMON_OPTIONS
+from wesher.options import DAEMON_OPTIONS, describe_value
 
 _OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
 
@@ -30,6 +31,18 @@ _PRIVATE_NETS: Final = tuple(
 
 _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
 """Domains in which no server has its name. Others, such as `internal` and `lan`, have servers in clouds and offices."""
+
+
+def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
+    """Return the settings of the mesh. WESHER_JOIN has only DNS names, because the state file keeps the addresses."""
+    return {
+        "WESHER_JOIN": ",".join(invitation.dns_names),
+        "WESHER_OVERLAY_NET": invitation.overlay_net,
+        "WESHER_CLUSTER_PORT": str(invitation.cluster_port),
+        "WESHER_WIREGUARD_PORT": str(invitation.wireguard_port),
+        "WESHER_HOSTS_SUFFIX": invitation.hosts_suffix,
+        "WESHER_OWNER": describe_value(invitation.owners),
+    }
 
 
 def remove_written(text: str) -> str:

@@ -11,6 +11,7 @@ import pytest
 from tests.unit.cli.saved_state import KEY
 from tests.unit.command_line import Run
 from wesher.cli import join
+from wesher.joining import containers
 from wesher.joining.token import Invitation, TokenContact, encode_token
 
 TOKEN = encode_token(Invitation(KEY, (TokenContact("db1", "192.0.2.1"),), "10.0.0.0/8", 7946, 51820))
@@ -18,7 +19,7 @@ TOKEN = encode_token(Invitation(KEY, (TokenContact("db1", "192.0.2.1"),), "10.0.
 
 @pytest.fixture(autouse=True)
 def _as_root(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(join, "AGENT_UID_IN_IMAGES", os.geteuid())
+    monkeypatch.setattr(containers, "AGENT_UID_IN_IMAGES", os.geteuid())
     monkeypatch.setattr(join.os, "geteuid", lambda: 0)
 
 

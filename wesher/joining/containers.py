@@ -1,0 +1,42 @@
+"""The files with which a token configures the helper's and the agent's container (docs/containers.md)."""
+
+from __future__ import annotations
+
+import base64
+from contextlib import ExitStack
+from typing import Final
+
+from wesher.host.files import prepare_file, read_text
+from wesher.host.systemd import read_variables
+from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings
+from wesher.joining.token import Invitation
+from wesher.messages import CommandError
+
+AGENT_UID_IN_IMAGES: Final = 61001  # from dist/container/Containerfile
+
+
+def write_container_files(directory: str, invitation: Invitation) -> None:
+    """Write helper.env, agent.env and cluster-key. All three are prepared before any is replaced. Raises
+    CommandError."""
+    helper = list_mesh_settings(invitation)
+    agent = {
+        "WESHER_CLUSTER_KEY_FILE": "/run/secrets/cluster-key",
+        "WESHER_CLUSTER_PORT": helper.pop("WESHER_CLUSTER_PORT"),
+        "WESHER_JOIN": ",".join(f"[{contact.address}]" for contact in invitation.contacts),
+        "WESHER_OWNER": helper["WESHER_OWNER"],
+    }
+    key, key_file = base64.b64encode(invitation.cluster_key).decode("ascii"), f"{directory}/cluster-key"
+    try:
+        if (read_text(key_file) or key).strip() != key:
+            raise CommandError(f"{key_file} has the key of another mesh; move the file away")
+        with ExitStack() as files:
+            changes = [files.enter_context(prepare_file(key_file, f"{key}\n", mode=0o400, owner=AGENT_UID_IN_IMAGES))]
+            for path, values in ((f"{directory}/agent.env", agent), (f"{directory}/helper.env", helper)):
+                former = read_text(path)
+                check_owner(path, read_variables(former).get("WESHER_OWNER", ""), values["WESHER_OWNER"])
+                text = merge_settings(path, former, values, {})
+                changes.append(files.enter_context(prepare_file(path, text)))
+            for change in changes:
+                change()
+    except OSError as error:
+        raise CommandError(f"{directory} cannot be written: {error.strerror}; give another --files") from None

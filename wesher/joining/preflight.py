@@ -1,0 +1,118 @@
+"""What `wesher join` verifies before it changes anything: that the mesh answers and has room for this node's name, and
+that joining won't cut the host off from another mesh."""
+
+from __future__ import annotations
+
+import base64
+import errno
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import NoReturn
+
+from wesher.control.answers import NodeStatus
+from wesher.faults import Diagnosis, Fault
+from wesher.host.bind_address import is_private
+from wesher.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, view_mesh
+from wesher.joining.service import InstalledService
+from wesher.launcher.keys import read_key_file
+from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
+from wesher.mesh.saved_state import SavedState
+from wesher.messages import CommandError
+from wesher.options import Contact
+from wesher.text import abbreviate_list
+
+
+def _refuse(fault: Diagnosis) -> NoReturn:
+    raise CommandError(f"nothing was changed, because {fault}")
+
+
+def has_held_key(saved: SavedState, key: bytes) -> bool:
+    """Return whether `key` is a current or former cluster key of the mesh in the saved state."""
+    if saved.cluster_key is None:
+        return False
+    keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
+    return key in keys.raw_keys or fingerprint(key) in {gone.fingerprint for gone in keys.dropped}
+
+
+def is_partitioned(service: InstalledService, status: NodeStatus, contacts: Sequence[Contact], key: bytes) -> bool:
+    """Return whether this node has live peers, but none of them is a contact that answers. That happens when neighbours
+    lose their server and still have each other."""
+    live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
+    if not live:
+        return False
+    with suppress(OSError, ValueError):
+        view = view_mesh(service.user, contacts, key, status.node.name.raw, base64.b64decode(status.node.public_key))
+        return bool(view.contacts) and live.isdisjoint(contact.name for contact in view.contacts)
+    return False
+
+
+def probe_mesh(
+    service: InstalledService, contacts: Sequence[Contact], key: bytes, own_name: str, status: NodeStatus | None
+) -> MeshView:
+    """Return the mesh as a contact sees it, or raise CommandError if this host can't join it as `own_name`. If the host
+    is already a member, `status` is its daemon's."""
+    own_public_key = b"" if status is None else base64.b64decode(status.node.public_key)
+    try:
+        view = view_mesh(service.user, contacts, key, own_name, own_public_key)
+    except (OSError, ValueError) as error:
+        raise CommandError(f"the members could not be asked: {error}; nothing was changed, so try again") from None
+    if view.cluster_key is None:
+        hosts = [contact.host for contact in contacts]
+        if OTHER_KEY in view.failures:
+            _refuse(Fault.OLD_TOKEN(host=hosts[view.failures.index(OTHER_KEY)]))
+        if NOT_WESHER in view.failures:
+            _refuse(Fault.NOT_WESHER(endpoint=hosts[view.failures.index(NOT_WESHER)]))
+        reasons = {number: os.strerror(number) for number in view.failures} | {UNRESOLVED: "unknown name"}
+        failures = [f"{host}: {reasons[number]}" for host, number in zip(hosts, view.failures, strict=True)]
+        if (
+            set(view.failures) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL}
+            and len(set(map(_name_ip_version, hosts))) == 1
+        ):
+            _refuse(Fault.NO_ROUTE_TO_CONTACTS(version=_name_ip_version(hosts[0]), failures=abbreviate_list(failures)))
+        are_private = all(map(_is_private_address, hosts))
+        fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if are_private else Fault.NO_CONTACT_ANSWERS
+        _refuse(fault(failures=abbreviate_list(failures), port=contacts[0].port))
+    if view.namesake is not None:
+        fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
+        _refuse(fault(ip=view.namesake.addr, name=view.namesake.name, path=service.settings_file))
+    if not view.contacts:
+        _refuse(Fault.ONLY_MEMBER())
+    if view.unreached is not None:
+        _refuse(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
+    return view
+
+
+def _name_ip_version(host: str) -> str:
+    """Return IPv4 or IPv6 for an address, and IP for a DNS name."""
+    try:
+        return f"IPv{ip_address(host).version}"
+    except ValueError:
+        return "IP"
+
+
+def _is_private_address(host: str) -> bool:
+    try:
+        return is_private(ip_address(host))
+    except ValueError:
+        return False
+
+
+def check_previous_mesh(service: InstalledService, saved: SavedState, view: MeshView) -> None:
+    """Raise CommandError if the saved state belongs to another mesh, because it is the only way back there. A node that
+    merely missed a key rotation still knows some of the members."""
+    members = {(member.name.raw, str(member.addr)) for member in view.members}
+    if saved.cluster_key is None or any((node.name, node.gossip_addr) in members for node in saved.nodes):
+        return
+    _refuse(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
+
+
+def check_configured_key(service: InstalledService, key: bytes) -> None:
+    """Raise CommandError if the service is configured with a different cluster key, with which it would found a mesh of
+    its own."""
+    text, path = (service.get_option(f"WESHER_CLUSTER_KEY{end}") for end in ("", "_FILE"))
+    is_other = text != base64.b64encode(key).decode("ascii") if text else bool(path) and read_key_file(path) != key
+    if is_other:
+        source = "WESHER_CLUSTER_KEY" if text else path
+        raise CommandError(f"{source} has another cluster key, which the service would use; move that key away")

@@ -1,0 +1,115 @@
+"""What the systemd units do before the daemon starts: block the mesh's addresses, and apply changed settings.
+
+Both run at every boot, so this module must stay cheap to import.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from privhelper.policy import Pinned
+from wesher import messages
+from wesher.host.running_helper import find_helper, find_helper_of_service
+from wesher.host.systemd import NoUnit, Service, extract_option, read_command, read_service, systemctl
+from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
+from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
+from wesher.launcher.wireguard.unblocking import unblock_as_root
+from wesher.options import OPTIONS_BY_NAME
+
+_BLOCK_OPTIONS: Final = ("overlay-net", "key-dir", "interface")
+
+_IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
+"""A refresh runs within the agent's start job, which an ordinary job for the helper would cancel through PartOf=."""
+
+
+def block_known_addresses() -> None:
+    """Block the addresses of known nodes and the accepted subnets, using the settings in the environment."""
+    # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever is clear.
+    net, key_dir, interface = (_read_option(name) or _read_option(name, "") for name in _BLOCK_OPTIONS)
+    texts = os.environ.get(OPTIONS_BY_NAME["accept-routes"].env_var, "").split(",")
+    routes = [route for text in texts for route in _read_option("accept-routes", text) or ()]
+    pinned = replace(
+        parse_arguments(["--node-name=unused"], {}).pinned,
+        overlay_net=net,
+        interface=find_former_interface(key_dir, interface) or interface,
+        accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
+    )
+    _block(pinned, key_dir, is_net_known=_read_option("overlay-net") is not None)
+
+
+def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
+    """Restart the helper of `unit` if its settings have changed, and tell `report` about each step."""
+    try:
+        found = read_service(unit)
+        if found.helper is None:
+            return
+        words, variables = read_command(found.helper)
+    except NoUnit as error:
+        messages.warn(f"the helper keeps its present settings: {error}")
+        return
+    helper_unit = found.helper["Id"].removesuffix(".service")
+    running = find_helper_of_service(helper_unit)
+    if running is not None and found.settings["NRestarts"]:  # a crash is no time to adopt a new host name
+        variables = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | variables
+    wanted = parse_arguments(words, variables)
+    interface = wanted.pinned.interface
+    if running is None:
+        former = find_former_interface(wanted.key_dir, interface)
+        if former and find_helper(former) is None:
+            _rename_interface(former, wanted, found, report)
+    elif not _is_current(running.settings, wanted):
+        report(f"restarting {helper_unit}, because its settings have changed")
+        if running.settings["interface"] == interface:
+            systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit)
+        else:
+            systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
+            _rename_interface(running.settings["interface"], wanted, found, report)
+            systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit.replace("-privhelper", "-wireguard-go", 1))
+
+
+def _read_option(name: str, text: str | None = None) -> Any:
+    """Parse `text`, which defaults to the option's environment variable. Return None if it is invalid."""
+    option = OPTIONS_BY_NAME[name]
+    text = (os.environ.get(option.env_var, "") if text is None else text) or option.default
+    try:
+        return option.parse(text) if text else None
+    except ValueError:
+        return None
+
+
+def _block(pinned: Pinned, key_dir: str, *, is_net_known: bool = True) -> None:
+    try:
+        block_at_boot(pinned, key_dir, is_net_known=is_net_known)
+    except OSError as error:
+        raise messages.UserError(f"cannot block the addresses of the mesh: {error.strerror}") from None
+
+
+def _rename_interface(former: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]) -> None:
+    """Carry the files and blocking routes, which are named after the interface, over to its new name. Without its
+    state, the node would found a new mesh."""
+    interface = wanted.pinned.interface
+    report(f"interface {former} is now called {interface}")
+    state_dir = extract_option("--state-dir", agent.words)[0] or agent.variables.get("WESHER_STATE_DIR")
+    # The record comes last, because after a power cut it is what shows that the rename is unfinished.
+    files = [(state_dir or OPTIONS_BY_NAME["state-dir"].default, suffix) for suffix in ("json", "json.relay")]
+    files += [(wanted.key_dir, suffix) for suffix in ("key", "revoked", "blocked")]
+    for directory, suffix in files:
+        old, new = f"{directory}/{former}.{suffix}", f"{directory}/{interface}.{suffix}"
+        try:
+            if os.path.lexists(old) and not os.path.lexists(new):
+                os.rename(old, new)
+        except OSError as error:
+            raise messages.UserError(f"cannot rename {old}: {error.strerror}") from None
+    _block(wanted.pinned, wanted.key_dir)
+    unblock_as_root(former)
+    _block(wanted.pinned, wanted.key_dir)  # IPv6 has room for only one such route to an address
+
+
+def _is_current(running: Mapping[str, str], wanted: HelperArguments) -> bool:
+    """Return whether the helper runs with the wanted settings and still has its node key. Deleting the key is how an
+    administrator asks for a new one."""
+    is_key_deleted = "key-file" in running and not os.path.lexists(running["key-file"])
+    return running.get("digest") == wanted.digest and not is_key_deleted
