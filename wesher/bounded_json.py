@@ -1,12 +1,12 @@
-"""Read JSON from an untrusted sender: each field is checked by its type, and the size in memory has limits.
+"""Parse JSON from an untrusted sender into typed values, in bounded memory.
 
-One byte of JSON can become 25 bytes of memory (`[],[],…`). If deeply nested JSON is printed with indentation, the text
-can be hundreds of times as long. So this module first counts values and nesting levels, which takes almost no memory.
-`parse_json` accepts only ASCII, because json.dumps writes nothing else.
+One byte of JSON can become 25 bytes of objects (`[],[],…`), and deeply nested JSON grows hundreds of times when it is
+printed with indentation. Tokens and nesting levels are therefore counted first, which takes almost no memory. Only
+ASCII is accepted, because json.dumps writes nothing else.
 
-The caller declares the expected values as a frozen dataclass, and gets no others. A text needs a function that checks
-or converts it: `Annotated[str, check]`. There is no way to accept any text, because an attacker could put a command
-into it. If a field has a default, it may be missing. Unknown fields are dropped.
+The caller declares what it expects as a frozen dataclass and gets nothing else: unknown fields are dropped, and only a
+field with a default may be missing. Every string needs a function that validates or converts it, as in `Annotated[str,
+check]`. There is deliberately no way to accept arbitrary text, in which an attacker could hide a command.
 """
 
 from __future__ import annotations
@@ -23,15 +23,14 @@ from typing import Annotated, Any, Final, Literal, TypeVar, Union, cast, get_arg
 from wesher.text import Name
 
 MAX_TOKENS: Final = 1 << 20
-"""The most strings, commas and brackets. The status of 8000 members, all of them refused, has 400,000."""
+"""The limit on strings, commas and brackets. A status with 8000 members, all of them refused, has 400,000."""
 
 MAX_NESTING: Final = 16
-"""The most nesting levels. An answer, its lists and their entries are three. The rest is for newer daemons."""
+"""An answer, its lists and their entries make three levels; the rest is headroom."""
 
-# A string without a closing quote matches up to the end of the text. Otherwise the search would start again at each
-# quote inside it, and an attacker could make that take very long.
+# An unterminated string matches to the end of the text. Otherwise the search would restart at each quote inside it,
+# and an attacker could make it take quadratic time.
 _TOKEN: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+(?:"|\\?\Z)|[][{},]', re.DOTALL)
-
 
 _MAX_NUMBER: Final = 1 << 64  # above the largest counter
 
@@ -39,12 +38,11 @@ _T = TypeVar("_T")
 
 
 class WrongForm(ValueError):
-    """The text is JSON, but a field is missing or has another type."""
+    """The text is valid JSON, but a field is missing or has the wrong type."""
 
 
 def parse_json(text: bytes | bytearray, kind: type[_T]) -> _T:
-    """Return the value, which is a `kind`. Raises WrongForm, and ValueError if the text is not JSON, is not ASCII, or
-    exceeds a limit."""
+    """Parse `text` as a `kind`. Raises WrongForm, or ValueError if it isn't ASCII JSON within the limits."""
     check_limits(text)
     value = json.loads(text.decode("ascii"))
     try:
@@ -56,7 +54,7 @@ def parse_json(text: bytes | bytearray, kind: type[_T]) -> _T:
 
 @cache
 def _get_reader(kind: Any) -> Callable[[Any], Any]:
-    """Return the function that makes a `kind` of a JSON value. It raises KeyError, TypeError or ValueError."""
+    """Return the function that converts a JSON value to a `kind`, or raises KeyError, TypeError or ValueError."""
     arguments = get_args(kind)
     match get_origin(kind) or kind:
         case _ if is_dataclass(kind):
@@ -103,13 +101,13 @@ def _require(value: Any, *kinds: type) -> Any:
 
 
 def _require_number(value: Any, *kinds: type) -> Any:
-    if not 0 <= _require(value, *kinds) < _MAX_NUMBER:  # this is also wrong for a NaN
+    if not 0 <= _require(value, *kinds) < _MAX_NUMBER:  # NaN fails this too
         raise ValueError("a number out of range")
     return value
 
 
 def to_json(value: Any) -> Any:
-    """Return a value of `parse_json` in the form in which it was sent, for json.dumps."""
+    """Convert a result of `parse_json` back to the form in which it was sent, ready for json.dumps."""
     if value is None or isinstance(value, bool | int | float):
         return value
     if type(value) is tuple:

@@ -1,7 +1,5 @@
-"""Print messages to the user on standard error, one line each. Code that runs before the log is set up uses this.
-
-Make sure that descriptors 0, 1 and 2 are open before the program opens a file.
-"""
+"""Errors and warnings for the user, one line each on standard error. Commands use this instead of the log, as does any
+code that runs before the log is set up."""
 
 from __future__ import annotations
 
@@ -14,18 +12,21 @@ from wesher.faults import qualify_commands
 
 
 class UserError(Exception):
-    """An error that ends a command. The text is one line: the reason, and what the user can do."""
+    """An error that stops a command without a traceback. Its text is a single line: what happened, then the fix."""
 
     exit_status = 1
 
 
+class CommandError(UserError):
+    """A command was refused, by the daemon or by its own checks, or it has failed."""
+
+
 def warn(text: str) -> None:
-    """Print a warning."""
     _print_message("warning", text, logging.WARNING)
 
 
 def error(text: str) -> None:
-    """Print the reason why a process ends."""
+    """Print the reason why the process is about to exit."""
     _print_message("error", text, logging.ERROR)
 
 
@@ -34,25 +35,23 @@ def _print_message(kind: str, text: str, level: int) -> None:
 
 
 def explain_open_error(error: OSError, path: str) -> str:
-    """Return why `path` cannot be opened. For a link that is not followed, the kernel speaks of too many levels."""
+    """Return why `path` can't be opened. With O_NOFOLLOW, the kernel's own text for a symlink is the misleading "Too
+    many levels of symbolic links"."""
     return "it is a symbolic link" if os.path.islink(path) else error.strerror or str(error)
 
 
 def get_journal_environment(fd: int) -> dict[str, str]:
-    """Return the variable by which a new process with standard error `fd` knows that it writes to the journal. Return
-    an empty dict if this process does not write to the journal."""
+    """Return the variable that tells a child with standard error `fd` that it is writing to the journal, or nothing if
+    this process isn't."""
     return {JOURNAL: file_identity(fd)} if is_journal() else {}
 
 
 def fill_standard_descriptors() -> None:
-    """Open /dev/null for 0, 1 and 2 if they are closed. Otherwise the hosts file could become standard output."""
+    """Open /dev/null on file descriptors 0, 1 and 2 if they are closed. Otherwise the next file to be opened, such as
+    the hosts file, could become standard output."""
     while True:
         fd = os.open(os.devnull, os.O_RDWR)
         if fd > 2:
             os.close(fd)
             return
         os.set_inheritable(fd, True)
-
-
-class CommandError(UserError):
-    """A command to the daemon was refused or has failed. The text gives the reason in one line."""

@@ -1,9 +1,7 @@
-"""Texts that the agent and the commands write in the same way.
+"""Formatting for people, shared by the agent and the commands: node names, lists, tables, durations and sizes.
 
-Parts of text for people: lines with colours, tables, names, durations and sizes.
-
-Text that a member chose is escaped before it reaches a terminal. Colours are kept apart from the text until then. So an
-unprintable character in a line is never one of ours.
+Any text that another node chose is escaped before it reaches a terminal. Colours are kept apart from the text until it
+is printed, so a control character within a line is never one of ours.
 """
 
 from __future__ import annotations
@@ -14,25 +12,31 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
-_OTHER_BYTE: Final = re.compile(rb"[^0-9A-Za-z._:-]")
+_UNSAFE_BYTE: Final = re.compile(rb"[^0-9A-Za-z._:-]")
 
 _SHORT_ESCAPES: Final = {b"\t": b"\\t", b"\n": b"\\n", b"\r": b"\\r"}
 
 SHOWN_NAME: Final = r"(?:[0-9A-Za-z._:-]{1,255}|'(?:[0-9A-Za-z._:-]|\\[tnr]|\\x[0-9a-f]{2}){0,255}')"
-"""The pattern of the texts that `escape_name` returns for names of at most 255 bytes."""
+"""Matches whatever `escape_name` returns for a name of up to 255 bytes."""
+
+_MAX_COLUMN_CHARS: Final = 64
+"""The limit for padding a column, so that one absurdly long name doesn't widen every row."""
+
+_UNPRINTABLE: Final = re.compile(r"[^ -~]")
+_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 
 
 def escape_name(text: str) -> str:
-    """Return the form in which all programs show a member's name. Members choose their names, and could put a command
-    into them. So other characters than letters, digits and `.`, `_`, `:`, `-` are escaped, such as 'a\\x20b'."""
+    """Return a node's name as it is always displayed. Nodes choose their own names and could hide a command in one, so
+    anything but letters, digits and `._:-` is escaped, and the result quoted: 'a\\x20b'."""
     name = text.encode("utf-8", "surrogateescape")
-    escaped = _OTHER_BYTE.sub(lambda match: _SHORT_ESCAPES.get(match[0], b"\\x%02x" % match[0][0]), name)
+    escaped = _UNSAFE_BYTE.sub(lambda match: _SHORT_ESCAPES.get(match[0], b"\\x%02x" % match[0][0]), name)
     return text if name and name == escaped else f"'{escaped.decode('ascii')}'"
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Name:
-    """The name of a member. As text, it is always escaped."""
+    """A node's name, which escapes itself when it is formatted."""
 
     raw: str
 
@@ -41,67 +45,55 @@ class Name:
 
     @property
     def argument(self) -> str:
-        """The name as the last argument of a command that a user can paste into bash."""
+        """The name, quoted as the last argument of a command that the user can paste into bash."""
         word = f"${self}" if str(self).startswith("'") else str(self)
         return f"-- {word}" if self.raw.startswith("-") else word
 
 
 def abbreviate_list(texts: Sequence[object], limit: int = 8, separator: str = ", ", last: str = " and ") -> str:
-    """Return `texts` as one line. If there are more than `limit`, the line ends with the number of the others."""
+    """Join the first `limit` texts and count the rest, as in "a, b and 3 more"."""
     more = f"{last}{len(texts) - limit} more" if len(texts) > limit else ""
     return separator.join(map(str, texts[:limit])) + more
 
 
-_MAX_COLUMN_CHARS: Final = 64
-"""The largest width to which a column is padded, in characters. No sensible name or address is longer. Otherwise one
-long name would lengthen the row of every member."""
-_UNPRINTABLE: Final = re.compile(r"[^ -~]")
-_UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
-
-
 class Colour(StrEnum):
-    """The colours of the output, as click.style names them."""
+    """The values are click.style's names."""
 
     WRONG = "red"
     DOUBTFUL = "yellow"
 
 
 class Span(NamedTuple):
-    """A part of a line, and its colour."""
-
     text: str
     colour: Colour | None = None
 
 
 Line: TypeAlias = "str | Sequence[Span]"
-"""A line of the output. It is a `str` if it has no colour."""
+"""A line of output: a plain `str` if it has no colour."""
 
 
 def colour_lines(texts: Iterable[str], colour: Colour | None) -> Iterator[Line]:
-    """Yield each text as a line that has this colour as a whole."""
     return ([Span(text, colour)] for text in texts)
 
 
 def replace_unprintable(text: str) -> str:
-    """Return `text`, which an attacker may control, with `?` for each character that is not printable ASCII."""
+    """Replace everything but printable ASCII with `?`, for text that an attacker may control."""
     return _UNPRINTABLE.sub("?", text)
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield each row as a line, with aligned columns."""
+    """Yield one line per row, with the columns aligned."""
     widths = _measure_columns(rows)
     for row in rows:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def drop_columns(rows: Sequence[Sequence[str]], by_use: Sequence[str], max_width: int) -> list[list[str]]:
-    """Return the table with only the columns that have room in `max_width` characters.
-
-    The first row has the headings. `by_use` has them too, the most useful first.
-    """
+def drop_columns(rows: Sequence[Sequence[str]], by_priority: Sequence[str], max_width: int) -> list[list[str]]:
+    """Return the table without the columns that don't fit in `max_width` characters. The first row holds the headings,
+    and `by_priority` lists them with the most useful first."""
     widths = dict(zip(rows[0], _measure_columns(rows), strict=True))
     room, kept = max_width + 2, set()
-    for heading in by_use:
+    for heading in by_priority:
         if widths[heading] + 2 <= room:
             room -= widths[heading] + 2
             kept.add(heading)
@@ -113,8 +105,7 @@ def _measure_columns(rows: Sequence[Sequence[str]]) -> list[int]:
 
 
 def fold(parts: Sequence[str], max_width: int | None, separator: str = " ") -> Iterator[str]:
-    """Yield `parts` as one line, or as several if it would be wider than `max_width`. Further lines are indented. No
-    part is divided."""
+    """Join `parts` into lines of at most `max_width` characters, indenting all but the first. A part is never split."""
     if max_width is None:
         yield separator.join(parts)
         return
@@ -129,12 +120,12 @@ def fold(parts: Sequence[str], max_width: int | None, separator: str = " ") -> I
 
 
 def shorten(text: str, max_chars: int) -> str:
-    """Return `text`, or its beginning and dots if it is longer than `max_chars`."""
+    """Truncate `text` to `max_chars` characters, including an ellipsis."""
     return text if len(text) <= max_chars else text[: max_chars - 3] + "..."
 
 
 def format_duration(seconds: float) -> str:
-    """Return seconds as text for people, such as 42s, 7m, 3h or 5d. The unit changes at two minutes, hours or days."""
+    """Return a duration such as 42s, 7m, 3h or 5d. The unit changes at two minutes, two hours and two days."""
     for unit, length in (("d", 86400), ("h", 3600), ("m", 60)):
         if seconds >= 2 * length:
             return f"{int(seconds // length)}{unit}"
@@ -142,7 +133,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_size(count: float) -> str:
-    """Return a number of bytes as text for people, such as 1.5 MiB."""
+    """Return a byte count such as 1.5 MiB."""
     for unit in _UNITS[:-1]:
         if count < 1024:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"

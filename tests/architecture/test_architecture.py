@@ -60,7 +60,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.owner": {"addressing", "policy", "protocol", "signatures"},
     "wesher.diagnosis": {"addressing", "sandbox"},
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
-    "wesher.joining": {"addressing"},
+    "wesher.joining": {"addressing", "policy"},
     "wesher.cli": {"addressing", "policy"},
 }
 IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process

@@ -391,7 +391,7 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
     assert first.get_output("wesher-helper") == ""
     assert closed_addresses(first.node) == 1
     (open_addresses,) = commands("Leave the mesh", block=2)
-    assert "addresses are open again" in run(first, open_addresses)
+    assert "addresses are unblocked" in run(first, open_addresses)
     assert closed_addresses(first.node) == 0
 
 

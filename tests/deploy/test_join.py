@@ -73,7 +73,7 @@ def test_a_token_contradicts_no_setting_of_the_administrator(machines: tuple[Mac
     second.run_ok("sh", "-c", f"echo WESHER_OVERLAY_NET=10.99.0.0/16 >>{SETTINGS}")
     refuse(token, f"{SETTINGS} has WESHER_OVERLAY_NET=10.99.0.0/16, but the mesh needs {NET}; nothing was changed")
     second.run_ok("sh", "-c", f"cat >{SETTINGS}", stdin=f"WESHER_CLUSTER_KEY={base64.b64encode(bytes(32)).decode()}\n")
-    refuse(token, "WESHER_CLUSTER_KEY has another cluster key, which the service would use")
+    refuse(token, "WESHER_CLUSTER_KEY holds a different cluster key, which the service would use")
     second.run_ok("sh", "-c", f"cat >{SETTINGS}", stdin=before)
     second.run_ok("install", "-D", "/dev/stdin", drop_in, stdin=own)
     second.run_ok("systemctl", "daemon-reload")
@@ -99,7 +99,7 @@ def test_a_machine_joins_with_one_line_and_no_failed_try_leaves_a_trace(machines
         assert second.run("test", "-e", STATE).status != 0
         assert second.run("systemctl", "is-active", "wesher").out.strip() == "inactive"
 
-    refuse("this is no whole token", token[:-5])
+    refuse("the token is incomplete", token[:-5])
     refuse("192.168.77.11 has a different cluster key now", encode_token(replace(invitation, cluster_key=bytes(32))))
     refuse(
         "no node answers (192.168.77.12: Connection refused)", first.run_ok("wesher", "key", "show"), "192.168.77.12"
@@ -109,16 +109,16 @@ def test_a_machine_joins_with_one_line_and_no_failed_try_leaves_a_trace(machines
         refuse("the node at 192.168.77.11 has the same name, server11")
     second.run_ok("hostname", "server12")
     second.run_ok("ip", "address", "add", "10.88.0.1/16", "dev", "office")  # the overlay net is taken
-    refuse("this machine cannot join yet, and nothing was changed")
+    refuse("this host cannot join yet, and nothing was changed")
     second.run_ok("ip", "address", "del", "10.88.0.1/16", "dev", "office")
     second.run_ok("mount", "-t", "tmpfs", "-o", "size=4k,mode=755", "tmpfs", "/etc/default")
     second.run_ok("sh", "-c", f"cat >{SETTINGS}", stdin=before[:4096])  # one page, so the disk is full now
-    assert "cannot be written: No space left on device; correct that" in join(second, token).err
+    assert "or the state file: No space left on device; fix that" in join(second, token).err
     assert second.run_ok("ls", "/etc/default") == "wesher\n"
     second.run_ok("umount", "/etc/default")
     credential = "/etc/credstore/wesher.cluster-key"
     second.run_ok("install", "-D", "-m", "600", "/dev/stdin", credential, stdin=base64.b64encode(bytes(32)).decode())
-    refuse(f"{credential} has another cluster key, which the service would use")
+    refuse(f"{credential} holds a different cluster key, which the service would use")
     second.run_ok("rm", credential)
 
     # Since this token was made, one member has left the mesh, and the others have changed their key.
@@ -127,7 +127,7 @@ def test_a_machine_joins_with_one_line_and_no_failed_try_leaves_a_trace(machines
     done = join(second, encode_token(replace(invitation, contacts=contacts)))
     assert (done.status, done.err) == (0, "")
     assert done.out.startswith("server12 is in the mesh: 10.88.")
-    assert done.out.endswith(", 2 members\n")
+    assert done.out.endswith(", 2 nodes\n")
     assert pings(second, "server11.own.example")
     until(partial(has_members, first, 1), 30, "the first one sees it too")
     for machine in machines:
@@ -198,7 +198,7 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     done = join(second, token)
     assert (done.status, done.err) == (0, "")
     assert done.out.startswith(
-        "server12 knows 1 member, and waits for the owner, who runs this line on a member:\n    sudo"
+        "server12 found 1 other node and is waiting for approval. The owner must run this on one of them:\n    sudo"
     )
     assert f"\nWESHER_OWNER={owner.option}\n" in second.run_ok("cat", SETTINGS)
     assert join(second, token) == done
@@ -220,7 +220,7 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     second.run_ok("systemctl", "stop", "wesher-privhelper", "wesher")
     refused = join(second, encode_token(replace(decode_token(token), owners=(bytes(32),))))
     assert (refused.status, refused.err.count("\n")) == (1, 1)
-    assert f"the token has another owner, but {SETTINGS} has WESHER_OWNER={owner.option}" in refused.err
+    assert f"the token has a different owner, but {SETTINGS} has WESHER_OWNER={owner.option}" in refused.err
 
 
 def tell(machine: Machine, statement: SignedStatement) -> None:

@@ -411,6 +411,6 @@ def test_leave_opens_the_addresses_only_for_root(make_pair: Callable[..., Pair])
     pair.assert_nothing_in_clear()
     remedy = re.search(r"run: sudo wesher ([^(]+) \(", done.stdout)
     assert remedy is not None
-    assert "addresses are open again" in pair.sender.wesher(*remedy[1].split()).stdout
+    assert "addresses are unblocked" in pair.sender.wesher(*remedy[1].split()).stdout
     assert pair.is_open()
     assert closed_addresses(pair.sender) == 0

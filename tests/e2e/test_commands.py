@@ -112,7 +112,7 @@ def test_a_user_without_access_to_the_control_socket_learns_how_to_get_it(lab: L
         done = node.run(*as_user(61003), wesher_command(), *command, check=False)
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr == (
-            "wesher: error: /run/wesher/wgoverlay.sock may not be used by this user; use sudo, or join its group\n"
+            "wesher: error: permission denied for /run/wesher/wgoverlay.sock; use sudo, or join the socket's group\n"
         )
     member = ("setpriv", "--reuid=61003", "--regid=61003", f"--groups={AGENT_UID}")
     assert node.run(*member, wesher_command(), "key", "show").stdout == f"{CLUSTER_KEY_TEXT}\n"
@@ -127,7 +127,7 @@ def test_a_command_that_is_given_twice_at_once_gets_two_answers(lab: Lab) -> Non
     for each in rotating:
         each.wait(60)
     told = {each.stdout_text().splitlines()[-1] for each in rotating if each.wait(1) == 0}
-    assert told == {"done: the former key stays valid for 3d"}
+    assert told == {"done: the old key stays valid for 3d"}
     refused = [each.stderr_text() for each in rotating if each.wait(1) != 0]
     assert all("another rotation has replaced key" in text for text in refused)
     assert len({node.wesher("key", "show").stdout for node in lab.nodes}) == 1
@@ -136,4 +136,4 @@ def test_a_command_that_is_given_twice_at_once_gets_two_answers(lab: Lab) -> Non
     assert 0 in [each.wait(30) for each in leaving]
     for each in leaving:
         if each.wait(1) != 0:
-            assert any(why in each.stderr_text() for why in ("no daemon answers on", "without an answer"))
+            assert any(why in each.stderr_text() for why in ("no daemon is listening on", "without answering"))

@@ -85,4 +85,4 @@ def test_a_problem_is_an_event_and_the_command_ends_with_the_daemon(make_lab: Ca
 
     first.daemons[0].signal(signal.SIGTERM)
     assert watching.wait(20) == 3
-    assert watching.stderr_text() == "wesher: error: the daemon has ended; when it runs again, repeat this command\n"
+    assert watching.stderr_text() == "wesher: error: the daemon has stopped; run this command again once it is back\n"

@@ -52,12 +52,12 @@ def test_all_members_of_a_complete_mesh_see_each_other_and_have_had_handshakes(
             assert ages.pop(number) is None
             assert all(age is not None and age < 60 for age in ages)
     assert text(nodes[0]) == [
-        "3 members, of which 3 have answered; 3 of 3 pairs see each other",
+        "3 nodes, 3 answered; 3 of 3 pairs see each other",
         "          1 2 3",
         "1  node1  \\ . .",
         "2  node2  . \\ .",
         "3  node3  . . \\",
-        "each row shows how one member sees the others:   \\ itself   . sees it, handshake within 3m",
+        "each row shows how one node sees the others:   \\ itself   . sees it, handshake within 3m",
     ]
     assert nodes[0].wesher("graph", "--format", "dot").stdout.count("dir=none, style=solid") == 3
 
@@ -76,8 +76,8 @@ def test_the_graph_of_a_cut_mesh_shows_which_members_do_not_see_each_other(make_
     until(lambda: states(two)["node3"] == "failed", 10, "to both of them")
     assert rows(two) == {"node1": ["alive", "alive", "failed"], "node2": ["alive", "alive", "failed"], "node3": None}
     told = text(one)
-    assert told[0].startswith("has not answered, and no member sees it: node3 (")
-    assert told[1] == "3 members, of which 2 have answered; 1 of 1 pairs see each other"
+    assert told[0].startswith("has not answered, and no node sees it: node3 (")
+    assert told[1] == "3 nodes, 2 answered; 1 of 1 pairs see each other"
     assert rows(three) == {"node1": None, "node2": None, "node3": ["failed", "failed", "alive"]}
     lab.heal()
     until(lambda: rows(one) == dict.fromkeys(("node1", "node2", "node3"), ["alive"] * 3), 30, "whole again")
@@ -98,7 +98,7 @@ def test_a_link_that_is_cut_in_one_direction_has_no_handshake(make_lab: Callable
     assert not pings_by_name(one, three)
     missing = "no handshake yet: node1 <-> node3"
     until(lambda: text(two)[0] == missing, 10, "both ends report the missing handshake")
-    assert "3 members, of which 3 have answered; 3 of 3 pairs see each other" == text(two)[1]
+    assert "3 nodes, 3 answered; 3 of 3 pairs see each other" == text(two)[1]
     assert ["has not answered: node3 (no answer)", missing] == text(one)[:2]
 
 
@@ -129,4 +129,4 @@ def test_a_single_node_reports_that_it_knows_no_other_member(make_lab: Callable[
     """This is no error."""
     (node,) = make_lab(1).nodes
     start(node)
-    until(lambda: text(node) == ["this node knows no other member"], 10, "it is up")
+    until(lambda: text(node) == ["this node knows no other nodes"], 10, "it is up")

@@ -100,7 +100,7 @@ def test_no_token_replaces_the_owner(tmp_path: Path) -> None:
     for file in ("agent.env", "helper.env"):
         assert f"WESHER_OWNER={Owner().option}" in read_lines(tmp_path / file)
     before = read(tmp_path)
-    for owners, reason in (((bytes(32),), "the token has another owner, but"), ((), "the token has no owner, but")):
+    for owners, reason in (((bytes(32),), "the token has a different owner, but"), ((), "the token has no owner, but")):
         refused = join(tmp_path, replace(TOKEN, owners=owners))
         assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)
         assert reason in refused.stderr
@@ -109,7 +109,7 @@ def test_no_token_replaces_the_owner(tmp_path: Path) -> None:
 
 def test_a_terminal_passes_on_a_long_paste_and_leaves_nothing_for_the_shell(tmp_path: Path) -> None:
     """A terminal that collects lines cuts them after 4095 characters. A shell would run the lines after the token."""
-    pasted = f"{'long text ' * 500}\n{textwrap.fill(encode_token(TOKEN), 50)}\nEveryone who has this line can join.\n"
+    pasted = f"{'long text ' * 500}\n{textwrap.fill(encode_token(TOKEN), 50)}\nAnyone who has this line can join.\n"
     keyboard, terminal = os.openpty()
     command = [wesher_command(), "join", "--files", str(tmp_path)]
     with subprocess.Popen(command, stdin=terminal, stderr=subprocess.PIPE, text=True) as process:

@@ -69,7 +69,7 @@ def test_all_members_use_a_new_key_and_none_is_lost(layout: Layout, make_lab: Ca
     assert lines[0].startswith("new key ")
     assert "[3/3] have the new key" in lines
     assert "[3/3] use the new key" in lines
-    assert lines[-1] == "done: the former key stays valid for 3d"
+    assert lines[-1] == "done: the old key stays valid for 3d"
     (new,) = {shown(node) for node in nodes}
     assert new != CLUSTER_KEY_TEXT
     for node in nodes:
@@ -89,10 +89,10 @@ def test_the_list_of_keys_counts_the_members_that_have_each_key(make_lab: Callab
     first, second = nodes = make_lab(2).nodes
     start_mesh(nodes)
     dry = first.wesher("key", "rotate", "--dry-run")
-    assert dry.stdout == "would make a new key; the former key stays valid for 3d\n"
+    assert dry.stdout == "would generate a new key; the old key stays valid for 3d\n"
     table = second.wesher("key", "list").stdout.splitlines()
     assert len(table) == 2
-    assert table[1].split()[1:] == ["in", "use", "the", "beginning", "[2/2]", "[2/2]", "-"]
+    assert table[1].split()[1:] == ["in", "use", "the", "start", "[2/2]", "[2/2]", "-"]
     assert shown(first) == shown(second) == CLUSTER_KEY_TEXT
 
 
@@ -110,7 +110,7 @@ def test_a_node_that_was_away_gets_the_new_key_even_if_its_options_have_the_old_
 
     done = first.wesher("key", "rotate")
 
-    assert f"failed members: {third.name}; they get the key if they return within 3d" in done.stdout
+    assert f"failed nodes: {third.name}; they will get the key if they return within 3d" in done.stdout
     new = shown(first)
     again = [start(second), start(third)]
     await_mesh(nodes)
@@ -135,8 +135,8 @@ def test_another_node_can_continue_an_interrupted_key_rotation(make_lab: Callabl
         os.kill(running[2].agent_pid, signal.SIGCONT)
     assert broken.returncode == 1
     assert broken.stderr == (
-        f"wesher: error: not all members have the new key after 1s: {third.name}; run the command again to continue, "
-        "or add --without NAME to exclude one\n"
+        f"wesher: error: not all nodes have the new key after 1s: {third.name}; run the command again to continue, "
+        "or skip a node with --without NAME\n"
     )
     assert shown(first) == CLUSTER_KEY_TEXT
     await_mesh(nodes)
@@ -197,7 +197,7 @@ def test_an_operator_can_replace_a_leaked_key_on_each_node_without_a_grace(make_
 
     told = first.wesher("key", "rotate", "--key-file", "/run/new.key")
 
-    assert told.stdout.endswith("and no contact with nodes that do not have it\n")
+    assert told.stdout.endswith("and cannot talk to nodes that lack it\n")
     assert keys_of(first) == {text}
     until(lambda: states(first)[second.name] == "failed", 30, "the first does not understand the second")
     until(lambda: first.ping(second.name), 5, "the tunnel works")

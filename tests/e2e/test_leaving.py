@@ -199,7 +199,7 @@ def test_leave_as_root_needs_no_agent(make_lab: Callable[[int], Lab]) -> None:
 
     done = nodes[0].wesher("leave")
 
-    assert done.stdout.startswith("no daemon answers; the tunnels are removed")
+    assert done.stdout.startswith("the daemon was not running; the tunnels are removed")
     assert split.helper.wait(5) == 0
     assert closed_addresses(nodes[0]) == 0
 
@@ -241,6 +241,6 @@ def test_leave_names_the_interface_of_a_killed_helper(make_lab: Callable[[int], 
     remedy = refused.stderr.strip().partition("otherwise run: sudo ")[2]
     node.run(*remedy.split())
     assert managed_names(node)
-    assert "addresses are open again" in node.wesher("leave").stdout
+    assert "addresses are unblocked" in node.wesher("leave").stdout
     assert has_nothing_left(node)
     assert closed_addresses(node) == 0

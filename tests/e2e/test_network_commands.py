@@ -87,7 +87,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     shown = member.wesher("status").stdout
     assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(unhealthy\)$", shown, re.MULTILINE)
     assert findings(member) == []
-    assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +none for \d+s$", first.wesher("status").stdout, re.MULTILINE)
+    assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +failing for \d+s$", first.wesher("status").stdout, re.MULTILINE)
     assert [line.partition(",")[0] for line in findings(first)] == [f"{NETWORK}: no answer from 172.20.7.1"]
     events = member.wesher("events", "--no-follow").stdout
     assert f"  network {NETWORK}: {first.name} -> {second.name}\n" in events
@@ -128,8 +128,8 @@ def test_a_member_that_peers_leaves_out_is_no_problem_at_either_end(lab: Lab) ->
     until(lambda: findings(third) == [], 20, "nothing is wrong at the other end")
     distrust = f"{NETWORK}: the route through {third.name} is not used, because --accept-routes names other gateways"
     until(lambda: [line.partition(";")[0] for line in findings(first)] == [distrust], 30, "only the gateway is named")
-    assert "--peers leaves out 1 of the other members" in first.wesher("status").stdout
-    assert third.wesher("graph").stdout.startswith("3 members, of which 3 have answered; 3 of 3 pairs see each other")
+    assert "--peers excludes 1 of the other nodes" in first.wesher("status").stdout
+    assert third.wesher("graph").stdout.startswith("3 nodes, 3 answered; 3 of 3 pairs see each other")
     for node, other in ((first, third), (third, first)):
         found = why(node, other.name)
         assert found.text == f"{first.name} has no tunnel to {third.name}: name is not in --peers"

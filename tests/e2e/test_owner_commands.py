@@ -50,17 +50,17 @@ def test_an_owner_lets_nodes_in_and_evicts_them(make_lab: Callable[[int], Lab]) 
     start_unsigned(*nodes)
 
     code, out, _ = sign(first, "approve", "--all", "--yes")
-    assert (code, out) == (0, f"{first.name}  {public_key(first)}\n[1/1] are signed\n")
+    assert (code, out) == (0, f"{first.name}  {public_key(first)}\n[1/1] approved\n")
     for node in (second, third):
         assert node.name not in managed_names(first)
         code, out, _ = sign(first, "approve", node.name, public_key(node))
-        assert (code, out.splitlines()[-1]) == (0, "[1/1] are signed")
+        assert (code, out.splitlines()[-1]) == (0, "[1/1] approved")
     await_mesh(nodes)
 
     evicted = public_key(second)
     code, out, _ = sign(first, "revoke", second.name)
     lines = out.splitlines()
-    assert (code, lines[0], lines[-1]) == (0, f"{second.name} (key {evicted}) is evicted", "[2/2] use it")
+    assert (code, lines[0], lines[-1]) == (0, f"revoked {second.name} (key {evicted})", "[2/2] use it")
     assert lines[1] == f"new cluster key {read_fingerprint(first)}"
     until(lambda: set(managed_names(third)) == {first.name}, 10, "the other members know it")
     assert not first.ping(second.name)
@@ -68,7 +68,7 @@ def test_an_owner_lets_nodes_in_and_evicts_them(make_lab: Callable[[int], Lab]) 
     assert (code, f"the key of {second.name} was revoked" in err) == (1, True)
 
     code, out, _ = sign(first, "revoke", public_key(third))
-    assert (code, out.splitlines()[0]) == (0, f"key {public_key(third)} is evicted")
+    assert (code, out.splitlines()[0]) == (0, f"revoked key {public_key(third)}")
     until(lambda: not managed_names(first), 10, "no tunnel is left")
 
 
@@ -84,7 +84,7 @@ def test_a_node_is_evicted_although_another_one_is_not_signed(make_lab: Callable
 
     code, out, err = sign(first, "revoke", second.name)
     assert (code, read_fingerprint(first)) == (0, before)
-    assert out.endswith("\nthe evicted node has no tunnel, but can still read and disturb gossip\n")
+    assert out.endswith("\nthe revoked node has no tunnels, but can still read and disrupt gossip\n")
     assert f"would not get the new one: {third.name}; approve them" in err
     assert "run: sudo wesher key rotate" in first.wesher("status", "--check", check=False).stdout
 
@@ -112,8 +112,8 @@ def test_a_node_with_a_new_key_replaces_the_former_one(make_lab: Callable[[int],
     until(lambda: public_key(second) not in ("(none)", former), 10, "it has another key")
 
     code, out, err = sign(first, "approve", second.name, public_key(second))
-    assert (code, out) == (1, f"{second.name} was signed for key {former}; that key will be revoked\n")
-    assert "nothing was signed, because there is no terminal to ask; if you are sure, add --yes" in err
+    assert (code, out) == (1, f"{second.name} was approved with key {former}; that key will be revoked\n")
+    assert "nothing was signed, because there is no terminal to confirm on; if you are sure, pass --yes" in err
     assert sign(first, "approve", second.name, public_key(second), "--yes")[0] == 0
     await_mesh(nodes)
 
@@ -131,20 +131,18 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
         assert (done.returncode, done.stdout) == (1, "")
         return done.stderr.removeprefix("wesher: error: ")
 
-    assert refuse("approve", node.name, key).startswith(
-        "no owner's key at /run/.ssh/wesher, and ssh-agent does not sign; "
-    )
+    assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher, and ssh-agent cannot sign; ")
     assert refuse("approve", node.name, key, "--owner-key", "/run/other").startswith(
-        "this node's --owner does not have the key of /run/other.pub; add it to WESHER_OWNER on each node"
+        "/run/other.pub is not in this node's --owner; pass the right --owner-key, or add it to WESHER_OWNER"
     )
     node.run("sh", "-c", "mount -t tmpfs -o size=4k tmpfs /tmp && ! cat /dev/zero >/tmp/full 2>/dev/null")
     assert refuse("approve", node.name, key, "--owner-key", KEY).startswith(
-        "ssh-keygen cannot get the data in /tmp: No space left on device; "
+        "cannot write the files for ssh-keygen in /tmp: No space left on device; "
     )
     until(lambda: status(ownerless), 10, "the node without an owner is up")
-    assert refuse("revoke", node.name, node=ownerless).startswith("this mesh has no owner who could sign; ")
-    assert refuse("revoke", node.name, "--owner-key", KEY) == f"{node.name} is this node; do this from another one\n"
-    assert refuse("revoke", "node9", "--owner-key", KEY).startswith("no signed key of node9 is known here; ")
+    assert refuse("revoke", node.name, node=ownerless).startswith("this mesh has no owner to sign anything; ")
+    assert refuse("revoke", node.name, "--owner-key", KEY) == f"{node.name} is this node; revoke it from another one\n"
+    assert refuse("revoke", "node9", "--owner-key", KEY).startswith("no approved key is known for node9; ")
 
 
 @pytest.mark.parametrize("signer", ["file", "agent"])
@@ -164,5 +162,5 @@ def test_the_key_of_the_user_who_calls_sudo_signs(make_lab: Callable[[int], Lab]
 
     done = node.run("su", "-", "alice", "-c", call)
 
-    assert done.stdout.splitlines()[-1] == "[1/1] are signed"
+    assert done.stdout.splitlines()[-1] == "[1/1] approved"
     assert node.run("stat", "-c", "%U %a", "/tmp/alice/.ssh/wesher.signed").stdout == "alice 600\n"

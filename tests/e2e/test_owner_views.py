@@ -82,7 +82,7 @@ def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[
     assert list_members(first) == list_members(new) == {first.name: ("alive", True), new.name: ("alive", True)}
     for node in (first, new):
         until(lambda n=node: reports_nothing(n), 20, f"{node.name} reports nothing")
-        assert f"{new.name} signed" in node.wesher("events", "--no-follow").stdout
+        assert f"{new.name} approved" in node.wesher("events", "--no-follow").stdout
 
 
 @pytest.mark.cures("EVICTED_HERE", "EVICTED_WITH_KEY", "PEER_REVOKED")
@@ -103,7 +103,7 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     (problem,) = first.wesher("status", "--check", check=False).stdout.splitlines()
     assert problem.startswith("a revoked node may still have the current cluster key")  # this owner has made no new one
     assert "an owner has revoked its key" in first.wesher("why", evicted.name, check=False).stdout
-    assert f"{evicted.name} evicted" in first.wesher("events", "--no-follow").stdout
+    assert f"{evicted.name} revoked" in first.wesher("events", "--no-follow").stdout
     line = find(evicted, "an owner has revoked this node's key")
 
     removal = re.search(r"run `sudo (rm \S+)`, then restart wesher", line)

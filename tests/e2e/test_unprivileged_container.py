@@ -71,6 +71,6 @@ def test_a_node_runs_in_an_unprivileged_container_with_its_own_network(
             tun.unlink()
     assert "this container has no uid 61001, 61002; give lower numbers" in done.stderr
     if network == "own":
-        assert (done.returncode, "cluster of 1: 1 alive" in done.stdout) == (0, True), done.stderr
+        assert (done.returncode, "mesh of 1: 1 alive" in done.stdout) == (0, True), done.stderr
     else:
         assert "give this container a network of its own" in done.stderr

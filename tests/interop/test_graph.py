@@ -35,7 +35,7 @@ def test_the_graph_shows_the_view_of_a_go_node_without_handshakes(
     whole = ["alive"] * 3
     until(lambda: rows() == {"go": [whole, True], "node1": [whole, False], "node2": [whole, False]}, 20, "all are seen")
     lines = one.wesher("graph").stdout.splitlines()
-    assert "3 members, of which 3 have answered; 3 of 3 pairs see each other" in lines
+    assert "3 nodes, 3 answered; 3 of 3 pairs see each other" in lines
     assert "do not report handshakes (Go nodes): go" in lines
     assert "1  go     \\ ! !" in lines  # this Go node has no WireGuard, and the others report that
     assert "2  node1  ! \\ ." in lines

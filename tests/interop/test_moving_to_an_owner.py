@@ -76,8 +76,8 @@ def test_a_mesh_with_go_nodes_gets_an_owner_and_loses_no_packet(make_lab: Callab
         node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED=all\n".encode())
         restart(node, helpers[node.name])
     done = first.wesher("approve", "--all", "--yes", "--owner-key", OWNER_KEY)
-    *shown, last = (line for line in done.stdout.splitlines() if "not yet" not in line)
-    assert (shown, last) == ([f"{name}  {key}" for name, key in keys.items()], "[5/5] are signed")
+    *shown, last = (line for line in done.stdout.splitlines() if "waiting for" not in line)
+    assert (shown, last) == ([f"{name}  {key}" for name, key in keys.items()], "[5/5] approved")
     for node in ours:
         node.run("sed", "-i", f"s/^WESHER_UNSIGNED=.*/WESHER_UNSIGNED={go1.name},{go2.name}/", SETTINGS)
         restart(node, helpers[node.name])

@@ -1,1 +1,1 @@
-"""The program `wesher`. It starts the daemon, sends requests to a running one, or checks whether it could start."""
+"""The `wesher` command line: arguments and output. Most files are named after their command."""

@@ -22,11 +22,11 @@ from wesher.text import replace_unprintable
 
 
 class CheckCommand(GroupedCommand):
-    """The command `check`. With --unit, it uses the options of an installed service, then those on the command line."""
+    """With --unit, an installed service's options are parsed first, followed by those on the command line."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """If --unit is given, replace it by the unit's options, and this shell's WESHER_ variables by the unit's. A
-        service does not see the variables of a shell."""
+        """Replace --unit with the unit's options, and this shell's WESHER_ variables, which a service never sees, with
+        the unit's."""
         name, rest = extract_option("--unit", args)
         if name is None or ctx.resilient_parsing:  # shell completion needs no options of a service
             return super().parse_args(ctx, args)
@@ -43,10 +43,10 @@ class CheckCommand(GroupedCommand):
 
 
 def _run_check(as_json: bool, **values: Any) -> None:
-    """Give the options of the start, or --unit for an installed service. With --listen, the command checks the start of
-    wesher-privhelper. It changes nothing. Each line of the output is ok, a warning or an error, and says what to do.
+    """Pass the options you would start the daemon with, or --unit for an installed service. With --listen, it checks
+    wesher-privhelper instead. Nothing is changed, and each warning or error comes with a fix.
 
-    The exit status is 1 if the start would fail.
+    Exits with status 1 if the daemon would fail to start.
     """
     options = collect_options(values)
     service = click.get_current_context().obj  # of --unit
@@ -73,7 +73,7 @@ check = CheckCommand(
             ["--unit"],
             metavar="NAME",
             expose_value=False,
-            help="Check an installed systemd service such as wesher, and its helper.",
+            help="Check an installed systemd service, such as wesher, and its helper.",
             shell_complete=complete_service,
         ),
         # With --listen, the command checks the start of a helper with its own service.

@@ -1,7 +1,7 @@
-"""The command `events`, which shows what happens in the mesh.
+"""`wesher events`: follow what happens in the mesh.
 
-If the daemon ends, the command ends too, as `docker events` and `serf monitor` do. Then a script or a service manager
-notices the gap, and starts the command again.
+Like `docker events` and `serf monitor`, the command exits when the daemon does, so that a script or a service manager
+notices the gap and restarts it.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import click
 
 from wesher.bounded_json import to_json
 from wesher.cli.options import pass_daemon
+from wesher.cli.terminal import label
 from wesher.control.answers import Event
 from wesher.control.client import DaemonNotRunning
 from wesher.control.daemon import Daemon
@@ -20,33 +21,33 @@ from wesher.control.daemon import Daemon
 
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print each event as a line of JSON.")
-@click.option("--no-follow", is_flag=True, help="End after the events of the last hour.")
-@click.option("--new", "is_new_only", is_flag=True, help="Leave out the events of the last hour.")
+@click.option("--no-follow", is_flag=True, help="Exit after printing the events of the last hour.")
+@click.option("--new", "is_new_only", is_flag=True, help="Skip the events of the last hour.")
 @pass_daemon
 def events(as_json: bool, no_follow: bool, is_new_only: bool, daemon: Daemon) -> None:
-    """The command begins with the events of the last hour. An event is a member that joins, fails, returns, leaves or
-    is forgotten. It can also be a node that an owner has signed or evicted, a new cluster key, another gateway for a
-    network, or a problem of this node.
+    """Prints the events of the last hour, then follows new ones until you press Ctrl-C. Events include a node joining,
+    failing, returning, leaving, or being forgotten, approved or revoked; a new cluster key; a subnet switching
+    gateways; and problems on this node.
 
-    The command needs root or the agent's group. The exit status is 3 if no daemon runs, or if the daemon ends.
+    Needs root or the agent's group. Exits with status 3 if the daemon is not running or stops.
     """
     if no_follow and is_new_only:
-        raise click.UsageError("--new cannot be used with --no-follow; give only one of them")
-    selection = "/old" if no_follow else "/new" if is_new_only else ""
+        raise click.UsageError("--new cannot be used with --no-follow; pass only one of them")
+    subpath = "/old" if no_follow else "/new" if is_new_only else ""
     try:
-        for event in daemon.stream(Event, selection, is_endless=not no_follow):
+        for event in daemon.stream(Event, subpath, is_endless=not no_follow):
             click.echo(json.dumps(to_json(event)) if as_json else format_event(event))
     except KeyboardInterrupt:
         return
     if not no_follow:
-        raise DaemonNotRunning("the daemon has ended; when it runs again, repeat this command")
+        raise DaemonNotRunning("the daemon has stopped; run this command again once it is back")
 
 
 def format_event(event: Event) -> str:
-    """Return the line for an event, such as `2026-12-23 07:12:01  node3 joined at 192.0.2.13`, in local time."""
+    """Return a line such as `2026-12-23 07:12:01 node3 joined at 192.0.2.13`, in local time."""
     at = datetime.fromisoformat(event.time).astimezone()
     member = "" if event.member is None else f"{event.member} "
     address = "" if event.address is None else f" at {event.address}"
-    separator = " " if event.kind == "network" else ": "  # a network stands before its gateways
+    separator = " " if event.kind == "network" else ": "  # the detail starts with the subnet
     detail = "" if event.detail is None else f"{separator}{event.detail}"
-    return f"{at:%Y-%m-%d %H:%M:%S}  {member}{event.kind}{address}{detail}"
+    return f"{at:%Y-%m-%d %H:%M:%S}  {member}{label(event.kind)}{address}{detail}"

@@ -1,8 +1,8 @@
-"""`wesher invite`: print a token with which another machine joins the mesh.
+"""`wesher invite`: print a token that lets another node join the mesh.
 
-A machine elsewhere needs the public address of a member. A cloud may translate that of the first server, and then only
-the operator knows it: it is the address for ssh. So the command asks for it, but only on a terminal, because a script
-would wait for ever.
+A host in another network needs a member's public address. If a cloud translates the first server's address, only the
+operator knows it, as the one they use for ssh. So the command asks, but only on a terminal, because a script would wait
+forever.
 """
 
 from __future__ import annotations
@@ -26,22 +26,20 @@ from wesher.text import Name
 
 
 @click.command()
-@click.option(
-    "--at", metavar="HOST", default="", help="Put this public address or DNS name of this machine into the token."
-)
+@click.option("--at", metavar="HOST", default="", help="Put this host's public address or DNS name in the token.")
 @pass_daemon
 def invite(daemon: Daemon, at: str) -> None:
-    """The token has the cluster key, some members, and the settings that must be the same on all nodes, such as owners.
-    It can be used any number of times, until the cluster key is replaced. The command needs root or the agent's group.
+    """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
+    the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
 
-    If all these members have private addresses, the command asks for the public address of this machine. Without a
-    terminal, it does not ask. Then give --at if machines in other networks shall join.
+    If all of those nodes have private addresses, you are asked for this host's public address. Without a terminal there
+    is no prompt, so pass --at if hosts in other networks need to join.
 
-    If this machine's public address can change, pass its DNS name with --at. Machines that join with the token look it
-    up whenever they lose contact, and pass it on in their own tokens.
+    If this host's public address can change, pass its DNS name with --at. Nodes that join with the token look it up
+    whenever they lose contact, and pass it on in their own tokens.
 
-    The settings are those with which the helper was started. If the helper runs in another container, set the same
-    variables for this command, such as WESHER_OVERLAY_NET.
+    The settings are those that the helper was started with. If it runs in another container, set the same variables for
+    this command, such as WESHER_OVERLAY_NET.
     """
     answer = daemon.get(InvitationData)
     use_service(find_helper_service(daemon.interface))
@@ -65,24 +63,24 @@ def invite(daemon: Daemon, at: str) -> None:
         hosts_suffix=configured.get("hosts-suffix", answer.hosts_suffix.raw),
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
-    hint = "On the new machine, install wesher, run `sudo wesher join`, and paste this line:\n"
+    hint = "On the new host, install wesher, run `sudo wesher join`, and paste this line:\n"
     click.echo(qualify_commands(hint), err=True)
     click.echo(encode_token(invitation))
-    power = "can join the mesh, and can pretend to be any member"
+    risk = "can join the mesh and impersonate any node"
     if invitation.owners:
-        power = "can disturb the mesh, but becomes a member only when an owner approves the new machine"
-    click.echo(f"\nEveryone who has this line {power}. Treat it like a password.", err=True)
+        risk = "can disrupt the mesh, although only nodes that an owner approves can join it"
+    click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
     if _are_private(contacts):
-        remedy = (
-            "run the same command with --at ADDRESS, the public address of this machine. If it is behind a router, "
-            "begin the mesh on a server with a public address"
+        fix = (
+            "run this again with --at ADDRESS, this host's public address. If it is behind NAT, start the mesh on a "
+            "server with a public address instead"
         )
         if answer.hidden:
-            remedy = "first start a member that they can reach"
+            fix = "first add a node that they can reach"
         network = f"This token works only in the network of {contacts[0][1]}"
         if any(not is_private(one.addr) for one in answer.contacts):
             network += " and over IPv6"
-        click.echo(f"{network}. For machines elsewhere, {remedy}.", err=True)
+        click.echo(f"{network}. For hosts elsewhere, {fix}.", err=True)
 
 
 def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
@@ -95,10 +93,10 @@ def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
 
 def _ask_for_address(known: Address | str, overlay_net: Network) -> Address | str | None:
     """Return the public address that the user types, or None."""
-    click.echo(f"Other members reach this machine at {known}, which is a private address.")
+    click.echo(f"Other nodes reach this host at {known}, which is a private address.")
     parse = partial(_parse_address, overlay_net=overlay_net)
     found: Address | str | None = click.prompt(
-        "In a cloud, give its public address, which you use for ssh. Elsewhere, press Enter",
+        "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter",
         default="",
         show_default=False,
         value_proc=parse,
@@ -107,18 +105,23 @@ def _ask_for_address(known: Address | str, overlay_net: Network) -> Address | st
 
 
 def _parse_address(text: str, overlay_net: Network) -> Address | str | None:
-    """Return the user's address or DNS name, or None if the text is empty. Raises BadParameter, after which
-    `click.prompt` asks again."""
+    """Return an address or DNS name, or None for empty text. Raises BadParameter, on which `click.prompt` asks
+    again."""
     if not text.strip():
         return None
     if is_dns_name(text.strip()):
         return text.strip()
     try:
         address = parse_advertise_addr(text.strip())
-    except ValueError as error:
-        raise click.BadParameter(f"{error}, or a DNS name with its domain", param_hint="--at") from None
+    except ValueError:
+        raise click.BadParameter(
+            f"{text.strip()!r} is neither a usable IP address nor a fully qualified DNS name; use this host's public "
+            "address",
+            param_hint="--at",
+        ) from None
     if address in overlay_net:
         raise click.BadParameter(
-            f"{address} is inside the overlay, which only members reach; give the address for ssh", param_hint="--at"
+            f"{address} is inside the overlay, which only nodes of the mesh can reach; use the address you ssh to",
+            param_hint="--at",
         )
     return address

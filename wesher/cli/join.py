@@ -1,11 +1,10 @@
-"""`wesher join`: make this machine a member of a mesh, and start its service.
+"""`wesher join`: make this host a node of a mesh, and start its service.
 
-    1   A member in the token shows the mesh (wesher/joining/mesh_view.py), and `wesher check` tests this machine.
-    2   The command writes the state file and the settings, and starts the service.
-    3   The command waits until a member answers through its tunnel.
+    1   Look at the mesh through a contact (joining/preflight.py), and run `wesher check` on this host.
+    2   Write the state file and the settings, and start the service.
+    3   Wait until another node answers through its tunnel.
 
-The first step changes nothing. The second one happens as a whole or not at all. If this machine is a member already,
-only the last step happens.
+The first step changes nothing, and the second is all or nothing. A host that has already joined only gets the third.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from wesher.host.systemd import read_variables
 from wesher.joining.containers import write_container_files
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
 from wesher.joining.service import Finding, InstalledService
-from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, remove_written
+from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
 from wesher.joining.token import Invitation, decode_token, is_token
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode
@@ -40,9 +39,9 @@ from wesher.options import Contact, parse_cluster_key, parse_join
 from wesher.text import Name, replace_unprintable
 from wesher.wire.extensions import KeyPhase, KeyRecord
 
-WAIT_S: Final = 30.0  # seconds until the command reports why no member answers
+WAIT_S: Final = 30.0  # until the command gives up and explains why no tunnel works
 
-_STATUS_INTERVAL_S: Final = 0.2  # seconds between two looks at the status of the new node
+_STATUS_INTERVAL_S: Final = 0.2  # between two queries to the new daemon
 
 _MAX_TESTED_TUNNELS: Final = 5
 
@@ -54,24 +53,23 @@ _MAX_TESTED_TUNNELS: Final = 5
     default="wesher",
     show_default=True,
     metavar="NAME",
-    help="Start this installed service.",
+    help="The installed service to start.",
     shell_complete=complete_service,
 )
-@click.option("--files", metavar="DIR", help="Only write the settings for containers into this directory.")
+@click.option("--files", metavar="DIR", help="Only write the settings for containers to this directory.")
 def join(target: str | None, unit: str, files: str | None) -> None:
-    """The command asks for the token that `wesher invite` prints on a member. If you give HOST, the name or address of
-    a member, it asks for the cluster key instead. The input is not shown. It can also come from a pipe. A token works
-    as the argument too, but there other users and your shell's history can see it.
+    """Prompts for the token that `wesher invite` prints on an existing node. If you pass HOST, the name or address of
+    such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
+    the argument too, but then other users and your shell's history can see it.
 
-    The command first looks at the mesh, and checks this machine. If it finds an error, nothing is changed. If the
-    machine is a member already, nothing is changed either. The exit status is 0 only if a member answers through its
-    tunnel. The command needs root.
+    The command checks the mesh and this host first, and changes nothing if it finds an error or the host has already
+    joined. It succeeds only once another node answers through its tunnel. Needs root.
 
-    If the mesh has an owner, the owner must approve each new machine. The command then ends with the line for the owner
-    and the exit status 0. It does not wait for the approval.
+    If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
+    and exits with status 0 without waiting.
 
-    With --files, the command starts and checks nothing. It writes the token's content into three files: helper.env,
-    agent.env, and cluster-key, which only the agent's container gets.
+    With --files, nothing is checked or started. The token's contents are written to helper.env, agent.env and
+    cluster-key, the last of which is only for the agent's container.
     """
     if os.geteuid() != 0:
         raise CommandError("only root can start the service; use sudo")
@@ -81,9 +79,9 @@ def join(target: str | None, unit: str, files: str | None) -> None:
             _join(InstalledService.read(unit), host, token)
         elif host is None:
             write_container_files(files, _read_invitation(token))
-            click.echo(f"{files} has the files agent.env, helper.env and cluster-key")
+            click.echo(f"wrote agent.env, helper.env and cluster-key to {files}")
         else:
-            raise click.UsageError("--files needs a token, and HOST has none; give only one of them")
+            raise click.UsageError("--files needs a token and cannot be used with HOST; pass only one of them")
     except ValueError as error:
         raise CommandError(str(error)) from None
 
@@ -109,21 +107,23 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     saved = service.load_state()
     is_same_mesh = has_held_key(saved, key)
     former = read_text(service.settings_file)
-    if not host and (read_variables(remove_written(former)).get("WESHER_JOIN") or service.get_option("WESHER_JOIN")):
+    if not host and (
+        read_variables(strip_join_settings(former)).get("WESHER_JOIN") or service.get_option("WESHER_JOIN")
+    ):
         variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
     has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
     status = service.read_status() if is_same_mesh else None
     is_split = status is not None and is_partitioned(service, status, contacts, key)
     if is_same_mesh and not (has_new_names or is_split) and (_report_approval(service) or _report_tunnel(service)):
         return
-    if not host:  # a machine that has left its mesh may get another owner
-        written = remove_written(former) if saved.cluster_key is None else former
+    if not host:  # a host that has left its mesh may take a new owner
+        written = strip_join_settings(former) if saved.cluster_key is None else former
         pinned = read_variables(written).get("WESHER_OWNER") or service.get_option("WESHER_OWNER")
         check_owner(service.settings_file, pinned, variables["WESHER_OWNER"])
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
     name = service.get_option("WESHER_NODE_NAME") or os.uname().nodename
-    wait_s = 0.0  # if a start would not help, the user gets the reason at once
+    wait_s = 0.0  # if a restart wouldn't help, explain the failure at once
     if status is None or status.cluster.size == 1 or is_split or status.node.name.raw != name or settings != former:
         view = probe_mesh(service, contacts, key, name, status)
         if not is_same_mesh:
@@ -145,12 +145,12 @@ def _report_findings(findings: Sequence[Finding]) -> None:
     for finding in findings:
         click.echo(replace_unprintable(f"{finding.level}: {finding.what}: {finding.text}"), err=True)
     if any(finding.level == "error" for finding in findings):
-        raise CommandError("this machine cannot join yet, and nothing was changed; correct the errors, and try again")
+        raise CommandError("this host cannot join yet, and nothing was changed; fix the errors above and try again")
 
 
 def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
-    """Wait until a member answers through its tunnel, or until only an owner can continue. After `wait_s`, print why no
-    member answers, and raise CommandError."""
+    """Wait until a node answers through its tunnel, or only the owner's approval is missing. After `wait_s`, print why
+    none does and raise CommandError."""
     deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline:
         if _report_approval(service) or _report_tunnel(service):
@@ -161,13 +161,15 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
         for line in examiner.explain_status() or _explain_missing_tunnel(service, examiner):
             click.echo(line, err=True)
     except (DaemonNotRunning, ControlSocketError):
-        raise CommandError(f"the service does not answer; it keeps trying. See: journalctl -u {service.name}") from None
-    raise CommandError("no member answers through its tunnel yet; correct the cause above. The service keeps trying")
+        raise CommandError(
+            f"the service is not responding, but keeps trying; see: journalctl -u {service.name}"
+        ) from None
+    raise CommandError("no node answers through its tunnel yet; fix the cause above, and the service will keep trying")
 
 
 def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer) -> Iterator[str]:
-    """Yield the reason why there is no tunnel to a member. If --peers there leaves this node out, that is no problem in
-    the status."""
+    """Yield why there is no tunnel to the first live peer. This covers that peer's --peers excluding us, which the
+    status doesn't count as a problem."""
     status = service.read_status()
     names = [peer.name for peer in status.peers if peer.state == "alive"] if status else []
     steps = examiner.examine_tunnel(examiner.own_name, names[0]) if names else {}
@@ -175,7 +177,7 @@ def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer)
 
 
 def _report_approval(service: InstalledService) -> bool:
-    """If this node knows the mesh, but an owner must approve it, print the command for the owner, and return True."""
+    """If this node has found the mesh but awaits approval, print the owner's command and return True."""
     status = service.read_status()
     if status is None or status.cluster.size == 1:
         return False
@@ -184,32 +186,32 @@ def _report_approval(service: InstalledService) -> bool:
     if commands:
         others = status.cluster.size - 1
         click.echo(
-            f"{status.node.name} knows {others} member{'s' * (others > 1)}, and waits for the owner, who "
-            f"runs this line on a member:\n    {commands[0]}"
+            f"{status.node.name} found {others} other node{'s' if others > 1 else ''} and is waiting for approval. The "
+            f"owner must run this on one of them:\n    {commands[0]}"
         )
     return bool(commands)
 
 
 def _report_tunnel(service: InstalledService) -> bool:
-    """If a member answers through its tunnel, print that this node is in the mesh, and return True."""
+    """If a node answers through its tunnel, print that we have joined and return True."""
     status = service.read_status()
     alive = [peer for peer in status.peers if peer.state == "alive"] if status else []
     try:
         proofs = prove_tunnels(alive[:_MAX_TESTED_TUNNELS], service.daemon)
-    except UserError:  # the daemon has ended since, or is starting again
+    except UserError:  # the daemon has just stopped, or is restarting
         return False
     answering = [name for name, proof in proofs.items() if proof.works]
     if status is None or not answering:
         return False
-    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.cluster.size} members")
+    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.cluster.size} nodes")
     if status.node.hidden:
         _warn_of_own_firewall(service, answering[0])
     return True
 
 
 def _warn_of_own_firewall(service: InstalledService, member: Name) -> None:
-    """Print a warning if this host's firewall drops gossip that comes through the tunnels. Members reach a hidden node
-    only there, and would consider it failed."""
+    """Warn if this host's firewall drops gossip that arrives through the tunnels. That is the only way to reach a node
+    behind NAT, so the others would consider it failed."""
     with suppress(UserError):
         examiner = TunnelExaminer(service.daemon)
         step = examiner.examine_tunnel(examiner.own_name, member).get("way back")

@@ -1,7 +1,7 @@
-"""`wesher key`: show the cluster keys and the members that have them, and replace the cluster key on all members.
+"""`wesher key`: show the cluster keys and who has them, and rotate the key across the mesh.
 
-`rotate` has two steps. First every member gets the new key, and then every member encrypts with it. After each step,
-the command waits for all members. The operator can interrupt it, and repeat it on any node (agent/keys/rotation.py).
+A rotation has two steps: every node receives the new key, and then every node encrypts with it. The command waits for
+all nodes after each step. It can be interrupted and resumed on any node (agent/keys/rotation.py).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import click
 
 from wesher.bounded_json import to_json
 from wesher.cli.options import OptionType, pass_daemon
-from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, await_members
+from wesher.cli.terminal import MAX_NAMES, POLL_INTERVAL_S, wait_for_nodes
 from wesher.control.answers import Key, Keys, ReplacedKey, Rotation, UsedKey
 from wesher.control.daemon import Daemon
 from wesher.host.clock import EPOCH_2020
@@ -29,18 +29,18 @@ from wesher.owner.mesh import OwnedMesh, open_mesh
 from wesher.text import Name, abbreviate_list, format_duration, format_table
 
 _Lacking = Literal["without", "not_sealing"]
-"""The field of a key with the members that lack it, or do not use it."""
+"""The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""
 
 _MAX_ATTEMPTS: Final = 5
-"""New keys that the command tries, if other keys replace them. An attacker may have sent such keys just before."""
+"""How often to start over when another key supersedes ours. An attacker may have injected such keys just before."""
 
 _DURATION_TYPE: Final = OptionType(OPTIONS_BY_NAME["forget-after"])
 
 owner_key_option: Final = click.option(
     "--owner-key",
     metavar="FILE",
-    help="Sign with this private key of the mesh's owner. For a .pub file, ssh-agent signs. The default is "
-    "~/.ssh/wesher of the user who called sudo.",
+    help="The owner's private key to sign with, or a .pub file to use ssh-agent. Defaults to ~/.ssh/wesher of the "
+    "user who ran sudo.",
 )
 
 wait_option: Final = click.option(
@@ -49,15 +49,14 @@ wait_option: Final = click.option(
     type=_DURATION_TYPE,
     default="120",
     show_default=True,
-    help="Wait for the members at most this many seconds, or a time such as 5m.",
+    help="How long to wait for the other nodes, in seconds or as a duration such as 5m.",
 )
 
-_KEY_STATE_LABELS: Final = {"seals": "in use", "coming": "not used yet", "going": "replaced"}
-"""The texts for the field `part` of each key in the answer to GET /keys."""
+_KEY_STATE_LABELS: Final = {"seals": "in use", "coming": "pending", "going": "replaced"}
 
 
 class _KeyReplacedError(CommandError):
-    """Another key has replaced the new one."""
+    """Another rotation has superseded our new key."""
 
 
 @click.group()
@@ -66,32 +65,32 @@ def key() -> None:
 
 
 @key.command("show")
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
 def key_show(as_json: bool, daemon: Daemon) -> None:
     """Print the cluster key.
 
-    The command needs root or the agent's group.
+    Needs root or the agent's group.
     """
     answer = to_json(daemon.get(Key))
     click.echo(json.dumps(answer) if as_json else answer["cluster_key"])
 
 
 @key.command("list")
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
 def key_list(as_json: bool, daemon: Daemon) -> None:
-    """Show which members have which key.
+    """Show which nodes have which key.
 
-    The list has the fingerprints of the keys, and does not reveal them. The command needs root or the agent's group.
+    Keys appear as fingerprints, which don't reveal them. Needs root or the agent's group.
     """
     answer = daemon.get(Keys)
     click.echo(json.dumps(to_json(answer), indent=2) if as_json else "\n".join(format_key_list(answer)))
 
 
 def format_key_list(answer: Keys) -> Iterator[str]:
-    """Yield the lines of `wesher key list`: a table of the keys, then the members that lack a key, and the Go nodes."""
-    rows = [("KEY", "IS", "SINCE", "HAVE IT", "USE IT", "DROPPED IN")]
+    """Yield the lines of `wesher key list`: a table of keys, the nodes that lack one, and any Go nodes."""
+    rows = [("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")]
     for entry in answer.keys:
         users = answer.size - len(entry.not_sealing) - len(answer.go)
         holders = "?" if entry.untold else answer.size - len(entry.without) - len(answer.go)
@@ -99,7 +98,7 @@ def format_key_list(answer: Keys) -> Iterator[str]:
             (
                 entry.fingerprint,
                 _KEY_STATE_LABELS[entry.part],
-                "the beginning"
+                "the start"
                 if entry.epoch is None
                 else f"{datetime.fromtimestamp(EPOCH_2020 + entry.epoch, UTC):%Y-%m-%d %H:%M} UTC",
                 f"[{holders}/{answer.size}]",
@@ -110,10 +109,10 @@ def format_key_list(answer: Keys) -> Iterator[str]:
     yield from format_table(rows)
     for entry in answer.keys:
         if entry.without and entry.part != "going":
-            yield f"members without key {entry.fingerprint}: {abbreviate_list(entry.without, MAX_NAMES)}"
+            yield f"nodes without key {entry.fingerprint}: {abbreviate_list(entry.without, MAX_NAMES)}"
     if answer.go:
         names = abbreviate_list(answer.go, MAX_NAMES)
-        yield f"Go nodes, alive or remembered, that cannot change their key: {names}"
+        yield f"Go nodes (alive or remembered), which cannot change their key: {names}"
 
 
 @key.command("rotate")
@@ -123,22 +122,22 @@ def format_key_list(answer: Keys) -> Iterator[str]:
     type=_DURATION_TYPE,
     default="72h",
     show_default=True,
-    help="Accept the former key for this many seconds, or for a time such as 3d. If a member is missing, its key is "
-    "accepted until it is back or forgotten.",
+    help="How long to keep accepting the old key, in seconds or as a duration such as 3d. A missing node's key is "
+    "accepted until the node returns or is forgotten.",
 )
-@click.option("--dry-run", is_flag=True, help="Show what the command would do, and change nothing.")
+@click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything.")
 @click.option(
     "--without",
     metavar="NAME",
     multiple=True,
-    help="Do not wait for this member.",
+    help="Do not wait for this node. May be repeated.",
 )
 @wait_option
 @owner_key_option
 @click.option(
     "--key-file",
     metavar="FILE",
-    help="Replace the key on this node only, at once, by the one in FILE. If a key has leaked, do this on every node.",
+    help="Switch this node alone to the key in FILE, immediately. If a key has leaked, do this on every node.",
 )
 @pass_daemon
 def key_rotate(
@@ -150,25 +149,25 @@ def key_rotate(
     key_file: str | None,
     daemon: Daemon,
 ) -> None:
-    """Replace the cluster key on all members.
+    """Replace the cluster key on all nodes.
 
-    First all members get a new key, then all use it. They accept the former key for the time of --grace. If the command
-    is interrupted, run it again on any node.
+    Every node first receives the new key and then switches to it, while still accepting the old one for the --grace
+    period. If the command is interrupted, run it again on any node.
 
-    In a mesh with an owner, the owner signs the new key. Then only signed members get it, and the former key is not
-    accepted for longer than two minutes.
+    In a mesh with an owner, the owner signs the new key. Only approved nodes receive it, and the old key expires within
+    two minutes.
 
-    Without an owner, an attacker who has the former key can read the new one too. So if the key has leaked, write a new
-    one into a file, and give --key-file on every node.
+    Without an owner, anyone who has the old key can read the new one too. So if the key has leaked, write a new one to
+    a file and pass it with --key-file on every node.
 
-    The command needs root or the agent's group.
+    Needs root or the agent's group.
     """
     if key_file is not None:
         if dry_run or without:
-            raise click.UsageError("--key-file cannot be used with --dry-run or --without; give only one of them")
+            raise click.UsageError("--key-file cannot be used with --dry-run or --without; pass only one of them")
         text = base64.b64encode(read_key_file(key_file)).decode("ascii")
         name = str(daemon.post(ReplacedKey, {"cluster_key": text}).fingerprint)
-        click.echo(f"this node now has only cluster key {name}, and no contact with nodes that do not have it")
+        click.echo(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
         return
     if owner_key is not None or daemon.settings.get_text("owner"):
         _order_key(open_mesh(owner_key, daemon), without, wait, dry_run=dry_run)
@@ -183,22 +182,22 @@ def key_rotate(
                 return
             name = str(rotation.fingerprint)
             try:
-                _wait_for_members(name, "without", "have the new key", without, wait, daemon)
+                _wait_for_key(name, "without", "have the new key", without, wait, daemon)
                 _activate_key(name, without, wait, daemon)
                 break
             except _KeyReplacedError:
                 if not attempts_left:
                     raise
-        _wait_for_members(name, "not_sealing", "use the new key", without, wait, daemon)
+        _wait_for_key(name, "not_sealing", "use the new key", without, wait, daemon)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
-    click.echo(f"done: the former key stays valid for {format_duration(rotation.grace)}")
+    click.echo(f"done: the old key stays valid for {format_duration(rotation.grace)}")
 
 
 def _order_key(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_run: bool) -> None:
-    """Let the owner sign a new cluster key, and wait until the members use it."""
+    """Have the owner sign a new cluster key, and wait until the nodes use it."""
     if dry_run:
-        click.echo("would make a new key, and ask for your signature")
+        click.echo("would generate a new key and ask for your signature")
         return
     fingerprint, order = mesh.make_key_order()
     mesh.send(mesh.sign([order]))
@@ -206,67 +205,65 @@ def _order_key(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_ru
 
 
 def await_ordered_key(fingerprint: str, mesh: OwnedMesh, wait: float, without: tuple[str, ...] = ()) -> None:
-    """Show the progress until all live members use the cluster key that an owner has ordered. Raises CommandError."""
+    """Show progress until every live node uses the cluster key that an owner has ordered. Raises CommandError."""
     click.echo(f"new cluster key {fingerprint}")
-    late = await_members(
-        partial(_find_lagging_members, fingerprint, "not_sealing", mesh.daemon), "use it", wait, without
+    late = wait_for_nodes(
+        partial(_find_lagging_nodes, fingerprint, "not_sealing", mesh.daemon), "use it", wait, without
     )
     if missing := [one.name for one in mesh.read_members() if one.state == "failed"]:
-        click.echo(f"members that are away get it when they are back: {abbreviate_list(missing, MAX_NAMES)}")
+        click.echo(f"offline nodes will get it when they return: {abbreviate_list(missing, MAX_NAMES)}")
     if late:
         raise CommandError(
-            f"{abbreviate_list(late, MAX_NAMES)} did not use the new key within {format_duration(wait)}; they get it "
-            "as soon as they can, see: sudo wesher key list"
+            f"{abbreviate_list(late, MAX_NAMES)} did not switch to the new key within {format_duration(wait)}, but "
+            "will as soon as possible; see: sudo wesher key list"
         )
 
 
 def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:
     name, grace = answer.fingerprint, format_duration(answer.grace)
     if answer.new:
-        yield f"would make a new key; the former key stays valid for {grace}" if dry_run else f"new key {name}"
+        yield f"would generate a new key; the old key stays valid for {grace}" if dry_run else f"new key {name}"
     else:
         would = "would continue" if dry_run else "continuing"
-        yield f"{would} with key {name} of an unfinished rotation; the former key stays valid for {grace}"
+        yield f"{would} with key {name} from an unfinished rotation; the old key stays valid for {grace}"
     if answer.absent:
         names = abbreviate_list(answer.absent, MAX_NAMES)
-        yield f"failed members: {names}; they get the key if they return within {grace}"
+        yield f"failed nodes: {names}; they will get the key if they return within {grace}"
 
 
-def _activate_key(name: str, without: tuple[str, ...], wait: float, daemon: Daemon) -> None:
-    """Let all members encrypt with the key `name`. If a member without this key has just joined, the daemon refuses. So
-    try again for `wait` seconds. Raises CommandError after that, or if another key has replaced this one."""
+def _activate_key(fingerprint: str, without: tuple[str, ...], wait: float, daemon: Daemon) -> None:
+    """Tell all nodes to encrypt with this key. The daemon refuses while a node that has just joined lacks it, so retry
+    for `wait` seconds. Raises CommandError after that, or if the key is superseded."""
     deadline = time.monotonic() + wait
     while True:
         try:
-            daemon.post(UsedKey, {"fingerprint": name, "without": without})
+            daemon.post(UsedKey, {"fingerprint": fingerprint, "without": without})
             return
         except CommandError:
             if time.monotonic() >= deadline:
                 raise
-            _find_lagging_members(name, "without", daemon)
+            _find_lagging_nodes(fingerprint, "without", daemon)
             time.sleep(POLL_INTERVAL_S)
 
 
-def _wait_for_members(
-    name: str, lacking: _Lacking, what: str, without: tuple[str, ...], wait: float, daemon: Daemon
+def _wait_for_key(
+    fingerprint: str, lacking: _Lacking, what: str, without: tuple[str, ...], wait: float, daemon: Daemon
 ) -> None:
-    """Show the progress until all members except `without` have the key `name`, or use it. `lacking` is the field of
-    GET /keys with the missing members, and `what` the text for users. Raises CommandError after `wait` seconds, or if
-    another key has replaced this one."""
-    find_late = partial(_find_lagging_members, name, lacking, daemon)
-    if missing := await_members(find_late, what, wait, without):
+    """Show progress until no node outside `without` is `lacking` this key. Raises CommandError after `wait` seconds, or
+    if the key is superseded."""
+    find_late = partial(_find_lagging_nodes, fingerprint, lacking, daemon)
+    if missing := wait_for_nodes(find_late, what, wait, without):
         names = abbreviate_list(missing, MAX_NAMES)
         raise CommandError(
-            f"not all members {what} after {format_duration(wait)}: {names}; run the command again to continue, or "
-            "add --without NAME to exclude one"
+            f"not all nodes {what} after {format_duration(wait)}: {names}; run the command again to continue, or skip "
+            "a node with --without NAME"
         )
 
 
-def _find_lagging_members(name: str, lacking: _Lacking, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
-    """Return the number of all members, and the names in the field `lacking` of the key `name`. Raises CommandError if
-    another key has replaced this one."""
+def _find_lagging_nodes(fingerprint: str, lacking: _Lacking, daemon: Daemon) -> tuple[int, tuple[Name, ...]]:
+    """Return the size of the mesh and the nodes that are `lacking` this key. Raises _KeyReplacedError."""
     answer = daemon.get(Keys)
     for key in answer.keys:
-        if key.fingerprint == name and key.part != "going":  # a replaced key is never used again
+        if key.fingerprint == fingerprint and key.part != "going":  # a replaced key is never used again
             return answer.size, key.without if lacking == "without" else key.not_sealing
-    raise _KeyReplacedError(f"another rotation has replaced key {name}; see: sudo wesher key list")
+    raise _KeyReplacedError(f"another rotation has replaced key {fingerprint}; see: sudo wesher key list")

@@ -1,10 +1,7 @@
-"""Move a cluster key from the arguments or the environment to a file in memory, so that other users cannot read it.
+"""The entry point of `wesher`: the table of commands, and the translation of errors into one line and an exit status.
 
-The command line. Each command is in a module of its own, which is imported only if the command is used.
-
-`wesher` alone, or `wesher agent`, starts the daemon. Every option is also an environment variable. A wrong option is
-reported in one line, before any other process starts. Exit status: 0 success, 1 error, 2 wrong usage, 3 no daemon is
-running, 4 something is degraded (`status --check`).
+`wesher` alone means `wesher agent`. The exit status is 0 for success, 1 for an error, 2 for wrong usage, 3 if no daemon
+is running, and 4 if `status --check` or `why` finds a problem.
 """
 
 from __future__ import annotations
@@ -25,56 +22,6 @@ from wesher import messages
 from wesher.messages import UserError, fill_standard_descriptors
 from wesher.options import parse_cluster_key, unquote_variables
 from wesher.version import VERSION
-
-
-def extract_cluster_key(
-    argv: Sequence[str], environment: Mapping[str, str]
-) -> tuple[str | None, list[str], dict[str, str]] | None:
-    """Return the cluster key from `argv` or `environment`, and both without it. Return None if there is nothing to
-    remove.
-
-    The command line has priority over the environment, as for all options. If it names a key file, a key in the
-    environment is removed and ignored. A key and a key file on one command line are left as they are, because the
-    parser refuses them. An empty variable counts as not set. An empty option is an error that the parser reports.
-    """
-    rest, key = [], None
-    remaining = iter(argv)
-    for argument in remaining:
-        if argument == "--cluster-key":
-            key = next(remaining, None)
-        elif argument.startswith("--cluster-key="):
-            key = argument.partition("=")[2]
-        else:
-            rest.append(argument)
-    clean = {name: value for name, value in environment.items() if name != "WESHER_CLUSTER_KEY"}
-    has_key_file = any(argument.partition("=")[0] == "--cluster-key-file" for argument in rest)
-    from_environment = None if has_key_file else environment.get("WESHER_CLUSTER_KEY") or None
-    if (key is None and len(clean) == len(environment)) or (key is not None and has_key_file):
-        return None
-    return from_environment if key is None else key, rest, clean
-
-
-def restart_without_key() -> None:
-    """If the arguments or the environment contain a cluster key, replace this process by a new start of the program.
-    The new start reads the key from a file in memory. Raises UsageError if the key is invalid.
-
-    Every user can read the arguments of a process, and root can read its environment.
-    """
-    hidden = extract_cluster_key(sys.argv[1:], os.environ)
-    if hidden is None:
-        return
-    key, argv, environment = hidden
-    if key is not None:
-        try:
-            parse_cluster_key(key)
-        except ValueError as error:
-            raise click.UsageError(f"--cluster-key: {error}") from None
-        fd = os.memfd_create("cluster-key", 0)
-        os.fchmod(fd, 0o600)
-        os.write(fd, key.encode("utf-8", "surrogateescape"))
-        argv = [*argv, f"--cluster-key-file=/proc/self/fd/{fd}"]
-    os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
-
 
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
@@ -128,10 +75,8 @@ class DefaultAgentGroup(click.Group):
     """A command group that runs `agent` if no command is named, as the Go wesher does."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Put `agent` in front if no command is named. As in the Go wesher, --log-level can be before `agent`.
-
-        The daemon has no arguments. So a first word that is not an option must be a command.
-        """
+        """Insert `agent` if no command is named. The daemon takes no arguments, so a first word that isn't an option
+        must be a command. As in the Go wesher, --log-level may come before `agent`."""
         if ctx.resilient_parsing and not args:  # shell completion: the first word may still become a command
             return super().parse_args(ctx, args)
         length = _count_log_level_words(args)
@@ -147,7 +92,7 @@ class DefaultAgentGroup(click.Group):
             formatter.write_dl([(name, entry.summary) for name, entry in _COMMANDS.items() if entry.summary])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Return the completions of the first word: commands, and options of the daemon."""
+        """Complete the first word, which may be a command or one of the daemon's options."""
         agent = self.commands["agent"]
         own = super().shell_complete(ctx, incomplete)
         agents = agent.shell_complete(click.Context(agent, parent=ctx), incomplete)
@@ -155,7 +100,7 @@ class DefaultAgentGroup(click.Group):
 
 
 def _count_log_level_words(args: Sequence[str]) -> int:
-    """If `args` begins with --log-level, return how many words it takes with its value. Otherwise return 0."""
+    """Return how many words a leading --log-level takes up with its value, or 0."""
     first = args[0] if args else ""
     return 2 if first == "--log-level" else int(first.startswith("--log-level="))
 
@@ -169,19 +114,16 @@ def _count_log_level_words(args: Sequence[str]) -> int:
 )
 @click.version_option(VERSION, message="v%(version)s", help="Show the version and exit.")
 def cli() -> None:
-    """Connect Linux servers into one encrypted network.
+    """Connect Linux servers in an encrypted WireGuard mesh.
 
-    `wesher` without a command starts the daemon. `wesher agent --help` shows the daemon's options, and begins with
-    those for the first start.
-
-    `wesher COMMAND --help` explains a command.
+    Without a command, wesher starts the daemon; `wesher agent --help` lists its options. Run `wesher COMMAND --help`
+    for help with any other command.
     """
 
 
 def main() -> NoReturn:
-    """Run the command line `wesher`, and end the process with the exit status."""
-    fill_standard_descriptors()  # first, or an opened file could become the standard output
-    _open_outputs()
+    fill_standard_descriptors()  # before anything opens a file
+    _reopen_closed_streams()
     try:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
@@ -208,12 +150,58 @@ def main() -> NoReturn:
     sys.exit(0)
 
 
+def extract_cluster_key(
+    argv: Sequence[str], environment: Mapping[str, str]
+) -> tuple[str | None, list[str], dict[str, str]] | None:
+    """Return the cluster key, and `argv` and `environment` without it; or None if there is nothing to remove.
+
+    As with every option, the command line wins, so a key file there discards a key in the environment. A key and a key
+    file on the same command line are left for the parser to refuse, as is an empty option. An empty variable counts as
+    unset.
+    """
+    rest, key = [], None
+    remaining = iter(argv)
+    for argument in remaining:
+        if argument == "--cluster-key":
+            key = next(remaining, None)
+        elif argument.startswith("--cluster-key="):
+            key = argument.partition("=")[2]
+        else:
+            rest.append(argument)
+    clean = {name: value for name, value in environment.items() if name != "WESHER_CLUSTER_KEY"}
+    has_key_file = any(argument.partition("=")[0] == "--cluster-key-file" for argument in rest)
+    from_environment = None if has_key_file else environment.get("WESHER_CLUSTER_KEY") or None
+    if (key is None and len(clean) == len(environment)) or (key is not None and has_key_file):
+        return None
+    return from_environment if key is None else key, rest, clean
+
+
+def restart_without_key() -> None:
+    """If the arguments or the environment hold a cluster key, move it to a memfd and exec this program again. Every
+    user can read a process's arguments, and root can read its environment. Raises UsageError if the key is invalid."""
+    extracted = extract_cluster_key(sys.argv[1:], os.environ)
+    if extracted is None:
+        return
+    key, argv, environment = extracted
+    if key is not None:
+        try:
+            parse_cluster_key(key)
+        except ValueError as error:
+            raise click.UsageError(f"--cluster-key: {error}") from None
+        fd = os.memfd_create("cluster-key", 0)
+        os.fchmod(fd, 0o600)
+        os.write(fd, key.encode("utf-8", "surrogateescape"))
+        argv = [*argv, f"--cluster-key-file=/proc/self/fd/{fd}"]
+    os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
+
+
 def _describe_system_error(error: OSError) -> str:
-    """Return the message for an error that no command has handled. All output goes through `click.echo`."""
+    """Describe an OSError that no command handled. All output goes through `click.echo`, so that frame identifies a
+    failed write."""
     frames = traceback.walk_tb(error.__traceback__)
     if any(frame.f_code is click.echo.__code__ for frame, _ in frames):
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise Python tries to write its buffer again at the end
-        return f"the output cannot be written: {error.strerror}; write it to another place"
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python would try to flush again on exit
+        return f"cannot write the output: {error.strerror}; redirect it elsewhere"
     subject = "" if error.filename is None else f"{error.filename}: "
     return f"unexpected system error: {subject}{error.strerror or error}"
 
@@ -223,15 +211,15 @@ def _get_command_name(words: Sequence[str]) -> str:
     return words[0] if words and words[0] in (*_COMMANDS, *_GROUP_OPTIONS) else "agent"
 
 
-def _open_outputs() -> None:
-    """Open sys.stdout and sys.stderr if they are None. Python sets them to None if descriptor 1 or 2 was closed at its
-    start. Both descriptors lead to /dev/null by now."""
+def _reopen_closed_streams() -> None:
+    """Python sets sys.stdout or sys.stderr to None if its file descriptor was closed at startup. By now, such a
+    descriptor is open on /dev/null."""
     sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115 - open until the end
     sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
 
 
 def _add_help_hint(error: click.UsageError) -> str:
-    """Return the error message, with a hint to --help if it has no hint yet. Most of click's own messages have none."""
+    """Return the error's message, pointing to --help unless it already suggests a fix. Few of click's own do."""
     text = error.format_message()
     if "; " in text or text.endswith("?") or error.ctx is None:
         return text

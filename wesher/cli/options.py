@@ -21,7 +21,9 @@ from click.shell_completion import CompletionItem
 from wesher.faults import use_interface
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
 
-_TIMEOUT_S: Final = 1.0
+HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
+
+_COMPLETION_TIMEOUT_S: Final = 1.0
 
 _HARMLESS_WORD: Final = re.compile(r"[0-9A-Za-z_][0-9A-Za-z._@-]*")
 
@@ -34,53 +36,51 @@ _AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:@.+)?)\.service")
 
 
 def complete_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Return the names of the other members."""
-    return _select(_read_names(ctx, ("alive", "suspect", "failed", "left", "evicted")), incomplete)
+    return _match_words(_read_peer_names(ctx, ("alive", "suspect", "failed", "left", "evicted")), incomplete)
 
 
 def complete_missing_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Return the names of the members that have failed or left, or were evicted."""
-    return _select(_read_names(ctx, ("failed", "left", "evicted")), incomplete)
+    """Complete the names of nodes that have failed, left or been revoked."""
+    return _match_words(_read_peer_names(ctx, ("failed", "left", "evicted")), incomplete)
 
 
 def complete_interface(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Return the interfaces of the daemons on this host."""
-    return _select((path.rpartition("/")[2].removesuffix(".sock") for path in glob("/run/wesher*/*.sock")), incomplete)
+    """Complete the interfaces of the daemons running on this host."""
+    return _match_words(
+        (path.rpartition("/")[2].removesuffix(".sock") for path in glob("/run/wesher*/*.sock")), incomplete
+    )
 
 
 def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Return the installed services that start an agent."""
+    """Complete the installed services that run an agent."""
     paths = (path for pattern in _SERVICE_FILES for path in glob(pattern))
-    return _select((match[1] for path in paths if (match := _AGENT_SERVICE.fullmatch(path))), incomplete)
+    return _match_words((match[1] for path in paths if (match := _AGENT_SERVICE.fullmatch(path))), incomplete)
 
 
 def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    """Return the names of this node's guests, if this user may read the file."""
+    """Complete the names of this node's guests, if the user may read their file."""
     from wesher.gateway.guests import GUESTS_FILE, read_guests  # noqa: PLC0415
 
     with suppress(OSError, ValueError), open(GUESTS_FILE, encoding="utf-8") as file:
-        return _select((guest.name for guest in read_guests(file.read())), incomplete)
+        return _match_words((guest.name for guest in read_guests(file.read())), incomplete)
     return []
 
 
-def _read_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
-    """Return the names of the members in these states. Return none if the daemon does not answer."""
+def _read_peer_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
+    """Return the names of the peers in these states, or none if the daemon doesn't answer."""
     from wesher.control.answers import NodeStatus  # noqa: PLC0415
     from wesher.control.client import get  # noqa: PLC0415
     from wesher.control.daemon import Daemon  # noqa: PLC0415
 
     with suppress(Exception):  # a message would appear in the middle of the command line
         socket_path = Daemon(ctx.params["runtime_dir"], ctx.params["interface"]).socket_path
-        peers = get(socket_path, NodeStatus, _TIMEOUT_S).peers
+        peers = get(socket_path, NodeStatus, _COMPLETION_TIMEOUT_S).peers
         return [peer.name.raw for peer in peers if peer.state in states]
     return []
 
 
-def _select(words: Iterable[str], incomplete: str) -> list[str]:
+def _match_words(words: Iterable[str], incomplete: str) -> list[str]:
     return sorted({word for word in words if word.startswith(incomplete) and _HARMLESS_WORD.fullmatch(word)})
-
-
-HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
 
 
 class OptionType(click.ParamType):  # type: ignore[type-arg, unused-ignore]  # generic since click 8.3
@@ -91,7 +91,7 @@ class OptionType(click.ParamType):  # type: ignore[type-arg, unused-ignore]  # g
         self._option = option
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the parsed `value`. If it is not text, it is parsed already."""
+        """Parse `value`, unless click passes one that is already parsed."""
         if not isinstance(value, str):
             return value
         try:
@@ -105,7 +105,6 @@ class OptionType(click.ParamType):  # type: ignore[type-arg, unused-ignore]  # g
         param: click.Parameter,  # noqa: ARG002
         incomplete: str,
     ) -> list[CompletionItem]:
-        """Return the option's choices that begin with `incomplete`."""
         return [CompletionItem(choice) for choice in self._option.choices if choice.startswith(incomplete)]
 
 
@@ -118,7 +117,7 @@ def make_click_option(option: Option) -> click.Option:
 
 
 def get_click_settings(option: Option) -> dict[str, Any]:
-    """Return the arguments of click.Option for an option with a value."""
+    """Return click.Option's keyword arguments for an option that takes a value."""
     return {
         "metavar": option.metavar,
         "type": OptionType(option),
@@ -139,10 +138,9 @@ _GROUPS: Final = {f"--{option.name}": option.group for option in (*DAEMON_OPTION
 
 
 class GroupedCommand(click.Command):
-    """A command with many options. Its help lists them by group, after the command's own options."""
+    """A command whose help lists the daemon's options under their headings, after its own."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the options into the help text, as one list below each heading."""
         lists: dict[str, list[tuple[str, str]]] = {heading: [] for heading in ("Options", *OptionGroup)}
         for parameter in self.get_params(ctx):
             if (row := parameter.get_help_record(ctx)) is not None:

@@ -1,4 +1,4 @@
-"""The commands `agent`, which starts the daemon, and `wireguard-go`, which starts WireGuard for a separate helper."""
+"""`wesher agent` starts the daemon, and `wesher wireguard-go` starts userspace WireGuard for a separate helper."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ def collect_options(values: Mapping[str, Any]) -> StartOptions:
 
 
 def _run_agent(**values: Any) -> None:
-    """The daemon joins the mesh, makes a tunnel to each member, and writes the members' names to the hosts file. Ctrl-C
-    or SIGTERM ends it. The daemon needs root, or a running helper (--helper-socket).
+    """The daemon joins the mesh, sets up a tunnel to every other node, and writes their names to the hosts file. Stop
+    it with Ctrl-C or SIGTERM. It needs either root or a running helper (--helper-socket).
 
-    Each option is also an environment variable. For example, --log-level is WESHER_LOG_LEVEL.
+    Every option can also be set in the environment: --log-level is WESHER_LOG_LEVEL, and so on.
     """
     options = collect_options(values)
     try:
@@ -45,10 +45,10 @@ def _run_agent(**values: Any) -> None:
 
 
 def _run_wireguard_go(interface: str, user: str, sandbox: str) -> None:
-    """If the kernel has no WireGuard, start this command before wesher-privhelper. It needs root and the program
-    wireguard-go. It makes the interface, and then runs as the user HELPER of --user.
+    """If the kernel lacks WireGuard, start this before wesher-privhelper. It needs root and the wireguard-go program,
+    and drops to the HELPER user of --user once it has created the interface.
 
-    Without --helper-socket, the daemon starts wireguard-go itself.
+    You don't need this without --helper-socket, because the daemon then starts wireguard-go itself.
     """
     launch_wireguard_go(interface, user, sandbox)
 

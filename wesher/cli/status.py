@@ -1,9 +1,7 @@
-"""The tables of `wesher status` and `wesher members`.
+"""`wesher status`, `members`, `leave` and `forget`, and the tables of the first two.
 
-Problems come first, and then the members that have one. If the output is a terminal, columns that have no room are left
-out, the least useful ones first. Otherwise a table has all columns, because scripts and bug reports need them.
-
-The commands `status`, `members`, `leave` and `forget`. They send a request to the daemon over its control socket.
+Problems come first, followed by the nodes that have one. On a terminal, the least useful columns are dropped until a
+table fits. Anywhere else it keeps all of them, because scripts and bug reports need them.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ import click
 
 from wesher.bounded_json import to_json
 from wesher.cli.options import complete_missing_member, pass_daemon
-from wesher.cli.terminal import make_text, show_text
+from wesher.cli.terminal import label, render, show_text
 from wesher.control.answers import (
     Forgotten,
     Left,
@@ -49,228 +47,55 @@ from wesher.text import (
     shorten,
 )
 
-_STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "RX", "TX", "RTT")
-_STATUS_COLUMNS_BY_USE: Final = ("NAME", "STATE", "HANDSHAKE", "OVERLAY", "RTT", "RX", "TX", "ENDPOINT")
-_MEMBERS_COLUMNS: Final = ("NAME", "STATE", "ADDRESS", "OVERLAY", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
-_MEMBERS_COLUMNS_BY_USE: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLAY", "ADDRESS", "SINCE", "KEY")
+EXIT_DEGRADED: Final = 4  # `status --check` or `why` found a problem
 
-_NETWORKS_COLUMNS: Final = ("NETWORK", "THROUGH", "OTHER GATEWAYS")
-_ROUTES_COLUMNS: Final = ("BEHIND THIS NODE", "ASKED HOST", "ANSWER")
+REDRAW_INTERVAL_S: Final = 2.0  # for `status --watch`
+
+_STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "RX", "TX", "RTT")
+_STATUS_PRIORITY: Final = ("NAME", "STATE", "HANDSHAKE", "OVERLAY", "RTT", "RX", "TX", "ENDPOINT")
+_MEMBERS_COLUMNS: Final = ("NAME", "STATE", "ADDRESS", "OVERLAY", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
+_MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLAY", "ADDRESS", "SINCE", "KEY")
+
+_SUBNETS_COLUMNS: Final = ("SUBNET", "GATEWAY", "OTHER GATEWAYS")
+_ROUTES_COLUMNS: Final = ("ADVERTISED SUBNET", "HEALTH CHECK", "RESULT")
 
 _MAX_NAME_CHARS: Final = 32
-"""The most characters of a name in a table on a terminal. There is always room for such a name and a few columns."""
+"""Names are truncated to this on a terminal, which always leaves room for a few more columns."""
 
 _SHOWN_KEY_CHARS: Final = 8
-"""Characters of a public key in a table: enough to tell members apart, and to find the key in the output of wg(8)."""
-
-_HIDDEN: Final = "hidden behind a router or firewall"
+"""Enough of a public key to tell nodes apart, and to find it in the output of wg(8)."""
 
 _URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "evicted": 4}
 _DEGRADED_URGENCY: Final = 2
-"""The order of the members in a table, by state. Alive members with a problem come before the other ones."""
+"""Rows are sorted by urgency, lowest number first. A live node with a problem comes before the healthy ones."""
 
 _COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, _DEGRADED_URGENCY: Colour.DOUBTFUL}
 
 
-def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[Line]:
-    """Yield the lines of `wesher status`: this node, the cluster, problems, refused members, and peers.
-
-    `max_width` is the width of the terminal in characters, or None if the output is no terminal.
-    """
-    node, cluster = status.node, status.cluster
-    yield from fold(
-        [
-            f"{node.name}  {node.overlay_addr} on {node.interface}",
-            f"({node.backend}, port {node.wireguard_port})",
-            f" {_HIDDEN}" if node.hidden else f" gossip {node.gossip_addr}",
-            f" up {format_duration(node.uptime_s)}",
-        ],
-        max_width,
-    )
-    yield (
-        f"cluster of {cluster.size}: {cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, "
-        f"{cluster.left} left"
-    )
-    stale = list_stale_tunnels(status)
-    for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
-        yield from colour_lines(fold(_split_text(f"problem: {problem}"), max_width), Colour.WRONG)
-    for text in _describe_refusals(status, max_names=None if max_width is None else 8):
-        yield from colour_lines(fold(_split_text(text), max_width), Colour.WRONG)
-    left_out = status.names_not_in_peers
-    if left_out:
-        yield f"--peers leaves out {len(left_out)} of the other members"
-    if status.routes:
-        routes = [_make_route_row(route) for route in status.routes]
-        yield from _format_members(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
-    if status.networks:
-        networks = [_make_network_row(network, status) for network in status.networks]
-        yield from _format_members(_NETWORKS_COLUMNS, _NETWORKS_COLUMNS, networks, max_width)
-    rows = [
-        (_rank_peer(peer, status), _make_peer_row(peer, status))
-        for peer in status.peers
-        if peer.name not in left_out or is_peer_degraded(peer)
-    ]
-    yield from _format_members(_STATUS_COLUMNS, _STATUS_COLUMNS_BY_USE, rows, max_width)
-
-
-def format_members(answer: MemberList, max_width: int | None = None) -> Iterator[Line]:
-    """Yield the lines of `wesher members`: a table with this node and all members that it remembers. `max_width` is as
-    in `format_status`."""
-    has_owner = any(member.signed is not None for member in answer.members)
-    columns = _MEMBERS_COLUMNS if has_owner else _MEMBERS_COLUMNS[:-1]
-    rows = [(_URGENCY[member.state], _make_member_row(member)[: len(columns)]) for member in answer.members]
-    return _format_members(columns, _MEMBERS_COLUMNS_BY_USE, rows, max_width)
-
-
-def _split_text(text: str) -> list[str]:
-    """Return the words of a problem. A command at its end is one word, so that the user can copy it as a whole."""
-    words, run, command = text.partition(" run: ")
-    return [*f"{words}{run}".split(), *filter(None, [command])]
-
-
-def _rank_peer(peer: ListedPeer, status: NodeStatus) -> int:
-    """Return the urgency of a peer. An alive one has a problem if `status --check` names it, or if its tunnel was tried
-    in vain."""
-    has_problem = is_peer_degraded(peer) or _format_handshake(peer, status) == "never"
-    return _DEGRADED_URGENCY if peer.state == "alive" and has_problem else _URGENCY[peer.state]
-
-
-def _format_members(
-    columns: Sequence[str],
-    by_use: Sequence[str],
-    members: Iterable[tuple[int, tuple[str, ...]]],
-    max_width: int | None,
-) -> Iterator[Line]:
-    """Yield a table of members. Each has its urgency and its row. The most urgent are the first."""
-    ordered = sorted(members)
-    rows: Sequence[Sequence[str]] = [columns, *(row for _, row in ordered)]
-    if max_width is not None:
-        by_use = [column for column in by_use if column in columns]
-        rows = drop_columns([(shorten(row[0], _MAX_NAME_CHARS), *row[1:]) for row in rows], by_use, max_width)
-    heading, *lines = format_table(rows)
-    yield heading
-    for line, (urgency, _) in zip(lines, ordered, strict=True):
-        yield from colour_lines([line], _COLOURS.get(urgency))
-
-
-def _describe_refusals(status: NodeStatus, max_names: int | None) -> Iterator[str]:
-    """Yield a line for each reason that is a problem, with the names of its members."""
-    names: dict[tuple[str, str], list[Name]] = {}
-    left_out = status.names_not_in_peers
-    for refusal in (one for one in status.refused if one.name not in left_out):
-        what = "tunnel to" if refusal.peer_reason else "hosts line for"
-        reason = str(refusal.peer_reason or refusal.hosts_reason)
-        names.setdefault((what, reason), []).append(refusal.name)
-    for (what, reason), found in names.items():
-        yield f"no {what} {abbreviate_list(found, max_names or len(found))}: {reason}"
-
-
-def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
-    """Return the urgency and the row of a network behind this node."""
-    if route.asked is None:
-        return _URGENCY["alive"], (str(route.network), "-", "-")
-    if route.silent_since_s is None:
-        return _URGENCY["alive"], (str(route.network), str(route.asked), "yes")
-    return 0, (str(route.network), str(route.asked), f"none for {format_duration(route.silent_since_s)}")
-
-
-def _make_network_row(network: ListedSubnet, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
-    """Return the urgency and the row of an accepted network."""
-    states = {peer.name: peer.state for peer in status.peers}
-
-    def describe(name: Name, *, is_silent: bool) -> str:
-        state = states.get(name, "alive")
-        faults = ["unhealthy"] * is_silent + [state] * (state != "alive")
-        return f"{name} ({', '.join(faults)})" if faults else str(name)
-
-    if network.gateway is None:
-        is_behind = any(route.network.overlaps(network.network) for route in status.routes)
-        urgency, cells = (_URGENCY["alive"], ("this node", "-")) if is_behind else (0, ("-", "no member leads there"))
-        return urgency, (str(network.network), *cells)
-    others = abbreviate_list([describe(other.name, is_silent=other.silent) for other in network.others])
-    through = describe(network.gateway, is_silent=network.silent)
-    is_good = through == str(network.gateway)
-    return _URGENCY["alive"] if is_good else 1, (str(network.network), through, others or "-")
-
-
-def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
-    return (
-        str(peer.name),
-        peer.state,
-        str(peer.overlay_addr or "-"),
-        str(peer.endpoint or "-") if peer.relay is None else f"through {peer.relay}",
-        _format_handshake(peer, status),
-        format_size(peer.rx_bytes),
-        format_size(peer.tx_bytes),
-        "-" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
-    )
-
-
-def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
-    """Return the age of the last handshake, or another word if there was none:
-
-    idle     nothing was sent to an alive member
-    never    there was no answer
-    -        there is no tunnel, or only the member may open it
-    """
-    if peer.last_handshake_s is not None:
-        return f"{format_duration(peer.last_handshake_s)} ago"
-    if peer.endpoint is None or is_unused_by_choice(peer):
-        return "-"
-    is_unused = peer.state == "alive" and peer.tx_bytes == 0 and status.node.keepalive_s == 0
-    return "idle" if is_unused else "never"
-
-
-def _make_member_row(member: ListedMember) -> tuple[str, ...]:
-    return (
-        str(member.name),
-        f"{member.state}, kept" if member.retained else member.state,
-        "hidden" if member.is_hidden else str(member.gossip_addr or "-"),
-        str(member.overlay_addr or "-"),
-        member.version or "-",
-        (member.public_key or "-")[:_SHOWN_KEY_CHARS],
-        "-" if member.since_s is None else format_duration(member.since_s),
-        _format_last_seen(member),
-        "-" if member.state == "evicted" else "signed" if member.signed else "unsigned",
-    )
-
-
-def _format_last_seen(member: ListedMember) -> str:
-    """Return when the member was last alive, such as `now` or `5m ago`. Return `-` if the daemon does not report it."""
-    if member.state in ("alive", "suspect"):
-        return "now"
-    return "-" if member.last_seen_s is None else f"{format_duration(member.last_seen_s)} ago"
-
-
-EXIT_DEGRADED: Final = 4  # the exit status of `status --check` if it finds a problem
-
-REDRAW_INTERVAL_S: Final = 2.0  # seconds between two updates of `status --watch`
-
-
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option(
-    "--check", is_flag=True, help="Print only the problems, and what to do. If there is one, the exit status is 4."
+    "--check", is_flag=True, help="Print only problems and their fixes, and exit with status 4 if there are any."
 )
-@click.option("--watch", is_flag=True, help="Show the status again every two seconds, until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh every two seconds until you press Ctrl-C.")
 @pass_daemon
 def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
-    """The command also shows problems, and members that this node refuses.
+    """Problems and refused nodes are listed first, followed by subnet routes and peers.
 
-    The command needs root or the agent's group. The exit status is 3 if no daemon runs.
+    Needs root or the agent's group. Exits with status 3 if the daemon is not running.
     """
     if watch:
         if check or as_json:
-            raise click.UsageError("--watch cannot be used with --check or --json; give only one of them")
+            raise click.UsageError("--watch cannot be used with --check or --json; pass only one of them")
         if not sys.stdout.isatty():
-            raise click.UsageError("--watch needs a terminal; remove it")
+            raise click.UsageError("--watch needs a terminal; run the command without it")
         _watch(daemon)
         return
     answer = _read_status(daemon)
     if check:
-        _print_degraded(answer, daemon, as_json=as_json)
+        _print_problems(answer, daemon, as_json=as_json)
     else:
-        show_text(json.dumps(to_json(answer), indent=2) if as_json else make_text(answer, format_status))
+        show_text(json.dumps(to_json(answer), indent=2) if as_json else render(answer, format_status))
 
 
 def _read_status(daemon: Daemon) -> NodeStatus:
@@ -283,7 +108,7 @@ def _read_status(daemon: Daemon) -> NodeStatus:
     return complete_remedies(status, daemon)
 
 
-def _print_degraded(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
+def _print_problems(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
 
     findings = TunnelExaminer(daemon, answer).explain_status()
@@ -296,15 +121,15 @@ def _print_degraded(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> Non
 
 
 def _watch(daemon: Daemon) -> None:
-    """Show the status until Ctrl-C. An error of the first query is raised, and later ones are shown."""
-    text = make_text(_read_status(daemon), format_status)
+    """Redraw the status until Ctrl-C. If the first query fails, the error is raised; later errors are displayed."""
+    text = render(_read_status(daemon), format_status)
     try:
         while True:
             click.clear()
             show_text(text)
             time.sleep(REDRAW_INTERVAL_S)
             try:
-                text = make_text(_read_status(daemon), format_status)
+                text = render(_read_status(daemon), format_status)
             except (DaemonNotRunning, ControlSocketError) as error:  # the daemon may be restarting
                 text = str(error)
     except KeyboardInterrupt:
@@ -312,24 +137,25 @@ def _watch(daemon: Daemon) -> None:
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
 def members(as_json: bool, daemon: Daemon) -> None:
-    """The list has every member that this node remembers, and the node itself. `kept` means that the tunnel to a failed
-    member is retained. The command needs root or the agent's group.
+    """Lists this node and every node it remembers. `kept` means that the tunnel to a failed node is still in place.
+
+    Needs root or the agent's group.
     """
     answer = daemon.get(MemberList)
-    show_text(json.dumps(to_json(answer), indent=2) if as_json else make_text(answer, format_members))
+    show_text(json.dumps(to_json(answer), indent=2) if as_json else render(answer, format_members))
 
 
 @click.command()
 @pass_daemon
 def leave(daemon: Daemon) -> None:
-    """The command returns when tunnels, routes and names are removed. It needs root or the agent's group. If the leave
-    fails, the exit status is 1.
+    """Returns once the tunnels, routes and hosts entries are gone. Needs root or the agent's group, and exits with
+    status 1 if leaving fails.
 
     As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
-    addresses. It does both even if no daemon answers.
+    addresses. It does both even if the daemon is not running.
     """
     from wesher.joining.next_boot import NextBoot  # noqa: PLC0415 - would slow down `wesher status`
     from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root  # noqa: PLC0415
@@ -338,12 +164,14 @@ def leave(daemon: Daemon) -> None:
     failure = None
     try:
         daemon.post(Left, {})
-        done = "this node has left the mesh: tunnels, routes and hosts lines are removed, and the daemon ends"
+        done = (
+            "this node has left the mesh: its tunnels, routes and hosts entries are removed, and the daemon is stopping"
+        )
     except KeyboardInterrupt:
-        raise click.ClickException("interrupted, but the daemon still leaves the mesh; see its log") from None
+        raise click.ClickException("interrupted, but the daemon is still leaving the mesh; see its log") from None
     except UserError as error:
         failure = error
-        done = "no daemon answers; the tunnels are removed, and the members' overlay addresses are open again"
+        done = "the daemon was not running; the tunnels are removed, and the nodes' overlay addresses are unblocked"
     was_enabled = next_boot.disable_service()
     was_blocked = unblock_as_root(daemon.interface)
     next_boot.forget_addresses()
@@ -356,8 +184,178 @@ def leave(daemon: Daemon) -> None:
 @pass_daemon
 @click.argument("name", shell_complete=complete_missing_member)
 def forget(name: str, daemon: Daemon) -> None:
-    """NAME is a member that has failed or left. Every node removes its tunnel, and no longer looks for it. The command
-    needs root or the agent's group.
+    """NAME must have failed or left. Every node removes its tunnel to it and stops trying to reconnect.
+
+    Needs root or the agent's group.
     """
     daemon.post(Forgotten, {"name": name})
-    click.echo(f"this node has forgotten {escape_name(name)}; the other members will do the same")
+    click.echo(f"this node has forgotten {escape_name(name)}; the other nodes will do the same")
+
+
+def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[Line]:
+    """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
+    is the terminal's width, or None if there is no terminal."""
+    node, cluster = status.node, status.cluster
+    yield from fold(
+        [
+            f"{node.name}  {node.overlay_addr} on {node.interface}",
+            f"({node.backend}, port {node.wireguard_port})",
+            " behind NAT or a firewall" if node.hidden else f" gossip {node.gossip_addr}",
+            f" up {format_duration(node.uptime_s)}",
+        ],
+        max_width,
+    )
+    yield (
+        f"mesh of {cluster.size}: {cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, "
+        f"{cluster.left} left"
+    )
+    stale = list_stale_tunnels(status)
+    for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
+        yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
+    for text in _describe_refusals(status, max_names=None if max_width is None else 8):
+        yield from colour_lines(fold(_split_words(text), max_width), Colour.WRONG)
+    left_out = status.names_not_in_peers
+    if left_out:
+        yield f"--peers excludes {len(left_out)} of the other nodes"
+    if status.routes:
+        routes = [_make_route_row(route) for route in status.routes]
+        yield from _format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
+    if status.networks:
+        networks = [_make_subnet_row(network, status) for network in status.networks]
+        yield from _format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, networks, max_width)
+    rows = [
+        (_rank_peer(peer, status), _make_peer_row(peer, status))
+        for peer in status.peers
+        if peer.name not in left_out or is_peer_degraded(peer)
+    ]
+    yield from _format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
+
+
+def format_members(answer: MemberList, max_width: int | None = None) -> Iterator[Line]:
+    """Yield the lines of `wesher members`. `max_width` is as for `format_status`."""
+    has_owner = any(member.signed is not None for member in answer.members)
+    columns = _MEMBERS_COLUMNS if has_owner else _MEMBERS_COLUMNS[:-1]
+    rows = [(_URGENCY[member.state], _make_member_row(member)[: len(columns)]) for member in answer.members]
+    return _format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
+
+
+def _split_words(text: str) -> list[str]:
+    """Split a message for wrapping. A command at its end counts as one word, so that it can be copied whole."""
+    words, run, command = text.partition(" run: ")
+    return [*f"{words}{run}".split(), *filter(None, [command])]
+
+
+def _rank_peer(peer: ListedPeer, status: NodeStatus) -> int:
+    """Return a peer's urgency. A live one is degraded if `status --check` would name it, or if its tunnel was tried and
+    never completed a handshake."""
+    has_problem = is_peer_degraded(peer) or _format_handshake(peer, status) == "never"
+    return _DEGRADED_URGENCY if peer.state == "alive" and has_problem else _URGENCY[peer.state]
+
+
+def _format_ranked_table(
+    columns: Sequence[str],
+    by_priority: Sequence[str],
+    ranked_rows: Iterable[tuple[int, tuple[str, ...]]],
+    max_width: int | None,
+) -> Iterator[Line]:
+    """Yield a table from pairs of urgency and row, sorted and coloured by urgency."""
+    ordered = sorted(ranked_rows)
+    rows: Sequence[Sequence[str]] = [columns, *(row for _, row in ordered)]
+    if max_width is not None:
+        by_priority = [column for column in by_priority if column in columns]
+        rows = drop_columns([(shorten(row[0], _MAX_NAME_CHARS), *row[1:]) for row in rows], by_priority, max_width)
+    heading, *lines = format_table(rows)
+    yield heading
+    for line, (urgency, _) in zip(lines, ordered, strict=True):
+        yield from colour_lines([line], _COLOURS.get(urgency))
+
+
+def _describe_refusals(status: NodeStatus, max_names: int | None) -> Iterator[str]:
+    """Yield one line per reason for refusing nodes, with their names. Nodes that --peers excludes are omitted."""
+    names: dict[tuple[str, str], list[Name]] = {}
+    left_out = status.names_not_in_peers
+    for refusal in (one for one in status.refused if one.name not in left_out):
+        what = "tunnel to" if refusal.peer_reason else "hosts line for"
+        reason = str(refusal.peer_reason or refusal.hosts_reason)
+        names.setdefault((what, reason), []).append(refusal.name)
+    for (what, reason), found in names.items():
+        yield f"no {what} {abbreviate_list(found, max_names or len(found))}: {reason}"
+
+
+def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
+    """Return the urgency and the row of a subnet that this node advertises."""
+    if route.asked is None:
+        return _URGENCY["alive"], (str(route.network), "-", "-")
+    if route.silent_since_s is None:
+        return _URGENCY["alive"], (str(route.network), str(route.asked), "ok")
+    return 0, (str(route.network), str(route.asked), f"failing for {format_duration(route.silent_since_s)}")
+
+
+def _make_subnet_row(network: ListedSubnet, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
+    """Return the urgency and the row of an accepted subnet."""
+    states = {peer.name: peer.state for peer in status.peers}
+
+    def describe(name: Name, *, is_silent: bool) -> str:
+        state = states.get(name, "alive")
+        faults = ["unhealthy"] if is_silent else []
+        if state != "alive":
+            faults.append(label(state))
+        return f"{name} ({', '.join(faults)})" if faults else str(name)
+
+    if network.gateway is None:
+        is_own = any(route.network.overlaps(network.network) for route in status.routes)
+        urgency, cells = (_URGENCY["alive"], ("this node", "-")) if is_own else (0, ("-", "no node advertises it"))
+        return urgency, (str(network.network), *cells)
+    others = abbreviate_list([describe(other.name, is_silent=other.silent) for other in network.others])
+    gateway = describe(network.gateway, is_silent=network.silent)
+    is_good = gateway == str(network.gateway)
+    return _URGENCY["alive"] if is_good else 1, (str(network.network), gateway, others or "-")
+
+
+def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
+    return (
+        str(peer.name),
+        label(peer.state),
+        str(peer.overlay_addr or "-"),
+        str(peer.endpoint or "-") if peer.relay is None else f"via {peer.relay}",
+        _format_handshake(peer, status),
+        format_size(peer.rx_bytes),
+        format_size(peer.tx_bytes),
+        "-" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
+    )
+
+
+def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
+    """Return the age of the last handshake, or why there wasn't one:
+
+    idle     nothing has been sent to this live peer
+    never    the peer didn't answer
+    -        there is no tunnel, or only the peer may open it
+    """
+    if peer.last_handshake_s is not None:
+        return f"{format_duration(peer.last_handshake_s)} ago"
+    if peer.endpoint is None or is_unused_by_choice(peer):
+        return "-"
+    is_unused = peer.state == "alive" and peer.tx_bytes == 0 and status.node.keepalive_s == 0
+    return "idle" if is_unused else "never"
+
+
+def _make_member_row(member: ListedMember) -> tuple[str, ...]:
+    return (
+        str(member.name),
+        f"{label(member.state)}, kept" if member.retained else label(member.state),
+        "hidden" if member.is_hidden else str(member.gossip_addr or "-"),
+        str(member.overlay_addr or "-"),
+        member.version or "-",
+        (member.public_key or "-")[:_SHOWN_KEY_CHARS],
+        "-" if member.since_s is None else format_duration(member.since_s),
+        _format_last_seen(member),
+        "-" if member.state == "evicted" else "approved" if member.signed else "unapproved",
+    )
+
+
+def _format_last_seen(member: ListedMember) -> str:
+    """Return when the member was last alive, such as `now` or `5m ago`, or `-` if that is unknown."""
+    if member.state in ("alive", "suspect"):
+        return "now"
+    return "-" if member.last_seen_s is None else f"{format_duration(member.last_seen_s)} ago"

@@ -1,13 +1,4 @@
-"""Show the daemon's answers as text. The width and the colours depend on the terminal.
-
-Wait for members, and show how many of them are done.
-
-Read a token or a cluster key that the user pastes or pipes.
-
-A paste can have several lines, and text around the secret. The shell would run the rest as commands, and keep it in its
-history. So on a terminal, the input ends with Enter and a pause, and nothing of it is left for the shell. The terminal
-does not collect lines meanwhile, because it would cut each one after 4095 characters.
-"""
+"""The commands' use of the terminal: coloured output that fits its width, progress lines, and reading a secret."""
 
 from __future__ import annotations
 
@@ -26,49 +17,63 @@ import click
 
 from wesher.text import Line, Name, abbreviate_list
 
+POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
+
+MAX_NAMES: Final = 5  # per line
+
+_LABELS: Final = {"evicted": "revoked", "signed": "approved"}
+
+_MAX_INPUT_BYTES: Final = 1 << 20
+
+_PAUSE_S: Final = 0.2  # a paste is over after this long without input
+
+_LONG_PAUSE_S: Final = 1.0  # the same while the secret is incomplete, to allow for a slow connection
+
+_FINAL_BYTES: Final = (b"\n", b"\r", b"\x04")  # Enter and Ctrl-D
+
 _T = TypeVar("_T")
 
 
-def make_text(answer: _T, formatter: Callable[[_T, int | None], Iterable[Line]]) -> str:
-    """Return the lines that `formatter` makes of `answer` for this terminal."""
+def label(word: str) -> str:
+    """Return what people read for a state or a kind of event in the daemon's JSON."""
+    return _LABELS.get(word, word)
+
+
+def render(answer: _T, formatter: Callable[[_T, int | None], Iterable[Line]]) -> str:
+    """Return the text that `formatter` makes of `answer`, fitted to the terminal's width and styled."""
     return "\n".join(map(style_line, formatter(answer, _get_width())))
 
 
 def style_line(line: Line) -> str:
-    """Return `line` with its colours."""
+    """Return `line` with ANSI escapes for its colours."""
     if isinstance(line, str):
         return line
     return "".join(click.style(text, fg=colour) if colour else text for text, colour in line)
 
 
 def show_text(text: str) -> None:
-    """Print a text of `make_text`. There are no colours if the output is no terminal, or if the user wants none
+    """Print styled text. The colours are stripped unless the output is a terminal and the user wants them
     (https://no-color.org)."""
     is_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM") == "dumb"
     click.echo(text, color=False if is_plain else None)
 
 
 def _get_width() -> int | None:
-    """Return the width of the terminal in characters, or None if the output is no terminal."""
+    """Return the terminal's width in characters, or None if the output isn't a terminal."""
     try:
-        return os.get_terminal_size(sys.stdout.fileno()).columns or 80  # a new pseudoterminal has the width 0
+        return os.get_terminal_size(sys.stdout.fileno()).columns or 80  # a new pseudoterminal reports 0 columns
     except (OSError, ValueError):
         return None
 
 
-POLL_INTERVAL_S: Final = 0.3  # seconds between two queries for the members' progress
-
-MAX_NAMES: Final = 5  # names in one line
-
-
-def await_members(
+def wait_for_nodes(
     find_late: Callable[[], tuple[int, Sequence[Name]]], what: str, wait: float, ignored: Collection[str] = ()
 ) -> Sequence[Name]:
-    """Show the progress until no member is late, or for `wait` seconds. Return the late members.
+    """Show progress until no node is lagging or `wait` seconds have passed, and return those that still are.
 
-    find_late    returns the number of all members, and the names of the late ones
-    what         the text for users, such as "use the new key"
-    ignored      the names of members for which the user does not want to wait
+    find_late    returns the total number of nodes, and the names of the lagging ones
+    what         follows the count in the output, such as "use the new key"
+    ignored      names that the user doesn't want to wait for
     """
     deadline = time.monotonic() + wait
     missing: Sequence[Name] = ()
@@ -78,18 +83,18 @@ def await_members(
         while True:
             count, late = find_late()
             missing = [member for member in late if member.raw not in ignored]
-            names = f", not yet: {abbreviate_list(missing, MAX_NAMES)}" if missing else ""
+            names = f", waiting for {abbreviate_list(missing, MAX_NAMES)}" if missing else ""
             yield f"[{count - len(late)}/{count}] {what}{names}"
             if not missing or time.monotonic() >= deadline:
                 return
             time.sleep(POLL_INTERVAL_S)
 
-    _show_texts(describe_progress(), is_terminal=sys.stdout.isatty())
+    _show_progress(describe_progress(), is_terminal=sys.stdout.isatty())
     return missing
 
 
-def _show_texts(texts: Iterable[str], *, is_terminal: bool) -> None:
-    """Print each text that differs from the one before. On a terminal, it replaces that one."""
+def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
+    """Print each text that differs from the previous one, overwriting it on a terminal."""
     for text, _ in groupby(texts):
         if is_terminal:  # a line that wraps cannot be replaced
             fits = text[: (os.get_terminal_size().columns or 80) - 1]  # a serial console reports 0 columns
@@ -100,25 +105,21 @@ def _show_texts(texts: Iterable[str], *, is_terminal: bool) -> None:
         click.echo()
 
 
-_MAX_BYTES: Final = 1 << 20
-
-_PAUSE_S: Final = 0.2  # seconds without input after which a paste is complete
-
-_LONG_PAUSE_S: Final = 1.0  # the same while the secret is incomplete, because a connection may be slow
-
-_LAST_BYTES: Final = (b"\n", b"\r", b"\x04")  # of Enter and Ctrl-D
-
-
 def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
-    """Return what `parse` finds in the input. Read a pipe only up to there. Raises the ValueError of `parse`."""
+    """Read a pasted or piped secret, and return what `parse` makes of it, or raise its ValueError. A pipe is read only
+    until the secret is complete.
+
+    A paste may span several lines and carry other text, which the shell would run as commands and keep in its history.
+    So on a terminal, the input ends only with Enter followed by a pause, and nothing is left for the shell.
+    """
     text, is_terminal = b"", os.isatty(0)
     with _hide_input(prompt) if is_terminal else nullcontext():
-        while len(text) < _MAX_BYTES and (piece := os.read(0, 1 << 16)):
+        while len(text) < _MAX_INPUT_BYTES and (piece := os.read(0, 1 << 16)):
             text += piece
             is_found = _is_valid(text, parse)
             if is_terminal:
                 pause_s = _PAUSE_S if is_found else _LONG_PAUSE_S
-                has_ended = piece.endswith(_LAST_BYTES) and not select.select([0], [], [], pause_s)[0]
+                has_ended = piece.endswith(_FINAL_BYTES) and not select.select([0], [], [], pause_s)[0]
             else:
                 has_ended = is_found
             if has_ended:
@@ -136,10 +137,11 @@ def _is_valid(text: bytes, parse: Callable[[str], object]) -> bool:
 
 @contextmanager
 def _hide_input(prompt: str) -> Iterator[None]:
-    """Let the terminal pass on each byte, and show none. At the end, drop the bytes that were not read."""
+    """Turn off echo, and line buffering too, because it truncates lines at 4095 characters. Unread input is discarded
+    afterwards."""
     former = termios.tcgetattr(0)
     tty.setcbreak(0, termios.TCSANOW)
-    click.echo(prompt, nl=False, err=True)  # only now, because a fast paste would be shown
+    click.echo(prompt, nl=False, err=True)  # not earlier, or a fast paste would be echoed
     try:
         yield
     finally:

@@ -1,8 +1,7 @@
-"""The daemon's answers to the commands. docs/commands.md explains the fields.
+"""The daemon's answers, as the commands see them. docs/commands.md explains the fields.
 
-An attacker may control the agent that answers, and the command may run as root. So each field has a type that can hold
-no command and no control character (wesher/bounded_json.py). Commands see nothing else of an answer. A class with a
-PATH is the whole answer to that request.
+The command may be root while the agent is compromised, so every field has a type that can hold neither a shell command
+nor a control character (wesher/bounded_json.py). A class with a PATH is the whole answer to the request for that path.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _read_port: Final = range(1 << 16).index
 _read_errno: Final = range(134).index
 _read_gossip_time: Final = range(1 << 32).index
 _read_count: Final = range(1 << 16).index
-"""Functions that return a number of their range, and raise ValueError for any other."""
+"""Each of these returns a number within its range unchanged, and raises ValueError for any other."""
 
 
 def _read_name(text: str) -> Name:
@@ -36,15 +35,15 @@ def _read_name(text: str) -> Name:
 
 
 def _read_address(text: str) -> IPv4Address | IPv6Address:
-    if "%" in text:  # a zone can be any text
+    if "%" in text:  # a zone can be arbitrary text
         raise ValueError("an address with a zone")
     return ip_address(text)
 
 
 def _read_network(text: str) -> Network:
     network = ip_network(text)
-    if "%" in text or str(network) != text:  # a zone can be any text
-        raise ValueError("a network with a zone, or in another form")
+    if "%" in text or str(network) != text:  # a zone can be arbitrary text
+        raise ValueError("a subnet with a zone, or not in canonical form")
     return network
 
 
@@ -84,15 +83,15 @@ def _read_signature(text: str) -> bytes:
 
 def _read_time(text: str) -> str:
     if re.fullmatch(r"2[0-9]{3}(?:-[0-9]{2}){2}T(?:[01][0-9]|2[0-3])(?::[0-5][0-9]){2}Z", text) is None:
-        raise ValueError("no time")
+        raise ValueError("not a valid time")
     if not 1 <= int(text[8:10]) <= monthrange(int(text[:4]), int(text[5:7]))[1]:
-        raise ValueError("no day")
+        raise ValueError("not a valid day")
     return text
 
 
 MemberName = Annotated[Name, _read_name]
 Address = Annotated[IPv4Address | IPv6Address, _read_address]
-NetworkNumbers = Annotated[Network, _read_network]
+Subnet = Annotated[Network, _read_network]
 GossipAddress = Annotated[Endpoint, _read_endpoint]
 Problem = Annotated[Diagnosis, read_fault]
 Reason = Annotated[Explanation, read_reason]
@@ -111,15 +110,13 @@ State = Literal["alive", "suspect", "failed", "left", "evicted"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OwnNode:
-    """This node."""
-
     name: MemberName
     overlay_addr: Address
     public_key: PublicKey
     gossip_addr: GossipAddress
     local_addr: Address | None
     hidden: bool
-    interface: MemberName  # the kernel accepts as many characters as members do
+    interface: MemberName  # may contain any bytes, like a name
     wireguard_port: Port
     backend: Word
     keepalive_s: int
@@ -129,7 +126,7 @@ class OwnNode:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cluster:
-    """The numbers of members by their state."""
+    """How many members are in each state."""
 
     size: int
     alive: int
@@ -141,7 +138,7 @@ class Cluster:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RefusedMember:
-    """A member without a tunnel or a hosts line. A reason is empty if that part is accepted."""
+    """A member that gets no tunnel or no hosts entry. The reason for a part that is accepted is empty."""
 
     name: MemberName
     peer_reason: Reason
@@ -164,7 +161,8 @@ class _KnownMember:
 
     @property
     def is_hidden(self) -> bool:
-        """Whether others cannot open a connection to the member. It then announces its overlay address for gossip."""
+        """Whether the member is behind NAT or a firewall, in which case it advertises its overlay address for
+        gossip."""
         return self.gossip_addr is not None and self.gossip_addr.ip == self.overlay_addr
 
 
@@ -184,7 +182,7 @@ class ListedPeer(_KnownMember):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedGateway:
-    """A member that leads to an accepted network. `silent`: the host there that it asks does not answer."""
+    """A member that advertises a route to an accepted subnet. It is `silent` while its health check fails."""
 
     name: MemberName
     silent: bool
@@ -192,9 +190,9 @@ class ListedGateway:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedSubnet:
-    """An accepted network, and the members that lead there. `gateway` is the one in use."""
+    """An accepted subnet with the `gateway` in use, and the `others` that could take over."""
 
-    network: NetworkNumbers
+    network: Subnet
     gateway: MemberName | None
     silent: bool
     others: tuple[ListedGateway, ...]
@@ -202,9 +200,9 @@ class ListedSubnet:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedRoute:
-    """A network behind this node. `asked` is the host there that shows whether the network answers."""
+    """A subnet that this node advertises. `asked` is the target of its health check."""
 
-    network: NetworkNumbers
+    network: Subnet
     asked: Address | None
     silent_since_s: float | None
 
@@ -226,15 +224,15 @@ class NodeStatus:
 
     @property
     def names_not_in_peers(self) -> set[Name]:
-        """The members that --peers of this node leaves out. That is no problem."""
+        """The members that this node's --peers excludes, which doesn't count as a problem."""
         return {one.name for one in self.refused if one.peer_reason.fault is Fault.PEER_NOT_IN_PEERS}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedMember(_KnownMember):
-    """A member that this node remembers, or this node itself. `networks` are those behind it."""
+    """A member that this node remembers, or the node itself. `networks` are the subnets it advertises."""
 
-    networks: tuple[NetworkNumbers, ...]
+    networks: tuple[Subnet, ...]
     certificate: Signature | None
     incarnation: int | None
     last_seen_s: float | None
@@ -252,7 +250,7 @@ class MemberList:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observer:
-    """The report of one member. `sees` and `handshakes` have a value for each of the graph's `names`."""
+    """One member's report. `sees` and `handshakes` have an entry for each of the graph's `names`."""
 
     name: MemberName
     failure: Reason
@@ -280,7 +278,7 @@ class GraphReport:
             or not {observer.name for observer in self.observers} <= {*self.names}
             or any(len(row) != len(self.names) for row in rows)
         ):
-            raise ValueError("no graph")
+            raise ValueError("an inconsistent graph")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -307,7 +305,7 @@ class Key:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedKey:
-    """A cluster key that this node has, and the members that lack it."""
+    """A cluster key that this node holds, and the members that lack it or don't use it."""
 
     fingerprint: Fingerprint
     part: Literal["seals", "coming", "going"]
@@ -362,7 +360,7 @@ class ReplacedKey:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewKey:
-    """A new cluster key, which the daemon uses as soon as an owner has signed the order for it."""
+    """A new cluster key, which the daemon starts using once an owner has signed the order for it."""
 
     PATH: ClassVar = "/key/order"
 
@@ -373,14 +371,14 @@ class NewKey:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AcceptedStatements:
-    """The answer to the statements of an owner."""
+    """The acknowledgement of an owner's signed statements."""
 
     PATH: ClassVar = "/statements"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContactAnswer:
-    """A member that a new machine can join."""
+    """A member through which a new node can join."""
 
     name: MemberName
     addr: Address
@@ -388,7 +386,7 @@ class ContactAnswer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InvitationData:
-    """The answer to `wesher invite`. The settings are only compared with those of the administrator."""
+    """The answer to `wesher invite`. Its settings are never trusted, only compared with the configured ones."""
 
     PATH: ClassVar = "/invitation"
 
@@ -453,6 +451,6 @@ class Forgotten:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """The answer to a request that has failed."""
+    """The body of an error response."""
 
     error: Problem

@@ -75,4 +75,4 @@ class Daemon:
             service = describe_stopped_service(instance)
             if not service:
                 raise
-            raise DaemonNotRunning(f"no daemon answers on {self.socket_path}: {service}") from None
+            raise DaemonNotRunning(f"no daemon is listening on {self.socket_path}: {service}") from None

@@ -1,4 +1,4 @@
-"""The connection to the control socket. The launcher needs only this part of the client, and starts sooner so."""
+"""Connecting to the control socket. This is separate from the client so that the launcher needn't load that as root."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import stat
 
 
 def connect_control_socket(path: str) -> socket.socket:
-    """Return a non-blocking connection to the socket `path`. Raises OSError: BlockingIOError if too many others wait.
+    """Return a non-blocking connection to `path`. Raises OSError, such as BlockingIOError if the backlog is full.
 
-    An attacker who controls the agent can replace `path` by a link to any other socket. A request from root must not
-    reach that one. So the file is opened and checked first, and the connection uses the same descriptor.
+    A compromised agent can replace `path` with a symlink to any other socket, which a request from root must not reach.
+    So the file is opened and checked first, and the connection is made through that file descriptor.
     """
     fd = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:

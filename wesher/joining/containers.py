@@ -28,7 +28,7 @@ def write_container_files(directory: str, invitation: Invitation) -> None:
     key, key_file = base64.b64encode(invitation.cluster_key).decode("ascii"), f"{directory}/cluster-key"
     try:
         if (read_text(key_file) or key).strip() != key:
-            raise CommandError(f"{key_file} has the key of another mesh; move the file away")
+            raise CommandError(f"{key_file} holds the key of another mesh; move it away")
         with ExitStack() as files:
             changes = [files.enter_context(prepare_file(key_file, f"{key}\n", mode=0o400, owner=AGENT_UID_IN_IMAGES))]
             for path, values in ((f"{directory}/agent.env", agent), (f"{directory}/helper.env", helper)):
@@ -39,4 +39,6 @@ def write_container_files(directory: str, invitation: Invitation) -> None:
             for change in changes:
                 change()
     except OSError as error:
-        raise CommandError(f"{directory} cannot be written: {error.strerror}; give another --files") from None
+        raise CommandError(
+            f"cannot write to {directory}: {error.strerror}; pass a different directory to --files"
+        ) from None

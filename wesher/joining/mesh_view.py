@@ -1,12 +1,12 @@
-"""Look at a mesh before this machine joins it.
+"""Look at a mesh from the outside, before joining it.
 
-Each contact gets a view query (wesher/swim/view_query.py), which changes nothing in the mesh. The answer shows whether
-the cluster key is still valid, which members there are now, and whether one of them has this machine's name.
+Each contact is sent a view query (wesher/swim/view_query.py), which changes nothing in the mesh. The answer shows
+whether the cluster key is still valid, who the members are, and whether one of them already has our name.
 
-A member may announce an address that leads nowhere from here: a private one in its cloud, or its overlay address if it
-is hidden. So this machine joins only at the addresses at which the contacts have answered.
+A member may advertise an address that we can't reach, such as a private one in its cloud, or its overlay address if it
+is behind NAT. We therefore join only through the addresses at which contacts have actually answered.
 
-The answers may come from an attacker, so a process without privileges reads them.
+The answers may come from an attacker, so they are parsed in an unprivileged process.
 """
 
 from __future__ import annotations
@@ -40,34 +40,34 @@ from wesher.wire.keyring import Keyring
 from wesher.wire.messages import Ack, ErrorReply, NodeState, Ping, PushPull
 
 OTHER_KEY: Final = 0
-"""The failure of a contact that answers with another cluster key."""
+"""The failure of a contact that uses a different cluster key."""
 
 NOT_WESHER: Final = errno.EPROTO
 """The failure of a contact that accepts a connection, but doesn't answer as a node would."""
 
 UNRESOLVED: Final = errno.ENONET
-"""The failure of a contact whose name has no address. `connect` never fails with this number."""
+"""The failure of a contact whose name doesn't resolve. `connect` itself never fails with this number."""
 
-_TIMEOUT_S: Final = 4.0  # seconds for one exchange; a packet that is lost twice is sent again after three
+_TIMEOUT_S: Final = 4.0  # per exchange; TCP resends a twice-lost packet after three seconds
 
-_MAX_MEMBERS: Final = 100  # members in the result
+_MAX_MEMBERS: Final = 100  # in the result
 
-_MAX_ASKED: Final = 3  # members that are asked at the address that they announce
+_MAX_ASKED: Final = 3  # members to probe at their advertised address
 
 _T = TypeVar("_T", Ack, PushPull)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MeshView:
-    """The mesh, as the first contact that answers sees it.
+    """The mesh as seen by the first contact that answers.
 
-    failures            the error number of each contact that has not answered, or one of the constants above
-    cluster_key         the key that the members use now, with its epoch and grace; None if no contact has answered
-    contacts            the other members that have answered, each with the first address at which it did
-    members             some live members, with the addresses that they announce
-    namesake            another machine that answers to this machine's name. Upper and lower case do not matter
-    unreached           a member, if this machine is in another private network: it reaches only a contact there, and no
-                        member at the address that the others use
+    failures       an errno, or one of the constants above, for each contact that didn't answer
+    cluster_key    the key now in use, with its epoch and grace; None if no contact answered
+    contacts       the other members that answered, each with the first address at which it did
+    members        some of the live members, with their advertised addresses
+    namesake       another host that answers to our name, ignoring case
+    unreached      set if the mesh is in another private network, where we reach a contact but no member at its
+                   advertised address: one of those members
     """
 
     failures: tuple[int, ...]
@@ -83,10 +83,10 @@ class MeshView:
 def view_mesh(
     agent: Credentials, contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes
 ) -> MeshView:
-    """Ask all `contacts`, which have the same port, as the user `agent`. Raises OSError, and ValueError.
+    """Query all `contacts`, which must share a port, as the user `agent`. Raises OSError or ValueError.
 
-    own_name          the name that this machine would have in the mesh
-    own_public_key    its WireGuard key if it is a member, and its service runs. Then it can be a contact, too
+    `own_name` is the name we would have in the mesh. If our daemon is already running, it may be among the contacts,
+    and `own_public_key` identifies it.
     """
     return call_unprivileged(agent, MeshView, _view, contacts, key, own_name, own_public_key)
 
@@ -108,34 +108,34 @@ def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key
     keys = reduce(lambda keys, record: merge_record(keys, record, now), records, ClusterKeys.from_key(key))
     live = {entry.name: entry for entry in view.nodes if entry.state in (NodeState.ALIVE, NodeState.SUSPECT)}
     own = {name for name, entry in live.items() if read_public_key(entry.meta) == own_public_key}
-    announced = {name: make_endpoint(entry.addr, 0).ip for name, entry in live.items()}
-    names = {ip: name for name, ip in announced.items()}
+    advertised = {name: make_endpoint(entry.addr, 0).ip for name, entry in live.items()}
+    names = {ip: name for name, ip in advertised.items()}
     reached: dict[str, Address] = {}
     for ip, answer in views:
-        # A server may announce another address, because it does not know its public one yet. But it lists itself first.
+        # A server that doesn't know its public address yet advertises another, but it always lists itself first.
         reached.setdefault(names.get(ip) or answer.nodes[0].name, ip)
 
     def answers(name: str) -> bool:
-        """Return whether a member answers at the address that it announces."""
-        contact, ping = Contact(str(announced[name]), contacts[0].port), Ping(secrets.randbits(32), name)
+        """Return whether a member answers at its advertised address."""
+        contact, ping = Contact(str(advertised[name]), contacts[0].port), Ping(secrets.randbits(32), name)
         return not isinstance(_ask(contact, ping, Ack, keyring), int)
 
     def is_there(name: str) -> bool:
-        """Return whether a member answers. Members may still know this machine by its name, from before."""
+        """Return whether a member answers at all. The mesh may still list our own name from an earlier life."""
         if name in reached:
             return True
-        if not is_hidden(announced[name], live[name].meta):
+        if not is_hidden(advertised[name], live[name].meta):
             return answers(name)
-        # Only members reach a hidden one, so a contact tries it.
+        # Only members can reach a hidden node, so a contact tries on our behalf.
         contact = Contact(str(first), contacts[0].port)
         answer = _ask(contact, make_view_query(TunnelRequest(name)), PushPull, keyring)
         report = None if isinstance(answer, int) else read_reports(answer[1])[1]
         return report is not None and report.is_tcp_open is True
 
     others = [name for name in live if name not in own]
-    public = [name for name in others if not is_hidden(announced[name], live[name].meta)]
-    # One member alone may announce a wrong address, and corrects that when others join it.
-    is_doubtful = is_private(first) and len(public) > 1 and all(reached.get(one) != announced[one] for one in public)
+    public = [name for name in others if not is_hidden(advertised[name], live[name].meta)]
+    # A lone member may advertise the wrong address, which it corrects once others join.
+    is_doubtful = is_private(first) and len(public) > 1 and all(reached.get(one) != advertised[one] for one in public)
     is_elsewhere = is_doubtful and not any(map(answers, public[:_MAX_ASKED]))
     namesakes = (name for name in others if name.casefold() == own_name.casefold() and is_there(name))
     return MeshView(
@@ -144,16 +144,16 @@ def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key
         epoch=keys.primary.epoch,
         grace=keys.primary.grace,
         contacts=tuple(ContactAnswer(name=Name(name), addr=ip) for name, ip in reached.items() if name not in own),
-        members=tuple(ContactAnswer(name=Name(name), addr=announced[name]) for name in others[:_MAX_MEMBERS]),
+        members=tuple(ContactAnswer(name=Name(name), addr=advertised[name]) for name in others[:_MAX_MEMBERS]),
         namesake=next(
-            (ContactAnswer(name=Name(name), addr=reached.get(name, announced[name])) for name in namesakes), None
+            (ContactAnswer(name=Name(name), addr=reached.get(name, advertised[name])) for name in namesakes), None
         ),
-        unreached=ContactAnswer(name=Name(public[0]), addr=announced[public[0]]) if is_elsewhere else None,
+        unreached=ContactAnswer(name=Name(public[0]), addr=advertised[public[0]]) if is_elsewhere else None,
     )
 
 
 def _ask(contact: Contact, request: Ping | PushPull, kind: type[_T], keyring: Keyring) -> tuple[Address, _T] | int:
-    """Return the address of the contact and its answer, which is a `kind`, or its failure."""
+    """Return the contact's address and its answer, or else its failure."""
     try:
         stream = socket.create_connection(contact, _TIMEOUT_S)
     except socket.gaierror:

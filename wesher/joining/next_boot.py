@@ -58,7 +58,7 @@ class NextBoot:
         return lines
 
     def forget_addresses(self) -> None:
-        """Delete the record of blocked addresses, unless a helper still uses it. Raises CommandError."""
+        """Delete the record of blocked addresses, unless a helper is still using it. Raises CommandError."""
         if find_helper(self.interface) is not None:
             return
         try:

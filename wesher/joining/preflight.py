@@ -57,7 +57,7 @@ def probe_mesh(
     try:
         view = view_mesh(service.user, contacts, key, own_name, own_public_key)
     except (OSError, ValueError) as error:
-        raise CommandError(f"the members could not be asked: {error}; nothing was changed, so try again") from None
+        raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
         hosts = [contact.host for contact in contacts]
         if OTHER_KEY in view.failures:
@@ -115,4 +115,4 @@ def check_configured_key(service: InstalledService, key: bytes) -> None:
     is_other = text != base64.b64encode(key).decode("ascii") if text else bool(path) and read_key_file(path) != key
     if is_other:
         source = "WESHER_CLUSTER_KEY" if text else path
-        raise CommandError(f"{source} has another cluster key, which the service would use; move that key away")
+        raise CommandError(f"{source} holds a different cluster key, which the service would use; remove it")

@@ -1,4 +1,4 @@
-"""The installed service, as `wesher join` sets it up: its settings, its state file, and its start."""
+"""The installed systemd service, as `wesher join` configures and starts it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from wesher.host.files import prepare_file
 from wesher.host.programs import run_program
 from wesher.host.systemd import NoUnit, Service, extract_option, has_systemd, read_service, systemctl
 from wesher.host.users import BadUsers, Credentials, act_as, resolve_agent_user
-from wesher.joining.settings import remove_written
+from wesher.joining.settings import strip_join_settings
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedNode, SavedState, StateError
 from wesher.messages import CommandError
@@ -40,8 +40,8 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class InstalledService:
-    """The service `name`. `unit` has only the administrator's settings, without those that an earlier `wesher join`
-    wrote into `settings_file`."""
+    """`unit` holds only the administrator's settings, not those that an earlier `wesher join` wrote to
+    `settings_file`."""
 
     name: str
     unit: Service
@@ -50,25 +50,25 @@ class InstalledService:
 
     @classmethod
     def read(cls, name: str) -> InstalledService:
-        """Return the service `name`. Raises CommandError."""
+        """Ask systemd about the service. Raises CommandError."""
         if not has_systemd():
             raise CommandError(
-                "this machine has no systemd, which would start the service; docs/install.md has the commands to start "
-                "wesher by hand, and docs/containers.md those for containers"
+                "this host has no systemd to run the service; see docs/install.md to start wesher by hand, or "
+                "docs/containers.md for containers"
             )
         try:
-            unit = read_service(name, remove_written)
+            unit = read_service(name, strip_join_settings)
             user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
         except (NoUnit, BadUsers) as error:
             raise CommandError(str(error)) from None
         return cls(name, unit, os.path.realpath(unit.settings["EnvironmentFiles"][-1][0]), user)
 
     def get_option(self, variable: str) -> str:
-        """Return the administrator's value of an option, by its variable. The text is empty if there is none."""
+        """Return what the administrator has set an option to, on the command line or as `variable`, or else ""."""
         return extract_option(_get_option_name(variable), self.unit.words)[0] or self.unit.variables.get(variable, "")
 
     def get_value(self, variable: str) -> str:
-        """Return the same, or the default of the option."""
+        """Like `get_option`, but fall back to the option's default."""
         return self.get_option(variable) or _DEFAULTS[variable]
 
     @property
@@ -77,16 +77,14 @@ class InstalledService:
 
     @property
     def interface(self) -> str:
-        """The name of the overlay interface."""
         return self.get_value("WESHER_INTERFACE")
 
     @property
     def state_file(self) -> StateFile:
-        """The state file of the agent."""
         return StateFile(f"{self.get_value('WESHER_STATE_DIR')}/{self.interface}.json")
 
     def read_status(self) -> NodeStatus | None:
-        """Return the answer to `wesher status`, or None if the daemon does not answer."""
+        """Return the daemon's status, or None if it doesn't answer."""
         try:
             return get(self.daemon.socket_path, NodeStatus)
         except (DaemonNotRunning, ControlSocketError):
@@ -111,20 +109,17 @@ class InstalledService:
         try:
             findings = [Finding(one["level"], one["what"], one["text"]) for one in json.loads(done.stdout)["findings"]]
         except (ValueError, KeyError):
-            raise CommandError(
-                f"the check of this machine has failed: {done.stderr.strip()}; nothing was changed"
-            ) from None
+            raise CommandError(f"`wesher check` failed: {done.stderr.strip()}; nothing was changed") from None
         # A warning about the cluster key compares it with the state file, but `wesher join` decides which key counts.
         return [
             one for one in findings if one.level == "error" or (one.level == "warning" and one.what != "cluster key")
         ]
 
     def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
-        """Start the service with these settings, and let systemd start it at each boot. It begins with these members,
-        and with these cluster keys unless they are None.
+        """Enable and start the service with these settings and members, and with these cluster keys unless they are
+        None.
 
-        If one of the files cannot be written, both stay as they are. Ctrl-C waits until everything is done. Raises
-        UserError.
+        If either file can't be written, neither changes. Ctrl-C is deferred until everything is done. Raises UserError.
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
@@ -141,7 +136,7 @@ class InstalledService:
             systemctl("start", "--no-block", self.name)
         except OSError as error:
             raise CommandError(
-                f"the settings or the state file cannot be written: {error.strerror}; correct that, and try again"
+                f"cannot write the settings or the state file: {error.strerror}; fix that and try again"
             ) from None
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
@@ -153,7 +148,7 @@ class InstalledService:
         return now["ActiveState"] not in ("inactive", "failed")
 
     def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
-        """Replace the state file. The service must not run, because it would overwrite the file."""
+        """Replace the state file. The service must be stopped, or it would overwrite the file."""
         file = self.state_file
         directory = os.path.dirname(file.path)
         if not os.path.isdir(directory):

@@ -1,8 +1,8 @@
-"""The lines that `wesher join` writes into an environment file.
+"""The settings that `wesher join` writes to an environment file.
 
-A token can come from a stranger, so it only fills in what the administrator has not set. In front of each line, a
-comment repeats it. The next `join` replaces both. If the administrator changes one of them, the line is no longer that
-of `join`. The lines of `join` come before others, because the last value of a variable counts.
+A token may come from a stranger, so it only fills in what the administrator hasn't set. Each line is preceded by a
+comment that repeats it, and the next `join` replaces such pairs. Editing either half makes the line the administrator's
+own. Our lines go before the others, because the last assignment wins.
 """
 
 from __future__ import annotations
@@ -22,19 +22,20 @@ _OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
 _MARK: Final = "# Written by wesher join: "
 _PAIR: Final = re.compile(rf"^{_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
 _HEAD: Final = rf"\A(?:(?!{_MARK})#.*\n)*"
-"""The comments at the beginning stay there. uninstall.sh knows the packaged file by its first line."""
+"""The leading comments stay on top, because uninstall.sh recognises the packaged file by its first line."""
 
 _PRIVATE_NETS: Final = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))
 )
-"""The ranges of RFC 1918, RFC 6598 and RFC 4193. No server on the Internet has an address there."""
+"""RFC 1918, RFC 6598 and RFC 4193: no server on the Internet has an address here."""
 
 _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
-"""Domains in which no server has its name. Others, such as `internal` and `lan`, have servers in clouds and offices."""
+"""Top-level domains without real servers. Others, such as `internal` and `lan`, are used in clouds and offices."""
 
 
 def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
-    """Return the settings of the mesh. WESHER_JOIN has only DNS names, because the state file keeps the addresses."""
+    """Return the token's settings as variables. WESHER_JOIN only gets DNS names, because addresses go to the state
+    file."""
     return {
         "WESHER_JOIN": ",".join(invitation.dns_names),
         "WESHER_OVERLAY_NET": invitation.overlay_net,
@@ -45,35 +46,38 @@ def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
     }
 
 
-def remove_written(text: str) -> str:
-    """Return the text of an environment file without the lines of `wesher join`."""
+def strip_join_settings(text: str) -> str:
+    """Return an environment file's text without the lines that `wesher join` wrote."""
     return _PAIR.sub("", text)
 
 
 def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapping[str, str]) -> str:
-    """Return the text of the environment file `path` with these values. An empty value only removes that of an earlier
-    `join`. `others` are the administrator's settings in other places. Raises CommandError if a value contradicts a
-    setting of the administrator, or if it is a net or a suffix that only the administrator may choose."""
-    own = read_variables(remove_written(text))
+    """Return `text`, the content of the environment file `path`, with `values` added. An empty value only removes what
+    an earlier `join` wrote. `others` are the administrator's settings from elsewhere.
+
+    Raises CommandError if a value conflicts with one of the administrator's, or is an overlay net or hosts suffix that
+    is too risky to accept from a token.
+    """
+    own = read_variables(strip_join_settings(text))
     for source, settings in ((path, own), ("the service", others)):
         for name, value in values.items():
             if value and settings.get(name) and not _are_equal(name, settings[name], value):
                 raise CommandError(
-                    f"{source} has {name}={settings[name]}, but the mesh needs {value}; nothing was changed. Keep this "
-                    "setting if you do not trust the mesh; otherwise remove it, and try again"
+                    f"{source} has {name}={settings[name]}, but the mesh needs {value}; nothing was changed. If you "
+                    "trust the mesh, remove that setting and try again"
                 )
     wanted = {name: value for name, value in values.items() if value and not own.get(name) and not others.get(name)}
     net = wanted.get("WESHER_OVERLAY_NET")
     if net and not _is_private(net):
         raise CommandError(
-            f"the token has the public overlay net {net}, and this machine would send packets for servers there to the "
-            f"mesh; nothing was changed. If you want that, write WESHER_OVERLAY_NET={net} into {path}, and try again"
+            f"the token has the public overlay net {net}, which would divert traffic for servers in that range to the "
+            f"mesh; nothing was changed. To accept it, add WESHER_OVERLAY_NET={net} to {path} and try again"
         )
     suffix = wanted.get("WESHER_HOSTS_SUFFIX")
     if suffix and suffix.lower().rpartition(".")[2] not in _UNUSED_DOMAINS:
         raise CommandError(
-            f"the token has the hosts suffix {suffix}, and members could take the names of servers in that domain; "
-            f"nothing was changed. If you want that, write WESHER_HOSTS_SUFFIX={suffix} into {path}, and try again"
+            f"the token has the hosts suffix {suffix}, which would let nodes impersonate servers in that domain; "
+            f"nothing was changed. To accept it, add WESHER_HOSTS_SUFFIX={suffix} to {path} and try again"
         )
     text = _PAIR.sub(lambda pair: "" if pair[2] in values else pair[0], text)
     lines = [f"{name}={value}\n" for name, value in wanted.items() if value != _OPTIONS[name].default]
@@ -87,12 +91,12 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
 
 
 def check_owner(place: str, text: str, invited: str) -> None:
-    """Raise CommandError if `text`, the WESHER_OWNER in `place`, is another owner than the one in the token. Even that
-    of an earlier `join` stays, because everyone who has the cluster key can make a token with another owner."""
+    """Raise CommandError if `text`, the WESHER_OWNER in `place`, differs from the token's. Even an owner from an
+    earlier `join` is kept, because anyone with the cluster key can forge a token with another one."""
     if text and not _are_equal("WESHER_OWNER", text, invited):
         raise CommandError(
-            f"the token has {'another' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing was "
-            "changed. Keep this setting if you do not trust the token; otherwise remove it, and try again"
+            f"the token has {'a different' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing "
+            "was changed. If you trust the token, remove that setting and try again"
         )
 
 

@@ -1,13 +1,13 @@
-"""The token that `wesher invite` prints. It has everything that must be the same on all nodes, and members to join.
+"""The token that `wesher invite` prints: the settings that all nodes must share, and some contacts to join through.
 
-The token is `wesher1_` and base64url without padding of a msgpack array, followed by the first 4 bytes of its SHA-256.
-The array is: version, node name, node key, cluster key, certificate, owners, contacts, overlay net, cluster port,
-WireGuard port, hosts suffix. Owners are public keys, 32 bytes each. Node name, node key and certificate are empty.
+A token is `wesher1_` followed by the unpadded base64url of a msgpack array and the first 4 bytes of its SHA-256. The
+array holds the version, node name, node key, cluster key, certificate, owners (32-byte public keys), contacts, overlay
+net, cluster port, WireGuard port and hosts suffix.
 
-A later version can use them for machines that install themselves. The command that makes such a token also makes the
-node's private key, and the owner signs it for the node's name. `wesher join` then writes the key into --key-dir, where
-no start replaces it, and the certificate into the state file. So the machine is a member at once, but everyone who has
-the token can be this node, until the owner revokes its key.
+Node name, node key and certificate are empty, and reserved for unattended installs. The inviting command would generate
+the node's private key and have the owner sign it, and `wesher join` would store the key in --key-dir and the
+certificate in the state file. The node would be approved at once, but anyone holding the token could impersonate it
+until its key is revoked.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ VERSION: Final = 1
 
 _PREFIX: Final = f"wesher{VERSION}_"
 _CHECKSUM_BYTES: Final = 4
-_MAX_CHARS: Final = 4096  # of a token; five members with the longest names need 2100
-_OTHER_CHARACTERS: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
-"""Control sequences of a terminal, and all characters that no token has."""
+_MAX_CHARS: Final = 4096  # a token with five contacts and the longest names needs 2100
+_NOISE: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
+"""Terminal escape sequences, and every character that can't be part of a token."""
 
 
 class TokenContact(NamedTuple):
-    """A member to join, with an address or a DNS name at which machines reach it. A member can have several, the most
-    public one first. Its port is the cluster port."""
+    """A member to join through, on the cluster port of an address or DNS name. A member may appear several times, with
+    its most public address first."""
 
     name: str
     address: str
@@ -70,7 +70,6 @@ class Invitation:
 
 
 def encode_token(invitation: Invitation) -> str:
-    """Return the token, which is one word."""
     contacts = [list(contact) for contact in invitation.contacts]
     shared = [
         invitation.overlay_net,
@@ -84,28 +83,30 @@ def encode_token(invitation: Invitation) -> str:
 
 
 def is_token(text: str) -> bool:
-    """Return whether `text` begins like a token of any version. No host name does, because of the underscore."""
+    """Return whether `text` starts like a token of any version. No host name does, because of the underscore."""
     return re.match(r"\s*wesher[0-9]+_", text) is not None
 
 
 def decode_token(text: str) -> Invitation:
-    """Return the content of the first whole token in `text`. It is found in any text around it, and also if programs
-    have broken it into lines, or have put quotes, colours or a long dash into it. Raise ValueError with a sentence that
-    says what is wrong."""
-    characters = _OTHER_CHARACTERS.sub("", text.replace("\N{EM DASH}", "--"))
-    beginnings = re.findall(r"wesher[0-9]+_", characters)
+    """Decode the first complete token in `text`, or raise ValueError with a message for the user.
+
+    The token may be surrounded by other text, and survives what mail and chat programs do to it: line breaks, quotes,
+    colours, and an em dash in place of two hyphens.
+    """
+    characters = _NOISE.sub("", text.replace("\N{EM DASH}", "--"))
+    prefixes = re.findall(r"wesher[0-9]+_", characters)
     for rest in characters.split(_PREFIX)[1:]:
         with suppress(TypeError, ValueError, RecursionError, msgpack.UnpackException):
             return _parse(_unpack(rest))
-    if _PREFIX in beginnings:
-        raise ValueError("this is no whole token; copy the line again, from wesher1_ to its end")
-    if beginnings:
-        raise ValueError("this token needs a newer wesher; install the version of the other members")
-    raise ValueError("this is no token of `wesher invite`, which begins with wesher1_; copy that line")
+    if _PREFIX in prefixes:
+        raise ValueError("the token is incomplete; copy the line again, from wesher1_ to its end")
+    if prefixes:
+        raise ValueError("this token needs a newer wesher; install the version that the other nodes run")
+    raise ValueError("this is not a token; copy the line from `wesher invite` that starts with wesher1_")
 
 
 def _unpack(characters: str) -> Any:
-    """Return the fields of the token with which `characters` begin. The fields themselves show where it ends."""
+    """Return the fields of the token at the start of `characters`. msgpack itself shows where it ends."""
     data = base64.urlsafe_b64decode(characters[:_MAX_CHARS].ljust(_MAX_CHARS, "A"))
     unpacker = msgpack.Unpacker(strict_map_key=True, max_buffer_size=len(data))
     unpacker.feed(data)
@@ -135,8 +136,8 @@ def _parse(fields: Any) -> Invitation:
 
 
 def _parse_address(text: str) -> str:
-    """Return a DNS name, or an address without a zone. A zone could have line breaks, and so further settings for
-    `wesher join`."""
+    """Accept a DNS name or an address without a zone. A zone could contain line breaks, and so inject settings into the
+    file that `wesher join` writes."""
     if is_dns_name(text):
         return text
     if "%" in text:

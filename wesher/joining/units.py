@@ -48,7 +48,7 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
             return
         words, variables = read_command(found.helper)
     except NoUnit as error:
-        messages.warn(f"the helper keeps its present settings: {error}")
+        messages.warn(f"the helper keeps its current settings: {error}")
         return
     helper_unit = found.helper["Id"].removesuffix(".service")
     running = find_helper_of_service(helper_unit)

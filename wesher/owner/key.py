@@ -1,20 +1,8 @@
-"""Sign statements with the private key of a mesh's owner, as `ssh-keygen -Y sign` does it.
+"""Sign statements with the owner's SSH key, by running `ssh-keygen -Y sign`.
 
-The key is an ordinary SSH key: FILE has the private key, and FILE.pub the public one. Both can be on another machine.
-Then ssh-agent signs. The programs run as the user who has the key, because some agents answer only to their own user.
-
-sudo removes SSH_AUTH_SOCK from the environment. So this module looks for the variable in the processes above, up to the
-shell of the user.
-
-The names and public keys that an owner has signed or revoked. They are in FILE.signed, next to the owner's key FILE.
-
-The daemon can also tell them, but an attacker may control it, and it forgets members. Each line is one decision:
-
-    signed NAME KEY
-    revoked KEY
-
-The file only grows, so an interrupted command damages nothing. Lines that cannot be read are ignored. The key comes
-last: if the disk was full, a line with a part of the key is ignored, but a part of a name would be another name.
+The key is an ordinary pair of FILE and FILE.pub. If it lives on another computer, ssh-agent signs instead. The OpenSSH
+programs run as the key's user, because some agents only answer their own user. And since sudo strips SSH_AUTH_SOCK from
+the environment, we look for it in our ancestor processes, up to the user's shell.
 """
 
 from __future__ import annotations
@@ -22,17 +10,16 @@ from __future__ import annotations
 import base64
 import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from tempfile import TemporaryDirectory
 from typing import Final
 
 from privhelper.addressing import Network
 from privhelper.signatures import is_signed, make_namespace
-from wesher import messages
 from wesher.host.programs import ProgramResult, run_program
-from wesher.host.users import Credentials, act_as
+from wesher.host.users import Credentials
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_owners
 from wesher.text import replace_unprintable
@@ -45,39 +32,39 @@ _AGENT_TIMEOUT_S: Final = 20.0  # a forwarded ssh-agent hangs when its connectio
 _PROMPT_TIMEOUT_S: Final = 300.0  # leaves time to type a passphrase
 
 _NO_AGENT: Final = (
-    "ssh-agent does not sign; on the computer with the owner's key, run `ssh-add ~/.ssh/wesher`, and log in here with "
-    "`ssh -A`"
+    "ssh-agent cannot sign; run `ssh-add ~/.ssh/wesher` on the computer that has the owner's key, and log in here "
+    "with `ssh -A`"
 )
 
-_EMPTY_REMARK: Final = re.compile(r"@.*|(?:Signing|Write signature to) .*|\s*")
-"""The lines of ssh-keygen that give no reason for a failure."""
+_NOISE: Final = re.compile(r"@.*|(?:Signing|Write signature to) .*|\s*")
+"""Lines from ssh-keygen that don't explain a failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class OwnerKey:
-    """The key pair of an owner. `path` is the file of the private key, if it is here. It belongs to `user`."""
+    """An owner's key pair, which belongs to `user`. The private key at `path` need not exist on this host."""
 
     path: str
     public_key: bytes
     user: Credentials
 
     def sign(self, net: Network, statements: Sequence[bytes]) -> list[bytes]:
-        """Return the signature of each statement, 64 bytes, for the mesh with this overlay net. A passphrase is asked
-        for only once. Raises CommandError."""
+        """Return a 64-byte signature of each statement, valid in the mesh with this overlay net. Any passphrase is
+        requested only once. Raises CommandError."""
         try:
             signatures = self._sign_in_files(make_namespace(net), statements)
         except OSError as error:
             raise CommandError(
-                f"ssh-keygen cannot get the data in /tmp: {error.strerror}; correct this, and run the command again"
+                f"cannot write the files for ssh-keygen in /tmp: {error.strerror}; fix that and try again"
             ) from None
         for statement, signature in zip(statements, signatures, strict=True):
             if len(signature) != SIGNATURE_SIZE or not is_signed((self.public_key,), net, statement, signature):
-                raise CommandError(f"another key than that of {self.path}.pub has signed; run the command again")
+                raise CommandError(f"the signature does not match {self.path}.pub; try again")
         return signatures
 
     def _sign_in_files(self, namespace: str, statements: Sequence[bytes]) -> list[bytes]:
-        """Return what ssh-keygen makes of each statement, or nothing if that is no signature. Raises OSError if there
-        is no place for the files, and CommandError."""
+        """Return ssh-keygen's signatures, or empty ones if they can't be parsed. Raises OSError if the temporary files
+        can't be written, and CommandError."""
         # The user of the key file may not be able to enter root's own TMPDIR.
         with TemporaryDirectory(prefix="wesher-", dir="/tmp") as directory:
             key_file = self.path if os.path.exists(self.path) else f"{directory}/owner.pub"
@@ -101,12 +88,12 @@ class OwnerKey:
             return
         if not os.path.exists(self.path):
             raise CommandError(_NO_AGENT)
-        raise CommandError(f"ssh-keygen does not sign with {self.path}: {_find_reason(done.stderr)}")
+        raise CommandError(f"ssh-keygen cannot sign with {self.path}: {_find_reason(done.stderr)}")
 
 
 def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
-    """Return the owner's key in the file `path`, with or without .pub. By default, it is ~/.ssh/wesher of the user who
-    called sudo. If there is no such file, return the one of `owners` whose key ssh-agent has. Raises CommandError."""
+    """Return the key at `path`, with or without .pub, which defaults to ~/.ssh/wesher of the user who ran sudo. If
+    there is no such file, return whichever of `owners` is in ssh-agent. Raises CommandError."""
     name = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
     path = (path or os.path.expanduser(f"~{name}/.ssh/wesher")).removesuffix(".pub")
     try:
@@ -114,28 +101,28 @@ def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
             info, words = os.fstat(file.fileno()), file.read(1 << 16).split()
     except FileNotFoundError:
         if os.path.exists(path):
-            raise CommandError(f"{path}.pub is missing; make it again: ssh-keygen -y -f {path} >{path}.pub") from None
+            raise CommandError(f"{path}.pub is missing; recreate it: ssh-keygen -y -f {path} >{path}.pub") from None
         user = Credentials(os.geteuid(), os.getegid())
         if name:
             user = Credentials(int(os.environ["SUDO_UID"]), int(os.environ["SUDO_GID"]))
-        for public_key in _list_keys_of_agent(user):
+        for public_key in _list_ssh_agent_keys(user):
             if public_key in owners:
                 return OwnerKey(path, public_key, user)
-        raise CommandError(f"no owner's key at {path}, and {_NO_AGENT}") from None
+        raise CommandError(f"no owner key at {path}, and {_NO_AGENT}") from None
     except OSError as error:
-        raise CommandError(f"{path}.pub cannot be read: {error.strerror}; give another --owner-key") from None
+        raise CommandError(f"cannot read {path}.pub: {error.strerror}; pass a different --owner-key") from None
     try:
         (public_key,) = parse_owners(words[1])
     except (IndexError, ValueError):
         kind = replace_unprintable(words[0][:64]) if words else "nothing"
         raise CommandError(
-            f"an owner needs an ssh-ed25519 key, and {path}.pub has {kind}; make another one: ssh-keygen -t ed25519"
+            f"an owner needs an ssh-ed25519 key, but {path}.pub contains {kind}; create one: ssh-keygen -t ed25519"
         ) from None
     return OwnerKey(path, public_key, Credentials(info.st_uid, info.st_gid))
 
 
-def _list_keys_of_agent(user: Credentials) -> list[bytes]:
-    """Return the public keys with which ssh-agent can sign for this user, as far as an owner can have them."""
+def _list_ssh_agent_keys(user: Credentials) -> list[bytes]:
+    """Return the Ed25519 public keys in this user's ssh-agent."""
     keys: list[bytes] = []
     for line in _run_as(user, "ssh-add", "-L", timeout_s=_AGENT_TIMEOUT_S).stdout.splitlines():
         with suppress(IndexError, ValueError):  # another kind of key
@@ -144,34 +131,34 @@ def _list_keys_of_agent(user: Credentials) -> list[bytes]:
 
 
 def _run_as(user: Credentials, *command: str, timeout_s: float = _PROMPT_TIMEOUT_S) -> ProgramResult:
-    """Run a program of OpenSSH as this user, if this process is root. It reaches the agent. Raises CommandError."""
+    """Run an OpenSSH program with access to ssh-agent, as `user` if we are root. Raises CommandError."""
     try:
         return run_program(
             *command, timeout_s=timeout_s, user=user if os.geteuid() == 0 else None, variables=_find_ssh_agent()
         )
     except FileNotFoundError:
-        raise CommandError("the program ssh-keygen is missing; install the package openssh-client") from None
+        raise CommandError("ssh-keygen is missing; install the openssh-client package") from None
     except TimeoutError:
         raise CommandError(
-            f"{command[0]} did not finish within {timeout_s:g} s; check that ssh-agent answers"
+            f"{command[0]} did not finish within {timeout_s:g} s; check that ssh-agent is responding"
         ) from None
 
 
 def _read_signature(path: str) -> bytes:
-    """Return the signature: the end of the blob between the first and the last line. Raises OSError, ValueError."""
+    """Return the raw signature at the end of an armoured signature file. Raises OSError or ValueError."""
     with open(path, encoding="ascii") as file:
         lines = file.read(1 << 16).splitlines()
     return base64.b64decode("".join(lines[1:-1]), validate=True)[-SIGNATURE_SIZE:]
 
 
-def _find_reason(remarks: str) -> str:
-    """Return the line of ssh-keygen's output that says why it has failed."""
-    lines = [line.removeprefix("Enter passphrase: ") for line in remarks.splitlines()]
-    return replace_unprintable(next((line for line in lines if not _EMPTY_REMARK.fullmatch(line)), "no reason given"))
+def _find_reason(stderr: str) -> str:
+    """Return the line in which ssh-keygen explains its failure."""
+    lines = [line.removeprefix("Enter passphrase: ") for line in stderr.splitlines()]
+    return replace_unprintable(next((line for line in lines if not _NOISE.fullmatch(line)), "no reason given"))
 
 
 def _find_ssh_agent() -> dict[str, str]:
-    """Return the variable that leads to ssh-agent, from this process or the nearest one above that has it."""
+    """Return SSH_AUTH_SOCK from this process, or from the nearest ancestor that has it."""
     if _AGENT_VARIABLE in os.environ:
         return {_AGENT_VARIABLE: os.environ[_AGENT_VARIABLE]}
     pid = os.getppid()
@@ -186,45 +173,3 @@ def _find_ssh_agent() -> dict[str, str]:
     except OSError:  # the processes above belong to another user
         pass
     return {}
-
-
-_LINE: Final = re.compile(r"(?:signed (?P<name>[!-~]+)|revoked) (?P<key>[A-Za-z0-9+/]{43}=)")
-
-
-@dataclass(frozen=True, slots=True)
-class OwnerRecord:
-    """The content of the file. Public keys are in base64."""
-
-    names: dict[str, str] = field(default_factory=dict)  # by public key, also of the revoked ones
-    revoked: frozenset[str] = frozenset()
-
-
-def parse_record(text: str) -> OwnerRecord:
-    """Return what the lines of `text` say."""
-    lines = [found for line in text.splitlines() if (found := _LINE.fullmatch(line))]
-    signed = {line["key"]: line["name"] for line in lines if line["name"]}
-    return OwnerRecord(signed, frozenset(line["key"] for line in lines if not line["name"]))
-
-
-def read_record(owner_key: OwnerKey) -> OwnerRecord:
-    """Return the record next to this key. It is empty if there is none, or if it cannot be read."""
-    try:
-        with open(_locate(owner_key), encoding="ascii", errors="replace") as file:
-            return parse_record(file.read())
-    except OSError:
-        return OwnerRecord()
-
-
-def add_to_record(owner_key: OwnerKey, lines: Iterable[str]) -> None:
-    """Add decisions to the record next to this key. Warn if that is not possible."""
-    path = _locate(owner_key)
-    try:
-        with act_as(owner_key.user), open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "r+b") as file:
-            end = file.read()[-1:]  # if the disk was full, the last line may be incomplete
-            file.write(("\n" * (end not in (b"", b"\n")) + "".join(f"{line}\n" for line in lines)).encode("ascii"))
-    except OSError as error:
-        messages.warn(f"{path} cannot be written: {error.strerror}; wesher has not noted there what it has signed")
-
-
-def _locate(owner_key: OwnerKey) -> str:
-    return f"{owner_key.path}.signed"

@@ -1,8 +1,8 @@
-"""The mesh that an owner signs for, as the commands of the owner see it.
+"""The mesh that an owner signs for, as `approve`, `revoke` and `key rotate` see it.
 
-An attacker may control the agent that answers the commands. So the settings that a signature depends on come from the
-start of the helper (host/running_helper.py). A member counts as signed only if the command itself finds its certificate
-valid. So the agent can hide a signed key, but cannot pretend that a name has another one.
+The agent that answers these commands may be compromised. Every setting that a signature depends on therefore comes from
+the helper (host/running_helper.py), and a member only counts as signed if the command has verified its certificate
+itself. The agent can hide a signed key, but it can't pretend that a name has a different one.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ from wesher.host.running_helper import find_helper_service
 from wesher.mesh.statements import make_key_order
 from wesher.messages import CommandError
 from wesher.options import parse_node_name, parse_owners
-from wesher.owner.key import OwnerKey, OwnerRecord, find_owner_key, read_record
+from wesher.owner.key import OwnerKey, find_owner_key
+from wesher.owner.record import OwnerRecord, read_record
 
 _PUBLIC_KEY_BYTES: Final = 32
 
 _MAX_STATEMENTS: Final = 10
-"""Statements in a request. The agent reads 4 KiB, and a statement takes 240 bytes at most."""
+"""Per request: the agent reads 4 KiB, and a statement takes up to 240 bytes."""
 
 _MAX_CLOCK_ERROR_S: Final = 60
 """How far the time of a new cluster key may be ahead of the clock. The order with the latest time wins, so a
@@ -38,7 +39,7 @@ compromised agent could otherwise have the owner sign one that outranks the orde
 
 @dataclass(frozen=True, slots=True)
 class OwnedMesh:
-    """The mesh of `daemon`. `key` belongs to one of its `owners`."""
+    """The mesh that `daemon` belongs to. `key` is that of one of its `owners`."""
 
     key: OwnerKey
     net: Network
@@ -48,15 +49,14 @@ class OwnedMesh:
     daemon: Daemon
 
     def read_members(self) -> tuple[ListedMember, ...]:
-        """Return the members that this node remembers, and this node."""
+        """Return this node and every member that it remembers."""
         return self.daemon.get(MemberList).members
 
     def read_record(self) -> OwnerRecord:
-        """Return what was signed with this key before."""
         return read_record(self.key)
 
     def is_signed(self, member: ListedMember) -> bool:
-        """Return whether the member announces a valid certificate."""
+        """Return whether the member advertises a valid certificate."""
         if not member.certificate or not member.public_key or member.overlay_addr is None:
             return False
         try:
@@ -66,55 +66,56 @@ class OwnedMesh:
         return is_signed(self.owners, self.net, statement, member.certificate)
 
     def find_keys(self, name: str, members: Sequence[ListedMember]) -> set[str]:
-        """Return the public keys that an owner has signed for this name, as far as this is known. Some may be
-        revoked."""
-        announced = {str(one.public_key) for one in members if one.name.raw == name and self.is_signed(one)}
-        return announced | {key for key, signed_name in self.read_record().names.items() if signed_name == name}
+        """Return the public keys known to have been signed for this name, including revoked ones."""
+        advertised = {str(one.public_key) for one in members if one.name.raw == name and self.is_signed(one)}
+        return advertised | {key for key, signed_name in self.read_record().names.items() if signed_name == name}
 
     def sign(self, statements: Sequence[bytes]) -> list[str]:
-        """Return the signed statements as the daemon takes them. Raises CommandError."""
+        """Sign the statements and encode them for `send`. Raises CommandError."""
         signatures = self.key.sign(self.net, statements)
         signed = zip(signatures, statements, strict=True)
         return [base64.b64encode(signature + statement).decode("ascii") for signature, statement in signed]
 
     def send(self, signed: Sequence[str]) -> None:
-        """Give signed statements to the daemon. Return when it has applied them. Raises CommandError."""
+        """Hand signed statements to the daemon, and wait until it has applied them. Raises CommandError."""
         for start in range(0, len(signed), _MAX_STATEMENTS):
             arguments = {"statements": signed[start : start + _MAX_STATEMENTS]}
             self.daemon.post(AcceptedStatements, arguments)
 
     def make_key_order(self, revoking: Iterable[str] = ()) -> tuple[str, bytes]:
-        """Let the daemon make a new cluster key. Return its fingerprint, and the order to use it, which the owner must
-        sign. `revoking` has the public keys that the owner revokes at the same time. Raises CommandError."""
+        """Have the daemon generate a cluster key, and return its fingerprint and the order that the owner must sign.
+        `revoking` lists the public keys that are being revoked at the same time. Raises CommandError."""
         new = self.daemon.post(NewKey, {"revoking": list(revoking)})
         if new.epoch > seconds_since_2020() + _MAX_CLOCK_ERROR_S:
             raise CommandError(
-                "the cluster key stays, because the time of the new one is in the future; set the clocks of all members"
+                "the cluster key was not changed, because the new one is dated in the future; set the clocks of all "
+                "nodes"
             )
         return new.digest[:8], make_key_order(new.epoch, bytes.fromhex(new.digest), new.revocations)
 
 
 def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
-    """Return the mesh of this daemon, for the owner with this key file. Raises CommandError."""
+    """Return the daemon's mesh, having checked that the key file `owner_key` belongs to one of its owners. Raises
+    CommandError."""
     reported_net = daemon.get(InvitationData).overlay_net
     use_service(find_helper_service(daemon.interface))
     settings = daemon.settings
     owners = settings.get_text("owner")
     if not owners and settings.find("interface") is None:
         raise CommandError(
-            "this command does not see the helper, which knows the owner of the mesh; use sudo, or set WESHER_OWNER "
-            "for this command as for the daemon"
+            "cannot read the mesh's owner from the helper; use sudo, or set WESHER_OWNER to the same value as for the "
+            "daemon"
         )
     if not owners:
         raise CommandError(
-            "this mesh has no owner who could sign; if a machine was stolen, follow docs/keys.md#replace-a-leaked-key; "
-            "docs/owner.md says how the mesh gets an owner"
+            "this mesh has no owner to sign anything; see docs/owner.md to add one, or "
+            "docs/keys.md#replace-a-leaked-key if a node was stolen"
         )
     key = find_owner_key(owner_key, parse_owners(owners))
     if key.public_key not in parse_owners(owners):
         raise CommandError(
-            f"this node's --owner does not have the key of {key.path}.pub; add it to WESHER_OWNER on each node, and "
-            "restart wesher, or give the right --owner-key"
+            f"{key.path}.pub is not in this node's --owner; pass the right --owner-key, or add it to WESHER_OWNER on "
+            "every node and restart wesher"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")
@@ -125,13 +126,15 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
 
 
 def make_certificate(net: Network, name: str, public_key: str, address: Address) -> bytes:
-    """Return the statement that admits a node. Raises ValueError if it cannot have this name or public key."""
+    """Return the unsigned statement that admits a node. Raises ValueError for an invalid name or key."""
     return approval_statement(net, Peer(parse_public_key(public_key), address, address, parse_node_name(name)))
 
 
 def parse_public_key(text: str) -> bytes:
-    """Return a WireGuard key, 32 bytes, from its base64. Raises ValueError."""
+    """Decode a WireGuard public key from canonical base64. Raises ValueError."""
     key = base64.b64decode(text, validate=True)
     if len(key) != _PUBLIC_KEY_BYTES or base64.b64encode(key).decode("ascii") != text:
-        raise ValueError(f"'{text}' is no WireGuard key; `sudo wesher status` on that node shows the right one")
+        raise ValueError(
+            f"'{text}' is not a valid WireGuard key; `sudo wesher status` on that node shows the right one"
+        )
     return key

@@ -53,8 +53,8 @@ MIN_ROTATION_INTERVAL_S: Final = 120.0
 
 ROTATION_TIMEOUT_S: Final = 20.0
 ALLOWED_ROTATION_ERRORS: Final = (
-    "not all members have the new key",
-    "not all members use the new key",
+    "not all nodes have the new key",
+    "not all nodes use the new key",
 )
 """Errors of a rotation that are allowed while machines come and go. The next rotation continues it."""
 

@@ -75,7 +75,7 @@ def test_a_state_file_that_is_too_large_to_copy_must_be_moved(get_findings, dire
 
 
 def test_joining_without_a_cluster_key_is_a_warning(get_findings):
-    """The node would make a new key, which no other node has."""
+    """The node would generate a new key, which no other node has."""
     ((level, text),) = get_findings("cluster key", "--join", "127.0.0.1:1")
     assert (level, "joining needs the key of the mesh" in text) == ("warning", True)
 

@@ -79,7 +79,7 @@ def test_without_a_daemon_the_commands_end_with_status_3(run, tmp_path, command)
     """The error says how to start one."""
     code, out, err = run(*command)
     assert (code, out) == (3, "")
-    assert err == f"wesher: error: no daemon answers on {tmp_path}/wgoverlay.sock; start it with: wesher\n"
+    assert err == f"wesher: error: no daemon is listening on {tmp_path}/wgoverlay.sock; start it with: wesher\n"
 
 
 def test_the_path_of_the_socket_follows_from_interface_and_directory(run, tmp_path):
@@ -116,7 +116,7 @@ def test_a_graph_can_be_text_or_dot(run, daemon_answers):
     """JSON is a third format, and cannot be combined with another one."""
     code, out, err = run("graph")
     assert (code, err) == (0, "")
-    assert out.startswith("has not answered, and no member sees it: echo (no answer)\n")
+    assert out.startswith("has not answered, and no node sees it: echo (no answer)\n")
     assert run("graph", "--format", "dot")[1].startswith("digraph wesher {")
     assert run("graph", "--format", "dot", "--json")[0] == 2
     assert run("graph", "--format", "png")[0] == 2
@@ -155,7 +155,7 @@ def test_an_answer_with_wrong_fields_is_an_error_of_one_line(run, daemon_answers
     daemon_answers["/status"] = daemon_answers["/members"] = daemon_answers["/graph"] = daemon_answers["/key"] = answer
     code, out, err = run(*command)
     assert (code, out) == (1, "")
-    assert err.startswith("wesher: error: the daemon has another version than this command; ")
+    assert err.startswith("wesher: error: the daemon and this command are different versions; ")
     assert err.count("\n") == 1
 
 
@@ -175,7 +175,7 @@ def test_an_invalid_status_is_an_error_of_one_line(run, daemon_answers, answer):
     daemon_answers["/status"] = answer
     code, out, err = run("status")
     assert (code, out, err.count("\n")) == (1, "", 1)
-    assert err.startswith("wesher: error: the daemon has another version than this command; ")
+    assert err.startswith("wesher: error: the daemon and this command are different versions; ")
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_no_command_of_root_ends_with_a_traceback(run, daemon_answers, command, 
     daemon_answers[path] = answer
     code, out, err = run(*command)
     assert (code, out, err.count("\n")) == (1, "", 1)
-    assert err.startswith("wesher: error: the daemon has another version than this command; ")
+    assert err.startswith("wesher: error: the daemon and this command are different versions; ")
 
 
 def test_check_refuses_a_text_in_place_of_the_list_of_problems(run, daemon_answers):
@@ -199,7 +199,7 @@ def test_check_refuses_a_text_in_place_of_the_list_of_problems(run, daemon_answe
     daemon_answers["/status"] = GOOD | {"problems": "ouch"}
     code, out, err = run("status", "--check")
     assert (code, out) == (1, "")
-    assert err.startswith("wesher: error: the daemon has another version than this command; ")
+    assert err.startswith("wesher: error: the daemon and this command are different versions; ")
 
 
 # --- an output that cannot be written
@@ -238,7 +238,7 @@ def test_a_full_disk_is_an_error_of_one_line(daemon_answers, tmp_path, command):
     daemon_answers["/status"] = DEGRADED
     full = os.open("/dev/full", os.O_WRONLY)
     try:
-        error = "wesher: error: the output cannot be written: No space left on device; write it to another place\n"
+        error = "wesher: error: cannot write the output: No space left on device; redirect it elsewhere\n"
         assert run_with_output(full, tmp_path, *command) == (1, error)
     finally:
         os.close(full)
@@ -267,8 +267,8 @@ def test_a_pipe_without_a_reader_causes_no_message(daemon_answers, tmp_path):
     ("command", "status", "expected_error"),
     [
         ("status --check", 4, ""),
-        ("status --watch", 2, "wesher: error: --watch needs a terminal; remove it\n"),
-        ("key rotate", 1, "wesher: error: the daemon at {socket} does not know this command; restart it\n"),
+        ("status --watch", 2, "wesher: error: --watch needs a terminal; run the command without it\n"),
+        ("key rotate", 1, "wesher: error: the daemon at {socket} does not support this command; restart it\n"),
     ],
 )
 def test_a_command_works_the_same_without_a_standard_output(daemon_answers, tmp_path, command, status, expected_error):
@@ -313,9 +313,9 @@ def test_the_check_of_a_degraded_mesh_prints_a_line_for_each_problem(run, daemon
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ([], "--watch needs a terminal; remove it"),
-        (["--json"], "--watch cannot be used with --check or --json; give only one of them"),
-        (["--check"], "--watch cannot be used with --check or --json; give only one of them"),
+        ([], "--watch needs a terminal; run the command without it"),
+        (["--json"], "--watch cannot be used with --check or --json; pass only one of them"),
+        (["--check"], "--watch cannot be used with --check or --json; pass only one of them"),
     ],
 )
 def test_watch_needs_a_terminal_and_excludes_check_and_json(run, daemon_answers, options, error):
@@ -348,9 +348,9 @@ def test_watch_continues_while_the_daemon_restarts(tmp_path, request):
         watcher = Terminal(tmp_path, "status", "--watch")
         request.addfinalizer(watcher.close)
         until(lambda: watcher.has_drawn(b"node-b  alive"), 20, "the first screen")
-    until(lambda: watcher.has_drawn(b"node-b  alive", b"no daemon answers on"), 20, "its absence")
+    until(lambda: watcher.has_drawn(b"node-b  alive", b"no daemon is listening on"), 20, "its absence")
     with serving(tmp_path, prepared):
-        until(lambda: watcher.has_drawn(b"no daemon answers on", b"node-b  alive"), 20, "its return")
+        until(lambda: watcher.has_drawn(b"no daemon is listening on", b"node-b  alive"), 20, "its return")
 
 
 # --- colours
@@ -404,7 +404,7 @@ def test_an_interrupted_leave_says_that_the_daemon_continues(run, monkeypatch):
         raise KeyboardInterrupt
 
     monkeypatch.setattr("wesher.control.daemon.Daemon.post", interrupted)
-    error = "wesher: error: interrupted, but the daemon still leaves the mesh; see its log\n"
+    error = "wesher: error: interrupted, but the daemon is still leaving the mesh; see its log\n"
     assert run("leave") == (1, "", error)
 
 
@@ -420,7 +420,7 @@ def test_forget_accepts_a_name_with_any_bytes(run, tmp_path):
         code, out, err = run("forget", "x\x1b\udcff")
         assert (code, out, err) == (
             0,
-            "this node has forgotten 'x\\x1b\\xff'; the other members will do the same\n",
+            "this node has forgotten 'x\\x1b\\xff'; the other nodes will do the same\n",
             "",
         )
         assert run("forget", "node-b") == (1, "", f"wesher: error: {Fault.IS_ALIVE(name='node-b')}\n")
@@ -432,7 +432,7 @@ def test_a_command_that_the_daemon_does_not_know_is_an_error(run, daemon_answers
     """The daemon was started before an upgrade."""
     code, out, err = run("leave")
     assert (code, out) == (1, "")
-    assert err.endswith(" does not know this command; restart it\n")
+    assert err.endswith(" does not support this command; restart it\n")
 
 
 def test_a_test_of_all_tunnels_fails_if_there_is_none(run, daemon_answers):
@@ -456,4 +456,4 @@ def test_a_daemon_of_the_template_units_is_found_in_its_own_directory(ask_daemon
             assert (0, f"{KEY}\n", "") == ask_daemon("key", "show", "--runtime-dir", str(directory))
         status, _, err = ask_daemon("key", "show", "--runtime-dir", str(directory))
         assert status == 3
-        assert f"no daemon answers on {own_directory}/wgoverlay.sock" in err
+        assert f"no daemon is listening on {own_directory}/wgoverlay.sock" in err

@@ -21,7 +21,7 @@ from wesher.agent.events import EventHistory
 from wesher.faults import Fault, read_fault
 
 ROOT = Path(__file__).parents[3]
-ENDED = "wesher: error: the daemon has ended; when it runs again, repeat this command\n"
+ENDED = "wesher: error: the daemon has stopped; run this command again once it is back\n"
 HOSTILE = [
     "",
     "a b",
@@ -113,7 +113,7 @@ def test_an_event_with_wrong_fields_is_an_error_of_one_line(ask_daemon: Run, tmp
     with serving(tmp_path, {"/events": iter([wrong])}):
         code, out, err = ask_daemon("events")
     assert (code, out) == (1, "")
-    assert err.startswith("wesher: error: the daemon has another version than this command; ")
+    assert err.startswith("wesher: error: the daemon and this command are different versions; ")
 
 
 def test_ctrl_c_ends_the_command_without_an_error(tmp_path: Path) -> None:

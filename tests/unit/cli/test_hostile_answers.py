@@ -136,7 +136,7 @@ def test_no_command_prints_a_command_of_the_attacker(
     words = [text.replace("\x07", "") if word == "NAME" else word for word in command]
     with serving(tmp_path, routes, dict.fromkeys(COMMAND_PATHS, lambda _: ""), given):
         code, out, err = ask_daemon(*words)
-    assert re.search("Traceback|does not know this command|has another version", err) is None
+    assert re.search("Traceback|does not support this command|are different versions", err) is None
     shown = err if "--json" in command else out + err
     assert all(line.isascii() and line.isprintable() for line in (out + err).splitlines())
     assert re.findall(r"curl(?!\\x)", shown) == []

@@ -15,7 +15,8 @@ from tests.unit.command_line import Run
 from wesher.joining.token import decode_token
 
 PUBLIC, PRIVATE = "45.33.32.11", "172.31.5.2"
-QUESTION = b"In a cloud, give its public address, which you use for ssh. Elsewhere, press Enter: "
+QUESTION = b"In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter: "
+UNUSABLE = "is neither a usable IP address nor a fully qualified DNS name; use this host's public address"
 
 
 @pytest.fixture
@@ -53,7 +54,7 @@ def test_on_a_terminal_the_operator_gives_the_public_address(invitation: dict[st
     """It comes first in the token. After a wrong answer, the command says what is wrong, and asks again."""
     until(lambda: terminal.has_drawn(f"at {PRIVATE}, which is a private address.".encode(), QUESTION), 20, "a question")
     terminal.type("db1")
-    until(lambda: terminal.has_drawn(b"'db1' is no IP address; give ", QUESTION), 20, "a second question")
+    until(lambda: terminal.has_drawn(b"'db1' is neither a usable IP address", QUESTION), 20, "a second question")
     terminal.type("10.59.73.60")
     until(lambda: terminal.has_drawn(b"10.59.73.60 is inside the overlay", QUESTION), 20, "a third question")
     terminal.type(f" {PUBLIC} ")
@@ -101,10 +102,7 @@ def test_a_script_gets_only_the_token_and_is_not_asked(ask_daemon: Run, invitati
     code, token, hints = ask_daemon("invite")
     assert (code, len(token.split())) == (0, 1)
     assert read_contacts(token) == [("db1", PRIVATE)]
-    assert (
-        f"This token works only in the network of {PRIVATE}. For machines elsewhere, run the same command with --at"
-        in hints
-    )
+    assert f"This token works only in the network of {PRIVATE}. For hosts elsewhere, run this again with --at" in hints
     invitation["hidden"] = True
     assert "--at" not in ask_daemon("invite")[2]
 
@@ -137,15 +135,12 @@ def test_a_public_ipv6_address_does_not_replace_the_public_ipv4_one(
 @pytest.mark.parametrize(
     ("address", "reason"),
     [
+        ("203.0.113", f"'203.0.113' {UNUSABLE}"),
+        ("127.0.0.1", f"'127.0.0.1' {UNUSABLE}"),
         (
-            "203.0.113",
-            "'203.0.113' is no IP address; give the one at which others reach this node, or a DNS name with its domain",
+            "10.59.73.60",
+            "10.59.73.60 is inside the overlay, which only nodes of the mesh can reach; use the address you ssh to",
         ),
-        (
-            "127.0.0.1",
-            "127.0.0.1 is no address at which others reach this node; give another one, or a DNS name with its domain",
-        ),
-        ("10.59.73.60", "10.59.73.60 is inside the overlay, which only members reach; give the address for ssh"),
     ],
 )
 def test_an_address_that_cannot_work_is_refused(

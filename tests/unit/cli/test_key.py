@@ -74,12 +74,12 @@ def test_the_list_is_a_table_and_names_the_members_without_a_key(run: Run, daemo
     code, out, err = run("key", "list")
     assert (code, err) == (0, "")
     assert out.splitlines() == [
-        "KEY       IS            SINCE                 HAVE IT  USE IT  DROPPED IN",
-        f"{NEW}  not used yet  2026-11-05 00:00 UTC  [1/4]    [1/4]   23h",
-        f"{OLD}  in use        the beginning         [3/4]    [3/4]   -",
-        "99999999  replaced      the beginning         [2/4]    [0/4]   59s",
-        f"members without key {NEW}: n2, 'n\\x1b3'",
-        "Go nodes, alive or remembered, that cannot change their key: g1",
+        "KEY       STATE     SINCE                 HAVE IT  USE IT  EXPIRES IN",
+        f"{NEW}  pending   2026-11-05 00:00 UTC  [1/4]    [1/4]   23h",
+        f"{OLD}  in use    the start             [3/4]    [3/4]   -",
+        "99999999  replaced  the start             [2/4]    [0/4]   59s",
+        f"nodes without key {NEW}: n2, 'n\\x1b3'",
+        "Go nodes (alive or remembered), which cannot change their key: g1",
     ]
 
 
@@ -110,11 +110,11 @@ def test_a_rotation_installs_a_new_key_and_then_uses_it(run: Run, daemon: Daemon
     assert (code, err) == (0, "")
     assert out.splitlines() == [
         f"new key {NEW}",
-        "[1/3] have the new key, not yet: n2, n3",
+        "[1/3] have the new key, waiting for n2, n3",
         "[3/3] have the new key",
-        "[2/3] use the new key, not yet: n3",
+        "[2/3] use the new key, waiting for n3",
         "[3/3] use the new key",
-        "done: the former key stays valid for 3d",
+        "done: the old key stays valid for 3d",
     ]
     assert daemon.requests == [
         ("/key/rotate", {"grace": 7200, "dry_run": False}),
@@ -170,40 +170,40 @@ def test_a_rotation_waits_only_for_a_limited_time(run: Run, daemon: Daemon, fiel
     verb = "have" if field == "without" else "use"
     assert code == 1
     assert err == (
-        f"wesher: error: not all members {verb} the new key after 0s: n2; run the command again to continue, or add "
-        "--without NAME to exclude one\n"
+        f"wesher: error: not all nodes {verb} the new key after 0s: n2; run the command again to continue, or skip "
+        "a node with --without NAME\n"
     )
 
 
 def test_on_a_terminal_the_progress_is_one_line(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """It is drawn again only if it has changed. Later output begins on a new line."""
     monkeypatch.setattr(terminal.os, "get_terminal_size", lambda: os.terminal_size((80, 24)))
-    texts = ["[1/3] have it, not yet: n2", "[1/3] have it, not yet: n2", "[3/3] have it"]
-    terminal._show_texts(texts, is_terminal=True)
-    assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, not yet: n2\r\x1b[K[3/3] have it\n"
+    texts = ["[1/3] have it, waiting for n2", "[1/3] have it, waiting for n2", "[3/3] have it"]
+    terminal._show_progress(texts, is_terminal=True)
+    assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, waiting for n2\r\x1b[K[3/3] have it\n"
 
 
 def test_on_a_narrow_terminal_the_progress_is_cut(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """A longer line would need two rows, and the next one would replace only the second."""
     monkeypatch.setattr(terminal.os, "get_terminal_size", lambda: os.terminal_size((20, 24)))
-    terminal._show_texts(["[1/3] have it, not yet: n2, n3"], is_terminal=True)
-    assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, not \n"
+    terminal._show_progress(["[1/3] have it, waiting for n2, n3"], is_terminal=True)
+    assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, wait\n"
 
 
 def test_a_dry_run_installs_no_key(run: Run, daemon: Daemon) -> None:
-    """It names the key of an unfinished rotation, the missing members, and what a rotation would do."""
+    """It names the key from an unfinished rotation, the missing members, and what a rotation would do."""
     daemon.answers["rotation"] |= {"absent": ["n7"]}
     code, out, _ = run("key", "rotate", "--dry-run")
     assert (code, out.splitlines()) == (
         0,
         [
-            "would make a new key; the former key stays valid for 3d",
-            "failed members: n7; they get the key if they return within 3d",
+            "would generate a new key; the old key stays valid for 3d",
+            "failed nodes: n7; they will get the key if they return within 3d",
         ],
     )
     daemon.answers["rotation"] |= {"new": False, "absent": []}
     _, out, _ = run("key", "rotate", "--dry-run")
-    assert out == f"would continue with key {NEW} of an unfinished rotation; the former key stays valid for 3d\n"
+    assert out == f"would continue with key {NEW} from an unfinished rotation; the old key stays valid for 3d\n"
     assert [arguments["dry_run"] for _, arguments in daemon.requests] == [True, True]
 
 
@@ -232,7 +232,7 @@ def test_a_key_from_a_file_is_sent_only_to_the_daemon_of_this_node(run: Run, dae
     file.chmod(0o600)
     code, out, err = run("key", "rotate", "--key-file", str(file))
     assert (code, err) == (0, "")
-    assert out == f"this node now has only cluster key {NEW}, and no contact with nodes that do not have it\n"
+    assert out == f"this node now has only cluster key {NEW}, and cannot talk to nodes that lack it\n"
     assert daemon.requests == [("/key/replace", {"cluster_key": KEY_TEXT})]
 
 
@@ -263,6 +263,6 @@ def test_an_answer_with_wrong_fields_is_an_error_of_one_line(run: Run, daemon: D
     daemon.answers["/keys"] = invalid
     code, out, err = run("key", "list")
     assert (code, out) == (1, "")
-    assert err.startswith("wesher: error: the daemon has another version than this command")
+    assert err.startswith("wesher: error: the daemon and this command are different versions")
     if invalid.get("keys") not in ([],) and "part" not in str(invalid):
         assert run("key", "rotate")[0] == 1

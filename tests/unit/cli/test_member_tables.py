@@ -29,7 +29,7 @@ def test_the_status_shows_problems_and_refused_members_before_the_peers():
     problems = (Fault.HOSTS_REPLACED.encode(),)
     assert show(format_status, status(peer(), gone, refused=refused, problems=problems)) == [
         "node-a  10.9.9.9 on wgoverlay (kernel, port 51820)  gossip 192.0.2.1:7946  up 3d",
-        "cluster of 2: 1 alive, 1 suspect, 3 failed, 4 left",
+        "mesh of 2: 1 alive, 1 suspect, 3 failed, 4 left",
         f"problem: {Fault.HOSTS_REPLACED()}",
         "no tunnel to bad, worse: public key is weak",
         "no hosts line for localhost: name is reserved",
@@ -45,8 +45,8 @@ def test_the_tables_show_which_nodes_are_hidden_and_through_which_relay_a_tunnel
     answer = status(desk)
     answer["node"]["hidden"] = True
     first, *_, line = show(format_status, answer)
-    assert first == "node-a  10.9.9.9 on wgoverlay (kernel, port 51820)  hidden behind a router or firewall  up 3d"
-    assert line.split("  ")[3] == "through web1"
+    assert first == "node-a  10.9.9.9 on wgoverlay (kernel, port 51820)  behind NAT or a firewall  up 3d"
+    assert line.split("  ")[3] == "via web1"
     line = show(format_members, {"members": [member(gossip_addr="10.1.2.3:7946")]})[1]
     assert line.split()[2] == "hidden"
 
@@ -67,11 +67,11 @@ def test_the_status_shows_the_gateways_of_networks_before_the_members():
     )
     answer = status(peer(name="gw2"), peer(name="gw3", state="failed"), networks=(reached, lost, own), routes=routes)
     assert show(format_status, answer)[2:-3] == [
-        "BEHIND THIS NODE  ASKED HOST  ANSWER",
-        "172.20.7.0/24     172.20.7.1  none for 4m",
-        "172.20.8.0/24     -           -",
-        "NETWORK         THROUGH    OTHER GATEWAYS",
-        "10.42.0.0/16    -          no member leads there",
+        "ADVERTISED SUBNET  HEALTH CHECK  RESULT",
+        "172.20.7.0/24      172.20.7.1    failing for 4m",
+        "172.20.8.0/24      -             -",
+        "SUBNET          GATEWAY    OTHER GATEWAYS",
+        "10.42.0.0/16    -          no node advertises it",
         "172.20.7.0/24   this node  -",
         "192.168.7.0/24  gw2        gw1 (unhealthy), gw3 (failed)",
     ]
@@ -85,7 +85,7 @@ def test_the_status_stays_short_if_peers_leaves_out_most_members():
         peer(name=name, endpoint=None, last_handshake_s=None, missed_pings=9 * (name == "web7")) for name in names
     ]
     _, _, line, _, *rows = show(format_status, status(peer(), *left_out, refused=refused))
-    assert line == "--peers leaves out 900 of the other members"
+    assert line == "--peers excludes 900 of the other nodes"
     assert [row.split()[0] for row in rows] == ["web7", "node-b"]
 
 
@@ -146,10 +146,10 @@ def test_the_members_of_a_mesh_with_an_owner_are_signed_unsigned_or_evicted():
     heading, *lines = show(format_members, {"members": members}, 80)
     assert heading.endswith("  OWNER")
     assert [line.split()[0 :: len(heading.split()) - 1] for line in lines[:2]] == [
-        ["go1", "unsigned"],
-        ["node-b", "signed"],
+        ["go1", "unapproved"],
+        ["node-b", "approved"],
     ]
-    assert "evicted" in lines[2]
+    assert "revoked" in lines[2]
     assert "OWNER" not in show(format_members, {"members": [member()]})[0]
 
 

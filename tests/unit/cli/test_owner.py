@@ -22,8 +22,9 @@ from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh.statements import Certificate, KeyOrder, read_statement
 from wesher.options import describe_value
-from wesher.owner.key import OwnerKey, add_to_record, find_owner_key, parse_record, read_record
+from wesher.owner.key import OwnerKey, find_owner_key
 from wesher.owner.mesh import make_certificate
+from wesher.owner.record import add_to_record, parse_record, read_record
 from wesher.wire.extensions import SignedStatement
 
 NET = ip_network("10.0.0.0/8")
@@ -126,7 +127,7 @@ def test_the_owner_signs_exactly_what_the_user_has_typed(run: Run, daemon: Owner
     assert (code, err) == (0, "")
     assert get_certificates(daemon) == [("web3", KEYS[2])]
     assert get_revocations(daemon) == []
-    assert "[0/1] are signed, not yet: web3\nnot there now: web3" in out
+    assert "[0/1] approved, waiting for web3\noffline: web3" in out
 
 
 def test_a_given_address_is_signed_too(run: Run, daemon: OwnersDaemon) -> None:
@@ -140,13 +141,13 @@ def test_a_given_address_is_signed_too(run: Run, daemon: OwnersDaemon) -> None:
 @pytest.mark.parametrize(
     ("words", "text"),
     [
-        (["web3", "AAAA"], "'AAAA' is no WireGuard key"),
+        (["web3", "AAAA"], "'AAAA' is not a valid WireGuard key"),
         (["we b3", KEYS[2]], "'we b3' cannot name a node"),
-        (["web3", KEYS[2], "11.1.1.1"], "11.1.1.1 lies outside the overlay net 10.0.0.0/8"),
+        (["web3", KEYS[2], "11.1.1.1"], "11.1.1.1 is outside the overlay net 10.0.0.0/8"),
         (["web3", KEYS[2], "here"], "'here' does not appear to be an IPv4 or IPv6 address"),
-        (["web3"], "give the NAME and the KEY of a node, or --all"),
-        ([], "give the NAME and the KEY of a node, or --all"),
-        (["web3", KEYS[2], "--all"], "give the NAME and the KEY of a node, or --all"),
+        (["web3"], "pass the NAME and KEY of a node, or --all"),
+        ([], "pass the NAME and KEY of a node, or --all"),
+        (["web3", KEYS[2], "--all"], "pass the NAME and KEY of a node, or --all"),
     ],
 )
 def test_a_wrong_argument_is_refused(run: Run, daemon: OwnersDaemon, words: list[str], text: str) -> None:
@@ -161,8 +162,8 @@ def test_a_second_key_for_a_name_needs_a_yes(run: Run, daemon: OwnersDaemon) -> 
     daemon.add("web3", KEYS[1])
     code, out, err = run("approve", "web3", KEYS[2])
     assert (code, daemon.received) == (1, [])
-    assert out == f"web3 was signed for key {KEYS[1]}; that key will be revoked\n"
-    assert "add --yes" in err
+    assert out == f"web3 was approved with key {KEYS[1]}; that key will be revoked\n"
+    assert "pass --yes" in err
     assert run("approve", "web3", KEYS[2], "--yes")[0] == 0
     assert (get_certificates(daemon), get_revocations(daemon)) == ([("web3", KEYS[2])], [KEYS[1]])
 
@@ -179,7 +180,7 @@ def test_all_members_are_signed_but_none_with_the_name_of_another(run: Run, daem
     daemon.add("we b4", KEYS[8], signed=False)
     code, out, _ = run("approve", "--all", "--yes")
     assert (code, get_certificates(daemon)) == (0, [("web2", KEYS[6]), ("web3", KEYS[7])])
-    assert "left out: db1 was signed for another key" in out
+    assert "skipped db1, which was approved with a different key" in out
     assert f"run: sudo wesher approve db1 {KEYS[2]} 10.1.1.2\n" in out
     assert f"web2  {KEYS[6]}\nweb3  {KEYS[7]}  10.1.1.1\n" in out
 
@@ -221,7 +222,7 @@ def test_a_revocation_comes_before_the_order_for_a_new_cluster_key(run: Run, dae
     assert revoked == base64.b64decode(KEYS[3])
     assert isinstance(order, KeyOrder)
     assert (order.digest.hex(), order.revocation_count) == (DIGEST, 4)
-    assert out == f"web3 (key {KEYS[3]}) is evicted\nnew cluster key {DIGEST[:8]}\n[3/3] use it\n"
+    assert out == f"revoked web3 (key {KEYS[3]})\nnew cluster key {DIGEST[:8]}\n[3/3] use it\n"
 
 
 @pytest.mark.guards("T-64")
@@ -231,7 +232,7 @@ def test_a_daemon_that_lies_cannot_have_another_node_evicted(run: Run, daemon: O
     daemon.members[:] = [db1 | {"name": "web3"}]
     code, _, err = run("revoke", "web3")
     assert (code, daemon.received) == (1, [])
-    assert "no signed key of web3 is known here" in err
+    assert "no approved key is known for web3" in err
     add_to_record(daemon.key, [f"signed web3 {KEYS[3]}"])
     assert run("revoke", "web3")[0] == 0
     assert get_revocations(daemon) == [KEYS[3]]
@@ -247,8 +248,8 @@ def test_a_node_is_evicted_even_if_the_cluster_key_has_to_stay(run: Run, daemon:
         daemon.new_key["epoch"] += 10 * 86_400
     code, out, err = run("revoke", "web3")
     assert (code, get_revocations(daemon), len(daemon.received)) == (0, [KEYS[3]], 1)
-    assert out.endswith("\nthe evicted node has no tunnel, but can still read and disturb gossip\n")
-    assert {"refused": "the state file cannot be written", "future": "is in the future"}[reason] in err
+    assert out.endswith("\nthe revoked node has no tunnels, but can still read and disrupt gossip\n")
+    assert {"refused": "the state file cannot be written", "future": "is dated in the future"}[reason] in err
 
 
 def test_an_unsigned_node_gets_no_new_cluster_key_after_its_eviction(run: Run, daemon: OwnersDaemon) -> None:
@@ -272,13 +273,13 @@ def test_an_eviction_can_be_repeated(run: Run, daemon: OwnersDaemon) -> None:
 def test_this_node_cannot_evict_itself(run: Run, daemon: OwnersDaemon) -> None:
     """It would not hear the new cluster key."""
     daemon.add("node1", KEYS[1])
-    assert run("revoke", "node1") == (1, "", "wesher: error: node1 is this node; do this from another one\n")
+    assert run("revoke", "node1") == (1, "", "wesher: error: node1 is this node; revoke it from another one\n")
 
 
 def test_a_key_rotation_needs_only_the_owners_signature(run: Run, daemon: OwnersDaemon) -> None:
     """A dry run makes no key."""
     daemon.add("web1", KEYS[1])
-    assert run("key", "rotate", "--dry-run") == (0, "would make a new key, and ask for your signature\n", "")
+    assert run("key", "rotate", "--dry-run") == (0, "would generate a new key and ask for your signature\n", "")
     assert daemon.received == []
     assert run("key", "rotate") == (0, f"new cluster key {DIGEST[:8]}\n[3/3] use it\n", "")
     (order,) = daemon.received
@@ -292,7 +293,7 @@ def test_the_owner_signs_no_order_that_would_outrank_later_ones(run: Run, daemon
     daemon.new_key["epoch"] += 3600
     code, _, err = run("key", "rotate")
     assert (code, daemon.received) == (1, [])
-    assert "is in the future" in err
+    assert "is dated in the future" in err
 
 
 def test_the_key_of_another_owner_is_refused(run: Run, daemon: OwnersDaemon, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,7 +301,7 @@ def test_the_key_of_another_owner_is_refused(run: Run, daemon: OwnersDaemon, mon
     monkeypatch.setenv("WESHER_OWNER", describe_value((b"\1" * 32,)))
     code, _, err = run("approve", "web3", KEYS[2])
     assert (code, daemon.received) == (1, [])
-    assert "this node's --owner does not have the key" in err
+    assert "is not in this node's --owner" in err
 
 
 def test_a_command_that_does_not_see_the_helper_needs_the_owner_in_a_variable(
@@ -310,7 +311,7 @@ def test_a_command_that_does_not_see_the_helper_needs_the_owner_in_a_variable(
     monkeypatch.delenv("WESHER_OWNER")
     code, _, err = run("revoke", "web3")
     assert (code, daemon.received) == (1, [])
-    assert "does not see the helper, which knows the owner of the mesh; use sudo, or set WESHER_OWNER" in err
+    assert "cannot read the mesh's owner from the helper; use sudo, or set WESHER_OWNER" in err
 
 
 def test_a_damaged_line_of_the_record_costs_no_other(daemon: OwnersDaemon, tmp_path: Path) -> None:

@@ -93,7 +93,7 @@ def test_a_server_that_accepts_no_connection_is_an_error_after_a_while(path, mon
     monkeypatch.setattr(client, "_REQUEST_TIMEOUT_S", 0.2)
     with (
         full_queue(path),
-        pytest.raises(ControlSocketError, match=r"within 0.2 s; see the log of the daemon, or restart it$"),
+        pytest.raises(ControlSocketError, match=r"within 0.2 s; check the daemon's log, or restart it$"),
     ):
         get(path, Reply)
 
@@ -182,7 +182,7 @@ def test_an_answer_with_too_many_levels_is_an_error(path):
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [
-        (b"", "without an answer, because it ends or is busy; run the command again$"),
+        (b"", "without answering, because it is busy or stopping; try again$"),
         (OK, "^invalid answer from "),
         (b"{}", "^invalid answer from "),
         (b"SSH-2.0\r\n\r\n{}", "^invalid answer from .*: not HTTP;"),
@@ -190,10 +190,10 @@ def test_an_answer_with_too_many_levels_is_an_error(path):
         (OK + b'{"peers": [', "^invalid answer from "),
         (OK + b'{"a": 1' + b"0" * 5000 + b"}", "^invalid answer from "),
         (OK + '{"a": "ü"}'.encode(), "^invalid answer from "),
-        (OK + b"[]", "^the daemon has another version than this command; restart the daemon$"),
-        (b"HTTP/1.1 404 No\r\n\r\n{}", "does not know this command; restart it$"),
+        (OK + b"[]", "^the daemon and this command are different versions; restart the daemon$"),
+        (b"HTTP/1.1 404 No\r\n\r\n{}", "does not support this command; restart it$"),
         (b"HTTP/1.1 500 No\r\n\r\n{}", r"\(HTTP status 500\); restart the daemon$"),
-        (b'HTTP/1.1 503 No\r\n\r\n{"error": 7}', "has another version than this command; restart the daemon$"),
+        (b'HTTP/1.1 503 No\r\n\r\n{"error": 7}', "are different versions; restart the daemon$"),
         (b'HTTP/1.1 503 No\r\n\r\n{"error": "' + b"no" * 9999 + b'"}', f"is not ready: {Fault.UNKNOWN()}$"),
     ],
 )
@@ -212,7 +212,7 @@ def test_a_link_to_another_socket_is_not_followed(tmp_path, path):
     """The agent owns the directory, and the client may be root. Its request must not reach another daemon."""
     with listening(str(tmp_path / "roots.sock"), 5) as another:
         os.symlink(tmp_path / "roots.sock", path)
-        with pytest.raises(ControlSocketError, match=r"is not a socket; remove it, and restart the daemon$"):
+        with pytest.raises(ControlSocketError, match=r"is not a socket; remove it and restart the daemon$"):
             get(path, Reply)
         another.setblocking(False)
         with pytest.raises(BlockingIOError):
@@ -223,7 +223,7 @@ def test_a_link_to_another_socket_is_not_followed(tmp_path, path):
 def test_a_file_that_is_no_socket_gets_no_request(path, make):
     """A named pipe would block the client."""
     make(Path(path))
-    with pytest.raises(ControlSocketError, match=r"is not a socket; remove it, and restart the daemon$"):
+    with pytest.raises(ControlSocketError, match=r"is not a socket; remove it and restart the daemon$"):
         get(path, Reply)
 
 
@@ -270,12 +270,12 @@ def test_failed_requests_leave_no_descriptor_open(path):
 @pytest.mark.parametrize(
     ("answer", "reason"),
     [
-        (b"", "without an answer, because it ends or is busy; run the command again$"),
+        (b"", "without answering, because it is busy or stopping; try again$"),
         (b"SSH-2.0\r\n", "^invalid answer from .*: not HTTP;"),
         (OK + b"x" * 200_000, "^invalid answer from .*: a line of more than 64 KiB;"),
         (OK + b"[" * 50_000 + b"\n", "^invalid answer from .*: nested too deeply;"),
-        (OK + b"[]\n", "^the daemon has another version than this command; restart the daemon$"),
-        (b'HTTP/1.1 404 No\r\n\r\n{"error": "no such path"}\n', "does not know this command; restart it$"),
+        (OK + b"[]\n", "^the daemon and this command are different versions; restart the daemon$"),
+        (b'HTTP/1.1 404 No\r\n\r\n{"error": "no such path"}\n', "does not support this command; restart it$"),
         (b'HTTP/1.1 503 No\r\n\r\n{"error": "too many"}\n', f"is not ready: {Fault.UNKNOWN()}$"),
     ],
 )

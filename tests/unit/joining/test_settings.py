@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from wesher.host.systemd import read_variables
-from wesher.joining.settings import merge_settings, remove_written
+from wesher.joining.settings import merge_settings, strip_join_settings
 from wesher.messages import CommandError
 
 PACKAGED = (Path(__file__).parents[3] / "dist/systemd/default").read_text()
@@ -62,7 +62,7 @@ def test_a_token_fills_in_what_is_not_set_and_the_next_token_replaces_it(text: s
     second = merge(first, OTHER)
     assert effective(second) == given(OTHER)
     for changed in (first, second):
-        assert remove_written(changed) == text
+        assert strip_join_settings(changed) == text
     assert merge(second, DEFAULTS) == text
 
 

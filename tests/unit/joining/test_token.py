@@ -61,7 +61,7 @@ def test_a_token_has_the_whole_invitation(invitation):
         f"\x1b[1m{TOKEN}\x1b[0m",
         textwrap.fill(TOKEN, 40),
         textwrap.indent(textwrap.fill(TOKEN, 72), "> ", lambda _: True),  # quoted in a letter
-        TOKEN[:50] + "\nwesher: error: this is no whole token\n" + TOKEN,
+        TOKEN[:50] + "\nwesher: error: the token is incomplete\n" + TOKEN,
         TOKEN.encode("utf-16").decode("latin-1"),
         f"{TOKEN}{'x' * 100_000}",
     ],
@@ -84,7 +84,7 @@ def test_a_token_with_a_wrong_character_is_refused(position, character):
     """Otherwise the node would begin with a wrong key, and never reach the others."""
     damaged = TOKEN[:position] + character + TOKEN[position + 1 :]
     if damaged[:-1] != TOKEN[:-1]:  # some bits of the last character have no meaning
-        with pytest.raises(ValueError, match="this is no whole token; copy the line again"):
+        with pytest.raises(ValueError, match="the token is incomplete; copy the line again"):
             decode_token(damaged)
 
 
@@ -97,7 +97,9 @@ def test_a_token_that_was_cut_is_refused(length):
 
 def test_a_token_of_a_newer_version_is_refused():
     """Its content may have another form."""
-    with pytest.raises(ValueError, match="this token needs a newer wesher; install the version of the other members"):
+    with pytest.raises(
+        ValueError, match="this token needs a newer wesher; install the version that the other nodes run"
+    ):
         decode_token(TOKEN.replace("wesher1_", "wesher2_"))
 
 
@@ -122,7 +124,7 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
     assert decode_token(seal(VALID)).overlay_net == "10.88.0.0/16"
     changed = [*VALID]
     changed[field] = value
-    with pytest.raises(ValueError, match="this is no whole token"):
+    with pytest.raises(ValueError, match="the token is incomplete"):
         decode_token(seal(changed))
 
 
@@ -135,5 +137,5 @@ def test_wrong_content_is_refused_although_its_checksum_is_right(field, value):
 )
 def test_any_other_content_is_refused(content):
     """No content causes another error."""
-    with pytest.raises(ValueError, match="this is no whole token"):
+    with pytest.raises(ValueError, match="the token is incomplete"):
         decode_token(seal(content))

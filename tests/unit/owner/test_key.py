@@ -102,14 +102,14 @@ def test_ssh_agent_is_enough_on_a_machine_without_any_file_of_the_owner(tmp_path
 
     (signature,) = key.sign(NET, STATEMENTS[:1])
     assert is_signed((made["owner"],), NET, STATEMENTS[0], signature)
-    with pytest.raises(CommandError, match="no owner's key"):
+    with pytest.raises(CommandError, match="no owner key"):
         find_owner_key(missing, [bytes(32)])
 
 
 def test_without_a_key_the_user_learns_how_to_log_in_with_it(tmp_path: Path) -> None:
     """A new key would not help, because it is no owner's."""
     path = f"{tmp_path}/owner"
-    with pytest.raises(CommandError, match=rf"^no owner's key at {path}, and ssh-agent does not sign; .* `ssh -A`$"):
+    with pytest.raises(CommandError, match=rf"^no owner key at {path}, and ssh-agent cannot sign; .* `ssh -A`$"):
         find_owner_key(path)
 
 
@@ -119,7 +119,7 @@ def test_a_missing_public_key_can_be_made_again(tmp_path: Path) -> None:
     os.unlink(f"{path}.pub")
     with pytest.raises(CommandError) as caught:
         find_owner_key(path)
-    subprocess.run(str(caught.value).partition("again: ")[2], shell=True, check=True, timeout=60)
+    subprocess.run(str(caught.value).partition("recreate it: ")[2], shell=True, check=True, timeout=60)
     find_owner_key(path)
 
 
@@ -138,10 +138,10 @@ def test_a_signature_of_another_key_is_not_used(tmp_path: Path) -> None:
     first, second = make_key(tmp_path / "first"), make_key(tmp_path / "second")
     key = find_owner_key(first)
     os.replace(second, first)
-    with pytest.raises(CommandError, match=r"does not sign with .* doesn't match private"):
+    with pytest.raises(CommandError, match=r"cannot sign with .* doesn't match private"):
         key.sign(NET, STATEMENTS)
     os.replace(f"{second}.pub", f"{first}.pub")
-    with pytest.raises(CommandError, match=r"another key than that of .* has signed"):
+    with pytest.raises(CommandError, match=r"the signature does not match .*pub"):
         key.sign(NET, STATEMENTS)
 
 
@@ -149,12 +149,12 @@ def test_the_reason_of_ssh_keygen_is_shown(tmp_path: Path) -> None:
     """It refuses a private key that others can read, and says so below a large warning."""
     path = make_key(tmp_path / "owner")
     os.chmod(path, 0o644)
-    with pytest.raises(CommandError, match=r"does not sign with .*: Permissions 0644 for '.*' are too open\.$"):
+    with pytest.raises(CommandError, match=r"cannot sign with .*: Permissions 0644 for '.*' are too open\.$"):
         find_owner_key(path).sign(NET, STATEMENTS)
 
 
 def test_without_ssh_agent_the_user_learns_how_to_reach_it(tmp_path: Path) -> None:
     path = make_key(tmp_path / "owner")
     os.unlink(path)
-    with pytest.raises(CommandError, match=r"^ssh-agent does not sign; .* `ssh -A`$"):
+    with pytest.raises(CommandError, match=r"^ssh-agent cannot sign; .* `ssh -A`$"):
         find_owner_key(path).sign(NET, STATEMENTS)

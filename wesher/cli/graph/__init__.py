@@ -1,1 +1,1 @@
-"""The formats of `wesher graph`, which shows which members see each other: text, and a DOT file."""
+"""`wesher graph` and its output formats."""

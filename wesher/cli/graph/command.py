@@ -1,4 +1,4 @@
-"""`wesher graph`: ask the daemon which members see each other, and print this as text, DOT or JSON."""
+"""`wesher graph`: ask the daemon which nodes see each other, and print the result as text, DOT or JSON."""
 
 from __future__ import annotations
 
@@ -10,32 +10,31 @@ from wesher.bounded_json import to_json
 from wesher.cli.graph.dot import format_graph_as_dot
 from wesher.cli.graph.text import format_graph_as_text
 from wesher.cli.options import pass_daemon
-from wesher.cli.terminal import make_text, show_text
+from wesher.cli.terminal import render, show_text
 from wesher.control.answers import GraphReport
 from wesher.control.daemon import Daemon
 
 
 @click.command()
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option(
     "--format",
     "form",
     type=click.Choice(["text", "dot"]),
     default="text",
     show_default=True,
-    help="Show the result as text, or as a file for Graphviz: wesher graph --format dot | dot -Tsvg.",
+    help="Print text, or input for Graphviz: wesher graph --format dot | dot -Tsvg.",
 )
 @pass_daemon
 def graph(as_json: bool, form: str, daemon: Daemon) -> None:
-    """This node asks the members which others they see by gossip, and when their tunnels had the last handshake. This
-    takes a few seconds. The command needs root or the agent's group.
-    """
+    """Asks every node which others it sees in gossip, and when each of its tunnels last had a handshake. This takes a
+    few seconds. Needs root or the agent's group."""
     if as_json and form != "text":
-        raise click.UsageError("--json and --format exclude each other; give one of them")
+        raise click.UsageError("--json cannot be used with --format; pass only one of them")
     answer = daemon.get(GraphReport)
     if as_json:
         click.echo(json.dumps(to_json(answer), indent=2))
     elif form == "dot":
         click.echo("\n".join(format_graph_as_dot(answer)))
     else:
-        show_text(make_text(answer, format_graph_as_text))
+        show_text(render(answer, format_graph_as_text))

@@ -1,10 +1,10 @@
-"""The graph as a DOT file, which Graphviz draws. Names are only in labels, because a name may contain anything.
+"""The graph in Graphviz's DOT language. Names only appear in labels, because they may contain anything.
 
-Lines of working links are thin and pale, and those of missing links are thick. An arrow means that only the member at
-its start sees the other. A dashed line means that the member at its end has not reported whom it sees.
+Working links are thin and pale, and missing ones are thick. An arrow means that only the node at its tail sees the
+other, and a dashed line that the node at its head hasn't reported.
 
-Two members that do not see each other have a line if they are in one group. Between two halves of a mesh, there are too
-many missing links to draw, and the empty space shows them better.
+Two nodes that don't see each other are only joined if they are in the same partition. Between the halves of a split
+mesh there are too many missing links to draw, and empty space shows them better.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ _COLOURS: Final = {
 
 
 def format_graph_as_dot(answer: GraphReport) -> Iterator[str]:
-    """Yield the lines of `wesher graph --format dot`."""
     graph = Graph(answer)
     reporting = set(graph.reporting_names)
     yield "digraph wesher {"
@@ -45,14 +44,14 @@ def format_graph_as_dot(answer: GraphReport) -> Iterator[str]:
 
 
 def quote_dot(text: str) -> str:
-    """Return `text` as a quoted string for DOT, with quotes, backslashes and ampersands escaped."""
+    """Return `text` as a DOT string, with quotes, backslashes and ampersands escaped."""
     return '"' + text.replace("&", "&amp;").replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
 def _format_edges(graph: Graph) -> Iterator[str]:
-    """Yield the line for each pair of members in one group."""
+    """Yield an edge for each pair of nodes in the same partition."""
     column = {name: number for number, name in enumerate(graph.names)}
-    group = {name: number for number, names in enumerate(graph.find_groups()) for name in names}
+    group = {name: number for number, names in enumerate(graph.find_partitions()) for name in names}
     for pair in graph.pairs():
         is_known = pair.other_sees is not None
         if group[pair.one] != group[pair.other] or not (pair.one_sees or is_known):

@@ -1,8 +1,7 @@
-"""The graph of members that see each other, parsed from the daemon's answer to GET /graph.
+"""Which nodes see each other, derived from the daemon's answer to GET /graph.
 
-A member sees another one if its gossip considers it alive or suspect. The other may not see it. So each member reports
-which others it sees. A WireGuard handshake needs both ends, so the report of one end holds for the pair. If both ends
-report a handshake, the later one counts.
+A node sees another if its gossip considers it alive or suspect. That needn't be mutual, so each node reports its own
+view. A WireGuard handshake does involve both ends, so either end's report holds for the pair, and the more recent wins.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _LIVE: Final = (ALIVE, SUSPECT)
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """Two members, of which `one` has reported what it sees."""
+    """Two nodes, of which at least `one` has reported its view."""
 
     one: Name
     other: Name
@@ -34,15 +33,13 @@ class Pair:
 
     @property
     def has_recent_handshake(self) -> bool:
-        """Whether the last handshake shows that the tunnel works. For an idle tunnel this is False, too."""
+        """Whether the last handshake proves that the tunnel works. This is also False for an idle tunnel."""
         return self.handshake_age_s is not None and self.handshake_age_s <= MAX_HANDSHAKE_AGE_S
 
     @property
     def has_no_handshake(self) -> bool:
-        """Whether the two see each other, as far as they have reported, and no handshake was reported.
-
-        wesher sends a packet into each new tunnel. So after a few seconds, this means that the tunnel does not work.
-        """
+        """Whether the two see each other, as far as we know, but have never had a handshake. wesher sends a packet into
+        every new tunnel, so after a few seconds this means that the tunnel is broken."""
         return (
             self.one_sees
             and self.other_sees is not False
@@ -53,8 +50,7 @@ class Pair:
 
 
 class Graph:
-    """The daemon's answer: the sorted `names` of all members, and the `views` of those that were asked, by name. Those
-    with `reporting_names` have reported what they see."""
+    """`names` lists all nodes in order, `views` those that were asked, and `reporting_names` those that answered."""
 
     def __init__(self, report: GraphReport) -> None:
         self.names = report.names
@@ -63,7 +59,7 @@ class Graph:
         self.reporting_names = [name for name in self.names if name in self.views and self.views[name].sees is not None]
 
     def pairs(self) -> Iterator[Pair]:
-        """Yield each pair once, if at least one of its members has reported."""
+        """Yield, once, each pair in which at least one node has reported."""
         column = {name: number for number, name in enumerate(self.names)}
         reporting = self.reporting_names
         reporting_set = set(reporting)
@@ -87,9 +83,9 @@ class Graph:
                     not self._choosing.isdisjoint((one, other)),
                 )
 
-    def find_groups(self) -> list[set[Name]]:
-        """Return the members in groups. No member of a group sees one of another group. The last group has all members
-        that are alone. It may be empty."""
+    def find_partitions(self) -> list[set[Name]]:
+        """Group the nodes so that none sees a node in another group. The last group, which may be empty, collects all
+        the isolated nodes."""
         groups = {name: {name} for name in self.names}
         for pair in self.pairs():
             if (pair.one_sees or pair.other_sees) and groups[pair.one] is not groups[pair.other]:
@@ -99,7 +95,6 @@ class Graph:
         return [group for group in found if len(group) > 1] + [{name for name in self.names if len(groups[name]) == 1}]
 
     def get_reported_state(self, name: Name, column: int) -> str | None:
-        """Return the state that `name` reports for the member at `column` in `names`; None if it reports none.
-        `name` must be in `views`."""
+        """Return the state in which `name`, a key of `views`, sees the node `names[column]`, or None."""
         sees = self.views[name].sees
         return None if sees is None else sees[column]

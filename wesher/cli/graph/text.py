@@ -1,8 +1,8 @@
-"""The graph as text: each difference from a complete mesh, and then a matrix if it fits on a screen.
+"""The graph as text: every difference from a full mesh, followed by a matrix if it fits on a screen.
 
-A row of the matrix is the report of one member: which others it sees by gossip, and their WireGuard handshakes. Signs
-of a working link are small, so that a missing one stands out. Members with the same difference share a line. So a mesh
-that is split in two halves needs one line, and not one for each pair.
+Each row of the matrix is one node's report of whom it sees in gossip, and of its WireGuard handshakes. The symbols for
+working links are small, so that a broken one stands out. Nodes with the same difference share a line, so a mesh that
+has split in two takes one line instead of one per pair.
 """
 
 from __future__ import annotations
@@ -16,15 +16,16 @@ from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.text import Colour, Line, Name, Span, abbreviate_list, colour_lines, fold, format_duration, shorten
 
 MAX_MATRIX_MEMBERS: Final = 30
-"""The most members for which the matrix is shown: so many columns fit next to their names."""
+"""As many columns as fit next to the names."""
 
 _MAX_NAME_CHARS: Final = 40
-"""The most characters of a name next to the matrix. With MAX_MATRIX_MEMBERS columns, a row then has 74 characters."""
+"""With MAX_MATRIX_MEMBERS columns, this makes a row of the matrix 74 characters wide."""
 
-_MAX_SENTENCES: Final = 100
+_MAX_DIFFERENCES: Final = 100
 
 _MAX_OLD_HANDSHAKES: Final = 8
-"""If more handshakes are old, or more than a tenth of all, the mesh is idle. Otherwise each old one is a difference."""
+"""If more than this many handshakes are old, or more than a tenth, the mesh is simply idle. Otherwise each is
+listed."""
 
 _RECENT_HANDSHAKE_LIMIT: Final = format_duration(MAX_HANDSHAKE_AGE_S)
 
@@ -45,7 +46,7 @@ _SYMBOL_COLOURS: Final = {"?": Colour.DOUBTFUL, **dict.fromkeys("!xl-", Colour.W
 
 
 class _Difference(NamedTuple):
-    """A kind of difference between two members. If `is_mutual`, the order of the two does not matter."""
+    """A way in which two nodes can differ from a working link. If `is_mutual`, their order doesn't matter."""
 
     text: str
     is_mutual: bool
@@ -63,13 +64,10 @@ _DIFFERENCES: Final = (_UNSEEN, _ONE_WAY, _NO_HANDSHAKE, _UNCONFIRMED, _SUSPECTS
 
 
 def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> Iterator[Line]:
-    """Yield the lines of `wesher graph`.
-
-    `max_width` is the width of the terminal in characters, or None if the output is no terminal.
-    """
+    """Yield the lines of `wesher graph`. `max_width` is the terminal's width, or None if there is no terminal."""
     graph = Graph(answer)
     if len(graph.names) < 2:
-        yield "this node knows no other member"
+        yield "this node knows no other nodes"
         return
     pairs = list(graph.pairs())
     old = [pair for pair in pairs if pair.handshake_age_s is not None and not pair.has_recent_handshake]
@@ -79,19 +77,16 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
         *_describe_silent_members(graph, unseen),
         *_describe_differences(graph, [pair for pair in pairs if pair.other not in unseen], [] if is_idle else old),
     ]
-    for text, colour in differences[:_MAX_SENTENCES]:
+    for text, colour in differences[:_MAX_DIFFERENCES]:
         yield from colour_lines(fold(text.split(" "), max_width), colour)
-    if len(differences) > _MAX_SENTENCES:
-        yield f"and {len(differences) - _MAX_SENTENCES} more lines; --json shows all"
+    if len(differences) > _MAX_DIFFERENCES:
+        yield f"and {len(differences) - _MAX_DIFFERENCES} more lines; --json shows them all"
     mutual = sum(pair.one_sees and pair.other_sees is True for pair in pairs)
     known = sum(pair.other_sees is not None for pair in pairs)
-    yield (
-        f"{len(graph.names)} members, of which {len(graph.reporting_names)} have answered; {mutual} of {known} pairs "
-        "see each other"
-    )
+    yield (f"{len(graph.names)} nodes, {len(graph.reporting_names)} answered; {mutual} of {known} pairs see each other")
     if len(graph.names) <= MAX_MATRIX_MEMBERS:
         yield from _draw_matrix(graph, pairs, max_width)
-    for text in _describe_limits(answer, graph, len(old) if is_idle else 0):
+    for text in _describe_caveats(answer, graph, len(old) if is_idle else 0):
         yield from fold(text.split(" "), max_width)
 
 
@@ -128,22 +123,22 @@ def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> 
         cells = [Span(gap + symbol, _SYMBOL_COLOURS.get(symbol)) for symbol in symbols]
         yield [Span(label.ljust(margin - len(gap))), *cells]
     legend = [f"{symbol} {meaning}" for symbol, meaning in _SYMBOL_MEANINGS.items() if symbol in used]
-    yield from fold(["each row shows how one member sees the others:", *legend], max_width, "   ")
+    yield from fold(["each row shows how one node sees the others:", *legend], max_width, "   ")
 
 
 def _describe_silent_members(graph: Graph, unseen: Collection[Name]) -> Iterator[tuple[str, Colour]]:
-    """Yield a text for each reason why members have not answered. No other member sees the `unseen` ones."""
+    """Yield one line per reason why nodes didn't answer. `unseen` are those that no other node sees."""
     silent: dict[tuple[str, str], list[Name]] = {}
     for name, view in graph.views.items():
         if view.sees is None:
-            what = "has not answered, and no member sees it" if name in unseen else "has not answered"
+            what = "has not answered, and no node sees it" if name in unseen else "has not answered"
             silent.setdefault((what, str(view.failure)), []).append(name)
     for (what, failure), names in silent.items():
         yield f"{what}: {abbreviate_list(names)} ({failure})", Colour.WRONG
 
 
 def _describe_differences(graph: Graph, pairs: Iterable[Pair], old: Iterable[Pair]) -> Iterator[tuple[str, Colour]]:
-    """Yield a text for each difference from a complete mesh. `old` are pairs whose handshake is too old."""
+    """Yield a line for each difference from a full mesh. `old` are the pairs whose handshake is too old."""
     found: dict[_Difference, dict[Name, set[Name]]] = {kind: {} for kind in _DIFFERENCES}
 
     def note(kind: _Difference, one: Name, other: Name) -> None:
@@ -176,8 +171,8 @@ def _describe_differences(graph: Graph, pairs: Iterable[Pair], old: Iterable[Pai
 def _group(
     others_by_name: Mapping[Name, set[Name]], *, is_mutual: bool
 ) -> Iterator[tuple[Sequence[Name], Sequence[Name]]]:
-    """Yield members that have the same others, and these others. Large groups come first. If the relation is mutual, a
-    group whose pairs were all in earlier ones is left out."""
+    """Group the nodes that map to the same set, and yield each group with that set, largest first. In a mutual
+    relation, a group is skipped if earlier ones have covered all its pairs."""
     groups: dict[frozenset[Name], list[Name]] = {}
     for name, others in sorted(others_by_name.items()):
         groups.setdefault(frozenset(others), []).append(name)
@@ -188,17 +183,17 @@ def _group(
             yield ones, sorted(them)
 
 
-def _describe_limits(answer: GraphReport, graph: Graph, old_count: int) -> Iterator[str]:
-    """Yield a text for each reason why the graph is not the whole truth."""
+def _describe_caveats(answer: GraphReport, graph: Graph, old_count: int) -> Iterator[str]:
+    """Yield a line for each reason why the graph may be incomplete or misleading."""
     if old_count:
         yield (
-            f"last handshake more than {_RECENT_HANDSHAKE_LIMIT} ago: {old_count} pairs; their tunnels are idle, or do "
-            "not work"
+            f"last handshake more than {_RECENT_HANDSHAKE_LIMIT} ago: {old_count} pairs; their tunnels are idle or "
+            "broken"
         )
     non_reporting = [name for name in graph.reporting_names if graph.views[name].handshakes is None]
     if non_reporting:
         yield f"do not report handshakes (Go nodes): {abbreviate_list(non_reporting)}"
     if answer.not_asked:
-        yield f"not asked: {answer.not_asked} members; in a large mesh, each call asks other members"
+        yield f"not asked: {answer.not_asked} nodes; in a large mesh, each run asks a different sample"
     if answer.names_left_out:
-        yield f"left out: {answer.names_left_out} names that other members know and this node does not"
+        yield f"left out: {answer.names_left_out} names that only other nodes know"

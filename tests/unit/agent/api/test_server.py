@@ -282,7 +282,7 @@ def test_the_client_gets_the_result_of_the_handler(tmp_path):
 def test_without_a_socket_or_a_listener_no_daemon_runs(tmp_path):
     """A killed daemon leaves its socket behind."""
     path = str(tmp_path / "wgoverlay.sock")
-    with pytest.raises(DaemonNotRunning, match=r"no daemon answers on .*; start it with: wesher"):
+    with pytest.raises(DaemonNotRunning, match=r"no daemon is listening on .*; start it with: wesher"):
         get(path, Answer)
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(path)
@@ -303,7 +303,7 @@ def test_an_invalid_answer_is_an_error(tmp_path, reply):
         path = str(tmp_path / "wgoverlay.sock")
         server = await asyncio.start_unix_server(send_invalid_answer, path)
         async with asyncio.timeout(bound(20)):
-            with pytest.raises(ControlSocketError, match=r"invalid answer|without an answer"):
+            with pytest.raises(ControlSocketError, match=r"invalid answer|without answering"):
                 await asyncio.to_thread(get, path, Answer)
         server.close()
 
@@ -496,7 +496,7 @@ def test_a_command_that_the_daemon_does_not_know_is_an_error(tmp_path, kind):
     """The daemon was started from another version."""
 
     async def scenario(at: str) -> None:
-        with pytest.raises(ControlSocketError, match="does not know this command"):
+        with pytest.raises(ControlSocketError, match="does not support this command"):
             await asyncio.to_thread(post, at, kind, {})
 
     serve(tmp_path, scenario)

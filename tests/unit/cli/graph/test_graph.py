@@ -72,13 +72,13 @@ def break_links(size: int, *broken: tuple[int, int], state: str | None = F) -> d
 def test_the_text_of_a_mixed_mesh():
     """A line for each kind of difference comes first, and then the matrix."""
     assert show_text(MIXED) == [
-        "has not answered, and no member sees it: echo (no answer)",
+        "has not answered, and no node sees it: echo (no answer)",
         "sees the other, but is not seen by it: bravo -> delta",
         "sees the other, but is not seen by it: delta -> charlie",
         "no handshake yet: alpha <-> delta",
         "no handshake yet: bravo <-> charlie",
         "suspects the other: bravo -> charlie",
-        "6 members, of which 5 have answered; 8 of 10 pairs see each other",
+        "6 nodes, 5 answered; 8 of 10 pairs see each other",
         "            1 2 3 4 5 6",
         "1  alpha    \\ . : ! x .",
         "2  bravo    . \\ ? . x .",
@@ -86,33 +86,33 @@ def test_the_text_of_a_mixed_mesh():
         "4  delta    ! l ! \\ - .",
         "5  echo",
         "6  go       . . . . x \\",
-        "each row shows how one member sees the others:   \\ itself   . sees it, handshake within 3m   : sees it, "
+        "each row shows how one node sees the others:   \\ itself   . sees it, handshake within 3m   : sees it, "
         "older handshake   ! sees it, no handshake yet   ? suspects it   x considers it failed   l knows that it left"
         "   - does not know it",
-        "last handshake more than 3m ago: 1 pairs; their tunnels are idle, or do not work",
+        "last handshake more than 3m ago: 1 pairs; their tunnels are idle or broken",
         "do not report handshakes (Go nodes): go",
-        "not asked: 2 members; in a large mesh, each call asks other members",
-        "left out: 1 names that other members know and this node does not",
+        "not asked: 2 nodes; in a large mesh, each run asks a different sample",
+        "left out: 1 names that only other nodes know",
     ]
 
 
 def test_the_text_of_a_complete_mesh_is_only_a_matrix():
     """There is no line about problems."""
     assert show_text(complete_mesh(2)) == [
-        "2 members, of which 2 have answered; 1 of 1 pairs see each other",
+        "2 nodes, 2 answered; 1 of 1 pairs see each other",
         "          1 2",
         "1  n0000  \\ .",
         "2  n0001  . \\",
-        "each row shows how one member sees the others:   \\ itself   . sees it, handshake within 3m",
+        "each row shows how one node sees the others:   \\ itself   . sees it, handshake within 3m",
     ]
-    assert show_text(complete_mesh(1)) == ["this node knows no other member"]
+    assert show_text(complete_mesh(1)) == ["this node knows no other nodes"]
 
 
 def test_a_tunnel_that_peers_may_forbid_is_no_difference():
     """The second member has --peers, and no tunnel to the third one."""
     rows = row("a", [A, A, A], [None, 3, 4]), row("b", [A, A, A], [3, None, None]), row("c", [A, A, A], [4, None, None])
     lines = show_text(graph(["a", "b", "c"], *rows, choosing=["b"]))
-    assert lines[0] == "3 members, of which 3 have answered; 3 of 3 pairs see each other"
+    assert lines[0] == "3 nodes, 3 answered; 3 of 3 pairs see each other"
     assert lines[3:5] == ["2  b  . \\ o", "3  c  . o \\"]
 
 
@@ -122,7 +122,7 @@ def test_a_missing_link_among_30_members_is_the_first_thing_that_one_reads(width
     lines = show_text(break_links(30, (6, 18)), width)
     assert lines[:2] == [
         "do not see each other: n0006 <-> n0018",
-        "30 members, of which 30 have answered; 434 of 435 pairs see each other",
+        "30 nodes, 30 answered; 434 of 435 pairs see each other",
     ]
     rows = [line.split()[2:] for line in lines[4:34]]
     assert [(i, j) for i, row in enumerate(rows) for j, sign in enumerate(row) if sign not in "\\."] == [
@@ -140,7 +140,7 @@ def test_a_tunnel_that_has_stopped_is_shown_if_most_others_work():
         answer["observers"][one]["handshakes"][other] = 900
     assert show_text(answer)[0] == "no handshake for more than 3m: n0001 <-> n0002"
     idle = show_text(complete_mesh(10, age=900))
-    assert idle[0].startswith("10 members, ")
+    assert idle[0].startswith("10 nodes, ")
     assert idle[-1].startswith("last handshake more than 3m ago: 45 pairs; ")
 
 
@@ -148,7 +148,7 @@ def test_the_text_of_a_large_mesh_has_no_matrix():
     """The matrix would be wider than a screen."""
     assert len(show_text(complete_mesh(MAX_MATRIX_MEMBERS))) == MAX_MATRIX_MEMBERS + 4
     assert show_text(complete_mesh(MAX_MATRIX_MEMBERS + 1)) == [
-        "31 members, of which 31 have answered; 465 of 465 pairs see each other"
+        "31 nodes, 31 answered; 465 of 465 pairs see each other"
     ]
 
 
@@ -159,7 +159,7 @@ def test_a_mesh_in_two_halves_is_one_line():
     first, second = (", ".join(f"n{number:04}" for number in range(begin, begin + 8)) for begin in (0, 150))
     assert show_text(answer) == [
         f"do not see each other: {first} and 142 more <-> {second} and 142 more",
-        "300 members, of which 300 have answered; 22350 of 44850 pairs see each other",
+        "300 nodes, 300 answered; 22350 of 44850 pairs see each other",
     ]
 
 
@@ -168,7 +168,7 @@ def test_there_are_never_more_than_a_hundred_differences():
     answer = break_links(300, *((number, number + 1) for number in range(299)))
     lines = show_text(answer)
     assert len(lines) == 102
-    assert re.fullmatch(r"and \d+ more lines; --json shows all", lines[100])
+    assert re.fullmatch(r"and \d+ more lines; --json shows them all", lines[100])
 
 
 def add_domain(answer: dict[str, Any]) -> dict[str, Any]:
@@ -199,7 +199,7 @@ def test_a_silent_member_is_named_with_those_that_do_not_see_it():
     names = ["a", "b", "c"]
     for state, first in (
         (A, ["has not answered: c (no answer)", "does not see the other, which has not answered: a -> c"]),
-        (F, ["has not answered, and no member sees it: c (no answer)"]),
+        (F, ["has not answered, and no node sees it: c (no answer)"]),
     ):
         answer = graph(names, row("a", [A, A, F]), row("b", [A, A, state]), row("c", None, None, "NO_REPORT"))
         assert [line for line in show_text(answer) if "->" in line or "no answer" in line] == first
@@ -315,7 +315,7 @@ def test_a_missing_link_is_drawn_only_between_members_of_one_group():
         '  n0 -> n5 [dir=none, style=solid, color="#cf222e", penwidth=3, label="none"];'
     ]
     halves = break_links(6, *((one, other) for one in (0, 2, 4) for other in (1, 3, 5)))
-    assert [{*map(str, names)} for names in Graph(read(GraphReport, halves)).find_groups() if names] == [
+    assert [{*map(str, names)} for names in Graph(read(GraphReport, halves)).find_partitions() if names] == [
         {"n0000", "n0002", "n0004"},
         {"n0001", "n0003", "n0005"},
     ]
