@@ -281,7 +281,8 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     assert connecting == {
         "wesher.control.socket",
         "wesher.control.client",
-        "wesher.diagnosis.examiner",  # this and the next only resolve names and connect
+        "wesher.diagnosis.examiner",  # this and the next two only resolve names and connect
+        "wesher.diagnosis.targets",
         "wesher.diagnosis.proof",
         "wesher.diagnosis.contacts",  # these read from the network, but in an unprivileged child
         "wesher.diagnosis.probes",

@@ -46,11 +46,11 @@ def test_no_link_of_a_healthy_tunnel_is_broken(make_lab: Callable[[int], Lab]) -
         True,
     )
     through, outside = first.wesher("ping", "node2").stdout.splitlines()
-    assert re.fullmatch(r"node2 through the tunnel \(10\.[0-9.]+\): answer after [0-9.]+ ms", through)
-    assert re.fullmatch(r"node2 outside the tunnel \(192\.168\.77\.2\): answer after [0-9.]+ ms", outside)
+    assert re.fullmatch(r"node2 through the tunnel \(10\.[0-9.]+\): answer in [0-9.]+ ms", through)
+    assert re.fullmatch(r"node2 outside the tunnel \(192\.168\.77\.2\): answer in [0-9.]+ ms", outside)
     members = first.wesher("ping").stdout.splitlines()
     assert [line.split(" (")[0] for line in members] == ["node2 through the tunnel", "node3 through the tunnel"]
-    assert all(re.search(r"\): answer after [0-9.]+ ms$", line) for line in members)
+    assert all(re.search(r"\): answer in [0-9.]+ ms$", line) for line in members)
     assert first.wesher("why", "node1", check=False).returncode == 1
 
 

@@ -34,7 +34,7 @@ def test_the_relay_of_a_healthy_tunnel_is_named(homes: tuple[Node, Node, Node, R
     await_mesh(homes[:3])
     for node, other in ((server, laptop), (laptop, server), (laptop, desktop), (desktop, laptop)):
         assert_good(node, other)
-    assert f"{desktop.name} answers through the tunnel and the relay {server.name} after" in (
+    assert f"{desktop.name} answers through the tunnel and the relay {server.name} in " in (
         laptop.wesher("why", desktop.name).stdout
     )
     assert why(server, laptop.name, desktop.name).remedy == ""
@@ -52,7 +52,7 @@ def test_neighbours_in_a_cloud_are_tested_at_their_private_addresses(make_lab: C
         start(node, "--join", outside.address)
     await_mesh(lab.nodes)
     assert_good(first, second)
-    assert f"{cloud.local_address(second)}:7946 answers by TCP and UDP" in first.wesher("why", second.name).stdout
+    assert f"{cloud.local_address(second)}:7946 answers over TCP and UDP" in first.wesher("why", second.name).stdout
 
 
 @pytest.mark.nightly  # a server with a closed port has the same remedies (test_hidden_status.py)

@@ -1,7 +1,7 @@
-"""Test the members to join: resolve each name, and find out how far its addresses can be reached.
+"""Resolve the hosts in --join, probe their addresses, and turn the results into faults.
 
-If the agent has no user yet, the process that sends root's probes runs as `nobody`. It then gets no cluster key,
-because other processes of `nobody` could read it.
+Root never parses their answers itself, but has the agent's user send the probes. If that user doesn't exist yet,
+`nobody` stands in, and gets no cluster key, because other processes of `nobody` could read it.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from wesher.host.users import Credentials
 from wesher.options import Contact
 from wesher.swim.io import Endpoint, make_endpoint
 
-_MAX_CONCURRENT_PROBES: Final = 16  # names that are tried at the same time
+_MAX_CONCURRENT_PROBES: Final = 16
 
-_NOBODY: Final = Credentials(65534, 65534)  # the user of the process if the agent has no user yet
+_NOBODY: Final = Credentials(65534, 65534)
 
 ContactFailure = Literal["", "UNRESOLVED", "NO_NAME_SERVER", "UNTESTED"]
 
 
 @dataclass(frozen=True, slots=True)
 class ContactResult:
-    """The result for one member to join. If no address was tried, `failure` is the code of the reason.
-    `endpoint_results` are for those of its `endpoints` that were tried. If one answered, its result is the last."""
+    """The result for one contact. `endpoint_results` covers those of its `endpoints` that were tried, and ends with the
+    one that answered, if any. If none could be tried, `failure` is the code of the fault."""
 
     failure: ContactFailure = ""
     endpoints: tuple[GossipAddress, ...] = ()
@@ -42,7 +42,7 @@ class ContactResult:
 
     @property
     def best_result(self) -> EndpointResult | None:
-        """The result of the address that answered, else of the last one that was tried; None if there is none."""
+        """The result for the address that answered, or failing that, for the last one tried."""
         answering = [result for result in self.endpoint_results if result.is_udp_answered]
         return answering[-1] if answering else self.endpoint_results[-1] if self.endpoint_results else None
 
@@ -50,8 +50,8 @@ class ContactResult:
 def probe_contacts_as_agent(
     agent: Credentials | None, contacts: Sequence[Contact], settings: ProbeSettings
 ) -> tuple[ContactResult, ...]:
-    """Return the result for each of `contacts`. If this process is root, the agent's user sends the probes.
-    If that process fails, no contact counts as tested."""
+    """Like `probe_contacts`, but if this process is root, probe from a child that runs as the agent's user. If the
+    child fails, all contacts count as untested."""
     if os.geteuid() != 0 or not contacts:
         return probe_contacts(contacts, settings)
     user, settings = (agent, settings) if agent else (_NOBODY, replace(settings, keys=()))
@@ -63,8 +63,8 @@ def probe_contacts_as_agent(
 
 
 def probe_contacts(contacts: Sequence[Contact], settings: ProbeSettings) -> tuple[ContactResult, ...]:
-    """Return the result for each of `contacts`, in order. This node's own addresses are not tried: the announced one,
-    and all addresses of this host if gossip listens on all of them."""
+    """Return the result for each of `contacts`, in order. This node's own addresses are skipped: the advertised one,
+    and every address of this host if gossip listens on the wildcard address."""
 
     def is_own(endpoint: Endpoint) -> bool:
         is_bound = settings.bind_addr.is_unspecified and is_of_this_host(endpoint.ip)
@@ -83,7 +83,7 @@ def _probe_contact(host: str, port: int, is_own: Callable[[Endpoint], bool], pro
         answers = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
         return ContactResult("NO_NAME_SERVER" if error.errno == socket.EAI_AGAIN else "UNRESOLVED")
-    except UnicodeError:  # a part of the name is empty or too long, so the resolver is not asked
+    except UnicodeError:  # a label is empty or too long, so the resolver was never asked
         return ContactResult("UNRESOLVED")
     found = dict.fromkeys(make_endpoint(ip_address(str(at[0]).partition("%")[0]).packed, port) for *_, at in answers)
     others = [endpoint for endpoint in found if not is_own(endpoint)]
@@ -98,11 +98,11 @@ def find_contact_fault(
     *,
     answers_echo: bool = False,
 ) -> Diagnosis | None:
-    """Return the first fault of the path to the member `name` outside the tunnel, or None.
+    """Return the first fault on the path to the node `name` outside the tunnel, or None.
 
-    ports               the ports of gossip and of WireGuard there
+    ports               that node's gossip and WireGuard ports
     get_open_command    returns the command that opens the ports on this host
-    answers_echo        whether the member answers an ICMP echo request
+    answers_echo        whether that node answers ping
     """
     values = {"name": name, "endpoint": found.endpoint, "port": ports[0], "wireguard_port": ports[1]}
     if found.has_cluster_key is False:

@@ -1,25 +1,11 @@
-"""Examine tunnels, for `wesher why` and `wesher status --check`: collect the facts for the steps in diagnosis/steps.py.
-
-The steps of `wesher why ADDRESS`, if the address lies in a network behind a member. A member's own port gets only
-the last one.
-
-    network       this node accepts the network, or leads there itself
-    gateway       a member leads there
-    tunnel        the tunnel to this member works
-    behind it     the gateway gets an answer from its network
-    route         the kernel sends packets for the address into the tunnels. A local network comes first
-    connection    the address answers
-
-The agent reports the first, the second and the fourth. The command tests the others.
-"""
+"""Gather the facts about a tunnel, from the daemon and from tests on this host, for the rules in steps.py."""
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import compress
@@ -28,10 +14,7 @@ from typing import Final
 from wesher.control.answers import (
     End,
     Key,
-    ListedMember,
     ListedPeer,
-    ListedRoute,
-    ListedSubnet,
     NodeStatus,
     TunnelEnds,
 )
@@ -40,9 +23,9 @@ from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_c
 from wesher.diagnosis.firewall import suggest_commands
 from wesher.diagnosis.health import (
     StatusFault,
+    find_admission_fault,
     find_broken_tunnels,
     find_faults,
-    find_own_owner_fault,
     is_choice,
     list_tunnels,
 )
@@ -57,59 +40,59 @@ from wesher.diagnosis.steps import (
     broken,
     examine,
     find_cause,
-    good,
     is_ignoring,
-    unknown,
 )
 from wesher.faults import Diagnosis, Fault
 from wesher.host.addresses import find_source_address
 from wesher.host.users import Credentials
 from wesher.launcher.wireguard.link import find_rules_in_front
 from wesher.messages import CommandError, UserError
-from wesher.options import DISCARD_PORT, Contact, parse_join
+from wesher.options import Contact, parse_join
 from wesher.swim.io import Endpoint
-from wesher.text import Name, abbreviate_list
+from wesher.text import Name
 
 MAX_EXAMINED_PEERS: Final = 4
-"""Members that `wesher status --check` examines, at the same time. More would take too long for monitoring."""
+"""How many peers `wesher status --check` examines, all at once. More would be too slow for monitoring."""
 
 HEALING_S: Final = 2.0
-"""Seconds after which `wesher status --check` looks at a fault again. A start or a restart causes some for a moment."""
+"""How long `wesher status --check` waits before it believes a fault. Starts and restarts cause brief ones."""
 
-_MAX_WITNESSES: Final = 3  # hidden members about which a public one is asked
+_MAX_WITNESSES: Final = 3  # nodes behind NAT to ask a public one about
 
 _DEFAULT_MTU: Final = 1420
 
 
 class TunnelExaminer:
-    """Examines the tunnels of `daemon`. `status` is its answer to GET /status."""
+    """Examines the tunnels of `daemon`. Pass its `status` if you have just fetched it."""
 
     def __init__(self, daemon: Daemon, status: NodeStatus | None = None) -> None:
         self._daemon = daemon
         self._status = complete_remedies(status or daemon.get(NodeStatus), daemon)
-        self._proofs: Mapping[Name, Proof] = {}  # of `explain_status`, so that no tunnel is waited for twice
+        self._proofs: Mapping[Name, Proof] = {}  # from `explain_status`, so that no tunnel is tested twice
         self.own_name = self._status.node.name
 
     def explain_status(self) -> list[str]:
-        """Return a line for each fault in the status, and for each tunnel that does not work. If a member does not
-        answer, the line has the cause that `wesher why` finds. This takes a few seconds if there is a fault."""
-        if find_own_owner_fault(self._status):  # without tunnels, there is nothing to examine
+        """Return the lines of `status --check`: one for each fault in the status, and for each broken tunnel. If a peer
+        doesn't answer, its line includes the cause that `wesher why` would find. Any fault makes this take seconds."""
+        if find_admission_fault(self._status):  # without tunnels, there is nothing to examine
             return [str(problem) for problem in self._status.problems]
         if any(find_faults(self._status)):
             time.sleep(HEALING_S)
-            self._query_status()
+            self._refresh_status()
         errors, found = [], [*self._find_rules_in_front()]
         try:
             self._proofs = proofs = prove_tunnels(list_tunnels(self._status).values(), self._daemon)
             if not all(proof.works for proof in proofs.values()):
-                self._query_status()  # a member may have failed meanwhile
+                self._refresh_status()  # a peer may have failed in the meantime
                 found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._get_open_command())
         except CommandError as error:
             errors = [str(error)]
         faults = [*find_faults(self._status), *found]
         names = [*dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)][:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
-            steps: dict[Name | None, Mapping[str, Step]] = dict(zip(names, pool.map(self._examine, names), strict=True))
+            steps: dict[Name | None, Mapping[str, Step]] = dict(
+                zip(names, pool.map(self._try_examine, names), strict=True)
+            )
         explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
         return errors + [
             fault.explain(find_cause(chain))
@@ -118,33 +101,32 @@ class TunnelExaminer:
             if not is_choice(self._status, fault.examined, find_cause(chain))
         ]
 
-    def _query_status(self) -> None:
+    def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
 
-    def _examine(self, name: Name) -> Mapping[str, Step]:
+    def _try_examine(self, name: Name) -> Mapping[str, Step]:
         try:
             return self.examine_tunnel(self.own_name, name)
-        except UserError:  # for example because the program ping is missing
+        except UserError:  # for example, ping is not installed
             return {}
 
     def find_peer(self, name: Name) -> ListedPeer | None:
-        """Return the peer `name` in the status, or None."""
         return next((peer for peer in self._status.peers if peer.name == name), None)
 
     def examine_tunnel(self, near: Name, far: Name, *, follows_relay: bool = True) -> dict[str, Step]:
-        """Return the steps of the tunnel from the member `near` to `far`."""
-        if fault := find_own_owner_fault(self._status):
+        """Return the steps of the tunnel from `near` to `far`. Raises CommandError if `near` is unknown."""
+        if fault := find_admission_fault(self._status):
             return {"member": broken(fault)}
         is_own, peer, tests = near == self.own_name, self.find_peer(far), None
         if is_own and peer is not None and peer.gossip_addr is not None:
             tests = self._test_tunnel(peer)
-        # Only now, because the far end knows whether the packets of the tests have arrived.
+        # Ask only after the tests, so that the far end can tell whether their packets arrived.
         ends = self._daemon.post(TunnelEnds, {"name": far.raw, "other": near.raw}).ends
         ends = replace(ends[0], name=near), replace(ends[1], name=far)
         if not is_own and ends[0].addr is None and not is_ignoring(ends[1]):
             raise CommandError(f"this node does not know {near}; see: sudo wesher members")
         if is_own and peer is None and not is_ignoring(ends[0]):
-            fault = self._look_for_stranger(far.raw)
+            fault = self._diagnose_non_member(far.raw)
             return {"member": broken(fault)}
         facts = self._build_facts(ends, tests)
         if tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
@@ -158,14 +140,14 @@ class TunnelExaminer:
         return examine(facts)
 
     def _guess_relay(self, facts: TunnelFacts) -> Name | None:
-        """Return a public member that two hidden ones could use. A relay whose own tunnel is broken isn't chosen."""
+        """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""
         is_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
         if is_missing or not (facts.is_hidden(facts.near) and facts.is_hidden(facts.far)):
             return None
         return next((peer.name for peer in self._status.peers if peer.state == "alive" and not peer.is_hidden), None)
 
     def _find_witness(self, public: Name) -> Name | None:
-        """Return a hidden member that the `public` one reaches right now, which it does through their tunnel."""
+        """Return a node behind NAT that `public` reaches right now, which shows that their tunnel works."""
 
         def is_reached(hidden: Name) -> bool:
             report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": hidden.raw}).ends[1].tunnel
@@ -177,7 +159,7 @@ class TunnelExaminer:
             return next(compress(names, pool.map(is_reached, names)), None)
 
     def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
-        """Return the first fault on the way to `far` through a relay, or None. The two legs are examined without their
+        """Return the first fault on the relayed path to `far`, or None. The two legs are examined without their
         own relays, because endpoints can form a cycle."""
         for ends in ((self.own_name, relay), (relay, far)):
             if (fault := find_cause(self.examine_tunnel(*ends, follows_relay=False))) is not None:
@@ -205,14 +187,13 @@ class TunnelExaminer:
             )
 
     def _test_path(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
-        """Return `tests` with those of the path outside the tunnel, to the gossip port of the peer."""
+        """Probe the peer's gossip port outside the tunnel, and add the results to `tests`."""
         outer = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
         is_silent = outer is not None and outer.tcp_errno != 0
         return replace(tests, outer=outer, answers_echo=is_silent and measure_round_trip(gossip.ip) is not None)
 
     def _probe_contact(self, contact: Contact) -> ContactResult:
-        """Return how far `contact` can be reached outside the tunnel. The daemon's user parses the answers. It owns the
-        control socket."""
+        """Probe `contact` as the agent's user, which is recognized as the owner of the control socket."""
         own = self._status.node.gossip_addr
         settings = ProbeSettings(
             keys=(self._daemon.get(Key).cluster_key,),
@@ -225,7 +206,7 @@ class TunnelExaminer:
         try:
             owner = os.lstat(self._daemon.socket_path)
             agent = Credentials(owner.st_uid, owner.st_gid)
-        except OSError:  # the daemon has ended since
+        except OSError:  # the daemon has exited since
             agent = None
         return probe_contacts_as_agent(agent, [contact], settings)[0]
 
@@ -242,7 +223,7 @@ class TunnelExaminer:
         overlay = {peer.name: peer.overlay_addr for peer in self._status.peers}
         overlay[self.own_name] = self._status.node.overlay_addr
         peer = self.find_peer(far.name)
-        refused = self._status.refused if near.name == self.own_name else ()  # the hosts file is that of this host
+        refused = self._status.refused if near.name == self.own_name else ()  # these are about our own hosts file
         hosts_refusals = (one.hosts_reason for one in refused if one.name == far.name)
         gossip_port, wireguard_port = self._read_ports()
         return TunnelFacts(
@@ -262,8 +243,8 @@ class TunnelExaminer:
             open_ports_command=self._get_open_command(),
         )
 
-    def _look_for_stranger(self, host: str) -> Diagnosis:
-        """Return the fault of a name that is no member here. It may be the address of a machine."""
+    def _diagnose_non_member(self, host: str) -> Diagnosis:
+        """Explain why `host` is not a member, probing it if it is the name or address of a host."""
         name = Name(host)
         try:
             (contact,) = parse_join(host)
@@ -281,14 +262,14 @@ class TunnelExaminer:
         return fault or Fault.NO_MEMBER_HERE(name=name)
 
     def _find_rules_in_front(self) -> Iterator[StatusFault]:
-        """Yield a finding for each routing rule that takes packets for members away from the tunnels."""
+        """Yield a fault for each routing rule that diverts mesh traffic from the tunnels."""
         version = self._status.node.overlay_addr.version
         members = [peer.overlay_addr for peer in self._status.peers if peer.overlay_addr and peer.state == "alive"]
         for number in find_rules_in_front(self._daemon.interface, [ip for ip in members if ip.version == version]):
             yield StatusFault(Fault.RULE_IN_FRONT(interface=self._daemon.interface, version=version, number=number))
 
     def _read_ports(self) -> tuple[int, int]:
-        """Return the ports of gossip and of WireGuard. The user opens them, so they do not come from the agent."""
+        """Return the gossip and WireGuard ports. The user will open these, so prefer root's settings to the agent's."""
         node, configured = self._status.node, self._daemon.settings
         return (
             configured.get("cluster-port", node.gossip_addr.port),
@@ -311,107 +292,8 @@ def _is_obsolete(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels:
 
 
 def resolve(name: str) -> str | None:
-    """Return the first address of `name` on this host, or None."""
+    """Return the first address that `name` resolves to on this host, or None."""
     try:
         return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0]).partition("%")[0]
     except (OSError, UnicodeError):
         return None
-
-
-_ANSWER_TIMEOUT_S = 3.0
-
-
-def examine_target(
-    daemon: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], target: Endpoint
-) -> dict[str, Step]:
-    """Return the steps to `target`, whose port is 0 if the user has named none. They are empty if no member leads to a
-    network with this address."""
-    for route in status.routes:
-        if target.ip in route.network:
-            return _examine_own_network(status, route, target)
-    for network in status.networks:
-        if target.ip in network.network:
-            return _examine_accepted_network(daemon, status, network, target)
-    for member in members:
-        for found in member.networks:
-            if target.ip in found:
-                return {"network": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
-    return {}
-
-
-def examine_service(member: Name, service: Endpoint) -> Step:
-    """Return the step for a TCP port at a member's overlay address."""
-    values = {"name": member, "address": service.ip, "port": service.port}
-    try:
-        socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
-    except ConnectionRefusedError:
-        return broken(Fault.SERVICE_REFUSES(**values))
-    except OSError as error:
-        return broken(Fault.SERVICE_SILENT(**values, error=os.strerror(error.errno or errno.ETIMEDOUT)))
-    return good(f"{service} accepts connections")
-
-
-def _examine_own_network(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
-    steps = {"network": good(f"{route.network} is behind this node")}
-    for problem in status.problems:
-        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.network):
-            steps["gateway"] = broken(problem)
-    if route.silent_since_s is not None:
-        steps["behind it"] = broken(Fault.NETWORK_SILENT(address=route.network, asked_address=route.asked))
-    elif route.asked is not None:
-        steps["behind it"] = good(f"{route.asked} answers there")
-    silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
-    answer = _describe_answer(target)
-    return steps | {"connection": broken(silence) if answer is None else good(answer)}
-
-
-def _examine_accepted_network(
-    daemon: TunnelExaminer, status: NodeStatus, network: ListedSubnet, target: Endpoint
-) -> dict[str, Step]:
-    steps, gateway = {"network": good(f"this node accepts {network.network}")}, network.gateway
-    if gateway is None:
-        problems = (one for one in status.problems if one.values.get("address") == str(network.network))
-        problem = next(problems, None)
-        return steps | {"gateway": unknown("no member leads there yet") if problem is None else broken(problem)}
-    failed = {peer.name for peer in status.peers if peer.state == "failed"}
-    others = abbreviate_list([other.name for other in network.others if not other.silent and other.name not in failed])
-    steps["gateway"] = good(f"{gateway} leads there" + (f", and {others} could" if others else ""))
-    steps["tunnel"] = _summarize_tunnel(daemon.examine_tunnel(daemon.own_name, gateway))
-    steps["behind it"] = good(f"{gateway} reports no fault there")
-    if gateway in failed:
-        steps["behind it"] = unknown(f"{gateway} has failed, so it reports nothing")
-    elif network.silent:
-        steps["behind it"] = broken(Fault.NETWORK_SILENT_THERE(address=network.network, name=gateway))
-    answer, source = _describe_answer(target), find_source_address(target.ip)
-    if source == status.node.overlay_addr:
-        steps["route"] = good(f"{target.ip} leads to {status.node.interface}")
-    elif answer is not None:
-        steps["route"] = good(f"this host reaches {target.ip} from {source}, without a tunnel")
-    else:
-        path = f"packets leave from {source}" if source else "there is no route"
-        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
-    silence = Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway)
-    return steps | {"connection": broken(silence) if answer is None else good(answer)}
-
-
-def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
-    """Return the step that decides whether packets of all sizes reach the gateway."""
-    tunnel, size = steps.get("tunnel"), steps.get("packet size")
-    if tunnel is None or size is None or tunnel.state is not StepState.GOOD:
-        cause = find_cause(steps)
-        return tunnel or unknown("not tested") if cause is None else broken(cause)
-    return size if size.state is StepState.BROKEN else tunnel
-
-
-def _describe_answer(target: Endpoint) -> str | None:
-    """Return how the target answers, or None if it does not. A machine that refuses a connection answers, too."""
-    if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
-        return f"{target.ip} answers after {round_trip:.1f} ms"
-    begin = time.monotonic()
-    try:
-        socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
-    except ConnectionRefusedError:
-        return f"{target.ip} answers, but refuses port {target.port}" if target.port else f"{target.ip} answers"
-    except OSError:
-        return None
-    return f"{target.ip} answers at port {target.port} after {(time.monotonic() - begin) * 1000:.1f} ms"

@@ -1,7 +1,6 @@
-"""The ports that members use, and the commands that open them on this host.
+"""Suggest the commands that open wesher's ports in this host's firewall.
 
-This module opens no port. It looks for the chains of nftables, but not for their rules. A probe of a member shows
-whether packets arrive (`endpoint_probe`).
+Nothing is opened here, and no rule is interpreted: only a probe (probes.py) can show whether packets get through.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _NFT: Final = "/usr/sbin/nft"
 
 def suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
     """Return the commands that open these two ports on this host, for the tool that manages its firewall. `is_ipv6`
-    returns whether the members use IPv6. It is called only if there are separate rules for IPv4 and IPv6."""
+    tells whether the nodes talk over IPv6, and is only called if the two IP versions have separate rules."""
     if os.path.exists(_FIREWALLD):
         ports = f"--add-port={gossip}/tcp --add-port={gossip}/udp --add-port={tunnels}/udp"
         return f"sudo firewall-cmd --permanent {ports} && sudo firewall-cmd --reload"
@@ -45,8 +44,8 @@ def suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> 
 
 
 def _find_input_chains() -> list[tuple[str, str]]:
-    """Return the chains of nftables that filter packets for this host, such as ("inet", "filter input"). Those of
-    iptables are left out. The list is empty if this user may not ask."""
+    """Return the nftables input chains, such as ("inet", "filter input"), except those that belong to iptables. The
+    list is empty if this user may not read them."""
     try:
         answer = json.loads(run_program(_NFT, "--json", "list", "chains").stdout)
         chains = [found["chain"] for found in answer["nftables"] if "chain" in found]

@@ -1,10 +1,10 @@
-"""The rules of `wesher status --check`: what is degraded.
+"""The rules of `wesher status --check`, which decide from the daemon's status whether the node is degraded.
 
-Each rule looks at the daemon's answer to GET /status. Settings that the operator chose are no problem. Members that
-left do not count. The daemon cannot know whether an idle tunnel works, so the command tests the tunnels itself.
+Settings that the operator chose are not faults, and neither are nodes that have left. The daemon can't know whether an
+idle tunnel works, so the command tests the tunnels itself (proof.py).
 
-An attacker may control the daemon, and the operator opens the ports that a remedy names. So it names only default
-ports, and otherwise the option.
+The operator will open whatever port a fix names, and the daemon may be compromised. A port that only the daemon vouches
+for is therefore named by its option, unless it is the default.
 """
 
 from __future__ import annotations
@@ -19,52 +19,50 @@ from wesher.faults import Diagnosis, Fault, NameList
 from wesher.swim.io import Endpoint
 from wesher.text import Name, abbreviate_list, format_duration
 
-if TYPE_CHECKING:  # only `status --check` needs the tests, whose import takes time
+if TYPE_CHECKING:  # only `status --check` needs the tests, which are slow to import
     from wesher.diagnosis.proof import Proof
 
 MIN_MISSED_PINGS: Final = 5
-"""Pings in a row without a direct answer after which a member's UDP port counts as closed. If the network loses 20 % of
-the packets in each direction, this happens to less than 1 % of the members, and only for a few probes."""
+"""Consecutive pings without a direct answer before a node's UDP port counts as closed. Even with 20 % loss in each
+direction, this affects fewer than 1 % of the nodes, and only for a few probes."""
 
 MIN_FAILED_DIALS: Final = 2
-"""Failed connections in a row after which a member's TCP port counts as closed. A single one may be a restart."""
+"""Consecutive failed connections before a node's TCP port counts as closed. A single one may just be a restart."""
 
 MIN_DEGRADED_HEALTH_SCORE: Final = 4
-"""The lowest health score that is a problem. It is 0 if members answer this node, and up to 7 if many do not. From
-4 on, the cause is probably this node, not the other members."""
+"""The health score runs from 0, when every node answers this one, to 7. From 4 up, the cause is more likely to be this
+node than the others."""
 
 MIN_RENAMED_S: Final = 10.0
-"""Seconds after which a failed member counts as renamed if another one has its address. If two members behind routers
-announce the same address, each fails only for a moment, because it learns of that and protests."""
+"""How long a node must have been failed, with another at its address, to count as renamed. When two nodes behind NAT
+advertise the same address, each fails only for a moment, because it hears of the failure and refutes it."""
 
 MIN_SUSPECTED_S: Final = 3.0
-"""Seconds after which a suspected member has probably failed. A live one refutes that within a second."""
+"""A node that has been suspected for this long has probably failed: a live one refutes it within a second."""
 
 MAX_GAP_S: Final = 30.0
-"""The most seconds between the failures of two members that probably have one cause, such as a cut."""
+"""Nodes that fail within this time of each other probably have a common cause, such as a network partition."""
 
 SESSION_LIFETIME_S: Final = 180.0  # WireGuard's Reject-After-Time
 
-FIRST_HANDSHAKE_S: Final = 15.0  # time after a start for the first handshakes, which WireGuard retries every 5 s
+FIRST_HANDSHAKE_S: Final = 15.0  # allowed for the first handshakes after a start; WireGuard retries every 5 s
 
 _DEFAULT_CLUSTER_PORT: Final = 7946
 
-
-_OWNER_FAULTS: Final = frozenset(
+_ADMISSION_FAULTS: Final = frozenset(
     (Fault.NOT_SIGNED_YET, Fault.NOT_SIGNED_UNPROVEN, Fault.EVICTED_WITH_KEY, Fault.OWNER_MISSING)
 )
-"""The faults because of which the members of a mesh with an owner ignore this node."""
 
 
 class StatusFault(NamedTuple):
-    """A fault. `subject` begins its line. `wesher why` with the name `examined` may find the cause."""
+    """A line of `status --check`. `subject` is its prefix, and examining the node `examined` may reveal the cause."""
 
     fault: Diagnosis
     subject: str = ""
     examined: Name | None = None
 
     def explain(self, cause: Diagnosis | None = None) -> str:
-        """Return the line. `cause` is what `wesher why` has found."""
+        """Return the line, with the `cause` that examining the tunnel has found, if any."""
         if cause is None:
             return f"{self.subject}{Diagnosis(*self.fault)}"
         remedy = cause.remedy
@@ -73,22 +71,21 @@ class StatusFault(NamedTuple):
         return f"{self.fault.cause}: {cause.cause}; {remedy}"
 
 
-def find_own_owner_fault(status: NodeStatus) -> Diagnosis | None:
-    """Return the fault because of which the members ignore this node, if it has to do with an owner. Without tunnels,
-    no other fault matters."""
-    return next((problem for problem in status.problems if problem.fault in _OWNER_FAULTS), None)
+def find_admission_fault(status: NodeStatus) -> Diagnosis | None:
+    """Return why a mesh with an owner ignores this node, if it does. Without tunnels, nothing else matters."""
+    return next((problem for problem in status.problems if problem.fault in _ADMISSION_FAULTS), None)
 
 
 def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
-    """Yield the problems in `status`. Those of this node come first."""
-    status = _leave_out_former_name(status)
+    """Yield the faults that `status` shows without further tests, this node's own first."""
+    status = _without_former_name(status)
     alive = next((peer.name for peer in status.peers if peer.state == "alive" and not peer.is_hidden), None)
     for problem in status.problems:
         examined = alive if problem.fault in (Fault.NOT_REACHED, Fault.TUNNELS_SILENT) else None
         if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
             examined = Name(contacts.names[0])
         yield StatusFault(problem, examined=examined)
-    has_others = status.cluster.size > 1  # else nobody answers, and the score stays
+    has_others = status.cluster.size > 1  # a lone node gets no answers, so its score never recovers
     if has_others and status.cluster.health_score >= MIN_DEGRADED_HEALTH_SCORE:
         yield StatusFault(Fault.FEW_ANSWERS(number=status.cluster.health_score))
     renamed: set[Name] = set()
@@ -102,7 +99,7 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
         elif live and len({member.name for member in sharing}) > 1:
             names = abbreviate_list([member.name for member in sharing])
             yield StatusFault(Fault.SHARED_ADDRESS(names=names, endpoint=sharing[0].gossip_addr))
-    explained = renamed | _list_ignored_names(status) | _list_unreached_names(status)
+    explained = renamed | _list_unapproved_names(status) | _list_names_without_relay(status)
     failed = [peer for peer in status.peers if peer.state == "failed" and peer.name not in explained]
     for group in _group_by_time(failed):
         since = _format_since(group[0])
@@ -114,7 +111,7 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             fault = kind(names=names, since=since, cure="check the network between them and this host")
         yield StatusFault(fault, examined=group[0].name)
     for peer in status.peers:
-        if (silent := _find_silence(peer)) is not None:
+        if (silent := _find_gossip_fault(peer)) is not None:
             yield StatusFault(silent, examined=peer.name)
     left_out = status.names_not_in_peers
     for refusal in (one for one in status.refused if one.name not in left_out):
@@ -124,9 +121,9 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             yield StatusFault(refusal.hosts_reason, f"no hosts line for {refusal.name}: ")
 
 
-def _leave_out_former_name(status: NodeStatus) -> NodeStatus:
-    """Return `status` without this machine's former name. Members know it for some seconds after a change. If this node
-    is hidden, its gossip address is another one now."""
+def _without_former_name(status: NodeStatus) -> NodeStatus:
+    """Drop this node's previous name, which lingers in the mesh for a few seconds after a rename. Behind NAT, the
+    gossip address changes along with the name, so only the key identifies it."""
     node = status.node
     former = {
         peer.name
@@ -143,26 +140,27 @@ def _leave_out_former_name(status: NodeStatus) -> NodeStatus:
 
 
 def list_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
-    """Return the peers whose tunnels should work. That includes suspected ones, because a member whose tunnel is down
-    may be suspected again and again, and hidden ones without an endpoint, which they have to supply themselves."""
-    unreached = _list_unreached_names(status) | {one.name for one in status.refused if one.peer_reason}
+    """Return the peers whose tunnels should work. That includes suspected ones, because a node whose tunnel is down
+    may be suspected again and again, and those behind NAT that have no endpoint, since they must supply it
+    themselves."""
+    unreached = _list_names_without_relay(status) | {one.name for one in status.refused if one.peer_reason}
     return {
         peer.name: peer
         for peer in status.peers
-        if peer.state == "alive" or (peer.state == "suspect" and (peer.is_hidden or _find_silence(peer) is None))
+        if peer.state == "alive" or (peer.state == "suspect" and (peer.is_hidden or _find_gossip_fault(peer) is None))
         if peer.endpoint or peer.is_hidden
         if peer.name not in unreached and not is_unused_by_choice(peer)
     }
 
 
 def list_stale_tunnels(status: NodeStatus) -> list[Name]:
-    """Return the peers whose tunnels are evidently down, without sending a packet. A hidden node keeps its tunnels to
-    the public ones busy, so these always have a recent handshake. Any other tunnel may simply be idle."""
+    """Return the peers whose tunnels are evidently down, without sending a packet. A node behind NAT keeps its tunnels
+    to public nodes alive, so these always have a recent handshake. Any other tunnel may simply be idle."""
 
     def is_stale(peer: ListedPeer) -> bool:
         if peer.last_handshake_s is not None:
             return peer.last_handshake_s > SESSION_LIFETIME_S
-        # The member's own age says nothing: without a tunnel, it is suspected and alive again every few seconds.
+        # The peer's own age says nothing: without a tunnel, it is suspected and alive again every few seconds.
         return status.node.uptime_s >= FIRST_HANDSHAKE_S
 
     kept_open = (peer for peer in list_tunnels(status).values() if peer.is_hidden != status.node.hidden)
@@ -184,9 +182,9 @@ def is_choice(status: NodeStatus, examined: Name | None, cause: Diagnosis | None
 def find_broken_tunnels(
     status: NodeStatus, proofs: Mapping[Name, Proof], port: int, open_ports: str
 ) -> Iterator[StatusFault]:
-    """Yield a fault for each way in which tunnels to members of `status` are broken. `port` is that of WireGuard, and
-    `open_ports` the command that opens it on this host."""
-    tunnels, found = list_tunnels(status), dict[Fault, list[Name]]()  # a member may have failed during the test
+    """Yield the faults that `proofs` reveal, grouping peers with the same symptom. `port` is WireGuard's, and
+    `open_ports` is the command that opens it on this host."""
+    tunnels, found = list_tunnels(status), dict[Fault, list[Name]]()  # a peer may have failed during the test
     is_port_open = any(proof.works for name, proof in proofs.items() if name in tunnels and tunnels[name].is_hidden)
     hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
     for name, proof in proofs.items():
@@ -199,32 +197,34 @@ def find_broken_tunnels(
                 fault = Fault.RELAYED_SILENT if tunnels[name].is_hidden else Fault.TUNNEL_DOWN
                 yield StatusFault(fault(name=name), examined=name)
             else:
-                found.setdefault(hidden_fault if tunnels[name].is_hidden else get_tunnel_fault(proof), []).append(name)
+                found.setdefault(hidden_fault if tunnels[name].is_hidden else classify_broken_tunnel(proof), []).append(
+                    name
+                )
     for fault, names in found.items():
         yield StatusFault(fault(names=abbreviate_list(names), name=status.node.name, port=port, open_ports=open_ports))
 
 
-def get_tunnel_fault(proof: Proof) -> Fault:
-    """Return the fault of a tunnel that does not work."""
+def classify_broken_tunnel(proof: Proof) -> Fault:
+    """Choose the fault for a broken tunnel by the direction in which it loses packets."""
     if proof.arrives is False:
         return Fault.NOTHING_ARRIVES_THERE
     return Fault.NOTHING_ARRIVES_HERE if proof.comes_back is False else Fault.NO_TUNNEL_ANSWER
 
 
 def is_peer_degraded(peer: ListedPeer) -> bool:
-    """Return whether this peer has failed, or does not answer in some way."""
-    return peer.state == "failed" or _find_silence(peer) is not None
+    """Return whether the peer has failed, is suspected, or is unreachable over TCP or UDP."""
+    return peer.state == "failed" or _find_gossip_fault(peer) is not None
 
 
-def _list_ignored_names(status: NodeStatus) -> set[Name]:
-    """Return the nodes that run, but that no owner has signed. A start would not help them."""
+def _list_unapproved_names(status: NodeStatus) -> set[Name]:
+    """Return the nodes that are running but not approved. They look failed, but starting them would not help."""
     lists = [one.values["names"] for one in status.problems if one.fault is Fault.UNSIGNED_IGNORED]
     texts = {name for found in lists if isinstance(found, NameList) for name in found.names}
     return {peer.name for peer in status.peers if str(peer.name) in texts}
 
 
-def _list_unreached_names(status: NodeStatus) -> set[Name]:
-    """Return the hidden members that this hidden node cannot reach, because no public member is there or relays."""
+def _list_names_without_relay(status: NodeStatus) -> set[Name]:
+    """Return the peers that are out of reach because both ends are behind NAT and no public node relays."""
     is_relay_missing = any(problem.fault is Fault.NO_RELAY for problem in status.problems)
     has_public_member = any(peer.state in ("alive", "suspect") and not peer.is_hidden for peer in status.peers)
     is_cut_off = status.node.hidden and (is_relay_missing or not has_public_member)
@@ -232,8 +232,8 @@ def _list_unreached_names(status: NodeStatus) -> set[Name]:
 
 
 def _group_by_gossip_address(status: NodeStatus) -> Iterable[list[OwnNode | ListedPeer]]:
-    """Return one list of members for each gossip address. This node is the first. Members that left are omitted. So are
-    hidden ones, because they announce their overlay addresses."""
+    """Group the nodes by gossip address, this one first. Nodes that have left are omitted, as are those behind NAT,
+    which advertise their overlay addresses."""
     by_address: dict[Endpoint, list[OwnNode | ListedPeer]] = {status.node.gossip_addr: [status.node]}
     for peer in status.peers:
         if peer.gossip_addr is not None and peer.state != "left" and not peer.is_hidden:
@@ -246,7 +246,7 @@ def _is_long_failed(peer: ListedPeer) -> bool:
 
 
 def _group_by_time(failed: Iterable[ListedPeer]) -> list[list[ListedPeer]]:
-    """Return the members that failed one soon after another as one group. The latest are the first."""
+    """Group peers that failed in quick succession, the most recent first."""
     groups: list[list[ListedPeer]] = []
     for peer in sorted(failed, key=lambda peer: peer.since_s or inf):
         before = groups[-1][-1].since_s if groups else None
@@ -261,9 +261,9 @@ def _format_since(peer: ListedPeer) -> str:
     return "" if peer.since_s is None else f" {format_duration(peer.since_s)} ago"
 
 
-def _find_silence(peer: ListedPeer) -> Diagnosis | None:
-    """Return the fault of a member that does not answer in some way, or None. Gossip reaches a hidden member only
-    through its tunnel, which has a test of its own."""
+def _find_gossip_fault(peer: ListedPeer) -> Diagnosis | None:
+    """Return a fault if the peer is suspected, or unreachable over TCP or UDP. Gossip only reaches a node behind NAT
+    through its tunnel, which is tested separately."""
     if peer.state == "suspect" and (peer.since_s is None or peer.since_s >= MIN_SUSPECTED_S):
         return Fault.SUSPECT(name=peer.name)
     if peer.is_hidden:

@@ -1,26 +1,22 @@
-"""The gossip port of this host, which `wesher check` uses while no daemon does.
+"""Probe the path to a node outside the tunnel: over TCP, over UDP in both directions, and with full-size packets.
 
-A member that is asked for this host's address opens a connection to it, and pings this node by name
-(wesher/agent/address/outer.py). So the check answers such a ping as the daemon would.
-
-How far a member can be reached: by TCP, by UDP in both directions, and with packets as large as a tunnel's.
-
-The probe is a memberlist ping without a node name. Every node with the cluster key answers it, also Go nodes, and it
-reveals nothing about this node. So a host can send it before it is a member (docs/internals/memberlist-protocol.md,
-1.10). There are four kinds:
+A probe is a memberlist ping without a node name. Every node with the cluster key answers it, Go nodes included, and it
+reveals nothing about the sender, so a host can probe before it has joined (docs/internals/memberlist-protocol.md,
+1.10). There are four kinds, and an answer to each shows something else:
 
     over TCP                      The TCP port is open there, and the cluster key is right.
     from any UDP port             The UDP port is open there. A firewall here lets the answer in as a reply.
-    with our gossip port as       The UDP port is open here, too: a stateful firewall does not see this answer as a
-    the address for the answer    reply. The probe must listen on the port, so the port must be free.
-    padded, never fragmented      The path takes packets of this size. Members skip the unknown field.
+    with our gossip port as       The UDP port is open here too, because a stateful firewall doesn't see this answer as
+    the reply address             a reply. We have to listen on the port, so it must be free.
+    padded, never fragmented      The path carries packets of this size. Nodes skip the unknown field.
 
-The third kind has no result if the member answers to the sender's port. A member does so if it has memberlist before
-0.2, or if it sees this host at another address. An answer can also contain broadcasts. The probe drops them, because
-members send each one several times.
+The third kind is inconclusive if the node replies to the source port anyway, as it does if it has memberlist before 0.2
+or sees this host at another address. Broadcasts that ride on an answer are dropped, since nodes send each several
+times.
 
-If this node asks members for its address (wesher/agent/address/outer.py), the probe asks, too. The member then tries to
-open a connection to this host. Go nodes and older versions do not answer this question.
+If this node would ask others for its address (agent/address/outer.py), the probe asks too. The other node then connects
+back and pings this one by name, and while no daemon is running, `OwnPort` answers in its place. Go nodes ignore the
+question.
 """
 
 from __future__ import annotations
@@ -41,25 +37,93 @@ from typing import Final, Self
 from wesher.control.answers import Address, ErrorNumber, GossipAddress
 from wesher.launcher.sockets import bind
 from wesher.swim.io import Endpoint
-from wesher.swim.streams import RATE_LIMIT_ERROR_TEXT
 from wesher.swim.view_query import CALLBACK_TIMEOUT_S, make_view_query, read_address_report
 from wesher.wire.codec import encode
 from wesher.wire.errors import Reason, WireError
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.keyring import Keyring
 from wesher.wire.limits import MAX_DATAGRAM_BYTES, NONCE_SIZE
-from wesher.wire.messages import Ack, ErrorReply, MessageType, Ping, PushPull, StreamMessage
+from wesher.wire.messages import RATE_LIMIT_ERROR_TEXT, Ack, ErrorReply, MessageType, Ping, PushPull, StreamMessage
 from wesher.wire.packet import decrypt_packet, encrypt_packet
 from wesher.wire.stream import StreamReader, encrypt_stream
 from wesher.wire.structs import write_struct
 
-_REQUEST_TIMEOUT_S: Final = 1.0  # seconds for a whole ping
+_REQUEST_TIMEOUT_S: Final = 1.0  # for receiving a whole ping at our own port
+
+TCP_TIMEOUT_S: Final = 2.0  # shared by all addresses of one name
+
+MAX_UDP_ATTEMPTS: Final = 3  # per kind of probe
+
+UDP_RETRY_INTERVAL_S: Final = 0.4
+
+PORT_UNREACHABLE_TIMEOUT_S: Final = 0.2  # for the ICMP error that a closed port returns
+
+_COMMON_PACKET_SIZES: Final = (
+    *(1500, 1492, 1480, 1460, 1440, 1420, 1400, 1380, 1360, 1320, 1280, 1200, 1100, 1000, 800, 656),
+)
+"""The sizes to try, in bytes, if the path MTU is too small and no router reports it: those of Ethernet, PPPoE and
+various tunnels, the IPv6 minimum of 1280, and some smaller ones."""
+
+# The bytes that WireGuard adds to a packet (header, counter, tag), and those of the UDP and IP headers.
+_WIREGUARD_OVERHEAD_BYTES: Final = 32
+_IP_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}
+
+# From ip(7) and ipv6(7). The first refuses datagrams larger than the known path MTU. The second reads that MTU.
+_DO_NOT_FRAGMENT: Final = {4: (socket.IPPROTO_IP, 10, 2), 6: (socket.IPPROTO_IPV6, 23, 2)}
+_PATH_MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
+
+
+class OtherClusterKey(Exception):
+    """The answer is a well-formed encrypted message that none of our keys decrypts. A node sends one when it can't read
+    a request, and nothing else counts as evidence that the keys differ."""
+
+
+def compute_packet_size(overlay_mtu: int, version: int) -> int:
+    """Return the size of the largest packet, in bytes, that a tunnel with `overlay_mtu` sends over IPv4 or IPv6."""
+    return overlay_mtu + _WIREGUARD_OVERHEAD_BYTES + _IP_UDP_HEADER_BYTES[version]
+
+
+def compute_overlay_mtu(packet_bytes: int, version: int) -> int:
+    """Return the MTU of a tunnel whose largest packets have `packet_bytes` on the wire."""
+    return packet_bytes - _WIREGUARD_OVERHEAD_BYTES - _IP_UDP_HEADER_BYTES[version]
+
+
+@dataclass(frozen=True, slots=True)
+class EndpointResult:
+    """What the probes of one endpoint have shown. A field is None if it was not tested, or the test was
+    inconclusive."""
+
+    endpoint: GossipAddress
+    tcp_errno: ErrorNumber  # why TCP failed, or 0
+    has_cluster_key: bool | None = None  # False if a node answers over TCP, but with another key
+    is_udp_answered: bool | None = None
+    is_own_port_reached: bool | None = None  # the node's datagrams reach our gossip port
+    max_packet_bytes: int | None = None  # the path MTU, up to the size that the tunnels need
+    is_wireguard_port_closed: bool = False  # the other host reports this by ICMP
+    own_ip: Address | None = None  # this host's address as the node sees it
+    is_own_ip_reached: bool | None = None  # the node can connect back to that address
+    is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeSettings:
+    """The settings of the running node, or of one that would start with the options being checked."""
+
+    keys: tuple[bytes, ...]  # the primary key first; without a key no ping is sent
+    bind_addr: IPv4Address | IPv6Address
+    advertised_addr: IPv4Address | IPv6Address | None  # None if it depends on the hosts in --join
+    gossip_port: int
+    wireguard_port: int
+    overlay_mtu: int
+    node_name: str = ""  # empty if this node does not ask others for its address
 
 
 class OwnPort:
-    """The port while the block runs. `udp` is its UDP socket, or None if the port cannot be used. `is_answering`:
-    whether pings for the node `name` are answered there, by this object or by the running daemon. Without `keys`, no
-    ping can be read."""
+    """Holds this host's gossip port for the duration of a `with` block, and answers TCP pings for the node `name`.
+
+    `udp` is None if the port can't be bound, or if there are no `keys` to read pings with. `is_answering` tells whether
+    pings are answered at all, by this object or by a daemon that already has the port.
+    """
 
     def __init__(self, address: IPv4Address | IPv6Address, port: int, name: str, keys: Sequence[bytes]) -> None:
         self.udp: socket.socket | None = None
@@ -84,7 +148,7 @@ class OwnPort:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._tcp is not None and self.udp is not None:
-            self._tcp.shutdown(socket.SHUT_RDWR)  # ends accept(2)
+            self._tcp.shutdown(socket.SHUT_RDWR)  # interrupts accept(2)
             self._thread.join(_REQUEST_TIMEOUT_S)
             self._tcp.close()
             self.udp.close()
@@ -107,75 +171,8 @@ class OwnPort:
             stream.sendall(encrypt_stream(answer, keyring, secrets.token_bytes(NONCE_SIZE), key=reader.key))
 
 
-TCP_TIMEOUT_S: Final = 2.0  # seconds for the connections and answers of all addresses of one name together
-
-MAX_UDP_ATTEMPTS: Final = 3  # datagrams of one kind that are sent while none is answered
-
-UDP_RETRY_INTERVAL_S: Final = 0.4  # seconds to wait for an answer before the next datagram
-
-PORT_UNREACHABLE_TIMEOUT_S: Final = 0.2  # seconds to wait for the ICMP message of a closed port
-
-_COMMON_PACKET_SIZES: Final = (
-    *(1500, 1492, 1480, 1460, 1440, 1420, 1400, 1380, 1360, 1320, 1280, 1200, 1100, 1000, 800, 656),
-)
-"""The packet sizes in bytes that are tried if a path takes less than needed and no router reports its limit. They are
-those of Ethernet, PPPoE and several kinds of tunnels, the minimum of IPv6 (1280), and smaller ones."""
-
-# The bytes that WireGuard adds to a packet (header, counter, tag), and those of the UDP and IP headers.
-_WIREGUARD_OVERHEAD_BYTES: Final = 32
-_IP_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}
-
-# From ip(7) and ipv6(7). The first refuses datagrams larger than the known path MTU. The second reads that MTU.
-_DO_NOT_FRAGMENT: Final = {4: (socket.IPPROTO_IP, 10, 2), 6: (socket.IPPROTO_IPV6, 23, 2)}
-_PATH_MTU_OPTION: Final = {4: (socket.IPPROTO_IP, 14), 6: (socket.IPPROTO_IPV6, 24)}
-
-
-class OtherClusterKey(Exception):
-    """The answer is a well-formed encrypted message that none of our keys decrypts. A node sends one when it can't read
-    a request, and nothing else counts as evidence that the keys differ."""
-
-
-def compute_packet_size(overlay_mtu: int, version: int) -> int:
-    """Return the size of the largest packet, in bytes, that a tunnel with `overlay_mtu` sends over IPv4 or IPv6."""
-    return overlay_mtu + _WIREGUARD_OVERHEAD_BYTES + _IP_UDP_HEADER_BYTES[version]
-
-
-def compute_overlay_mtu(packet: int, version: int) -> int:
-    """Return the MTU of a tunnel whose largest packets have `packet` bytes."""
-    return packet - _WIREGUARD_OVERHEAD_BYTES - _IP_UDP_HEADER_BYTES[version]
-
-
-@dataclass(frozen=True, slots=True)
-class EndpointResult:
-    """How far one endpoint can be reached. A field is None if it was not tried or cannot be known."""
-
-    endpoint: GossipAddress
-    tcp_errno: ErrorNumber  # why TCP failed, or 0
-    has_cluster_key: bool | None = None  # a node answers over TCP with this cluster key, or with another one
-    is_udp_answered: bool | None = None
-    is_own_port_reached: bool | None = None  # the member's datagrams reach our gossip port
-    max_packet_bytes: int | None = None  # the largest packet that the path takes, up to the needed size
-    is_wireguard_port_closed: bool = False  # the other host reports this by ICMP
-    own_ip: Address | None = None  # the address from which this host's connections come there
-    is_own_ip_reached: bool | None = None  # the member can open a connection to that address
-    is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeSettings:
-    """The settings that the probes need. A node that starts with the checked options would have the same ones."""
-
-    keys: tuple[bytes, ...]  # the primary key first; without a key no ping is sent
-    bind_addr: IPv4Address | IPv6Address
-    advertised_addr: IPv4Address | IPv6Address | None  # None if it depends on the members to join
-    gossip_port: int
-    wireguard_port: int
-    overlay_mtu: int
-    node_name: str = ""  # empty if this node does not ask members for its address
-
-
 class EndpointProbe:
-    """A sender of probes with fixed settings. Several threads can share it."""
+    """Sends probes with fixed settings. Several threads can share one."""
 
     def __init__(self, settings: ProbeSettings, own_port: OwnPort) -> None:
         self._settings = settings
@@ -184,8 +181,8 @@ class EndpointProbe:
         self._own_port_lock = threading.Lock()
 
     def probe_endpoints(self, endpoints: Sequence[Endpoint]) -> list[EndpointResult]:
-        """Return the results for the endpoints of one name. They are tried in turn until one answers by TCP. If
-        TCP fails for all of them, the first two are tried by UDP."""
+        """Try the endpoints of one name in turn until one answers over TCP, and return the result for each. If TCP
+        fails for all of them, still try UDP on the first two."""
         deadline = time.monotonic() + TCP_TIMEOUT_S
         tried: list[EndpointResult] = []
         for endpoint in endpoints:
@@ -220,7 +217,8 @@ class EndpointProbe:
         return EndpointResult(endpoint, 0, is_foreign=True)
 
     def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
-        """Return the result with the member's answer to the question for this host's address."""
+        """Ask the node at which address it sees this host and whether it can connect back, and add that to
+        `reached`."""
         name, answer = self._settings.node_name, None
         if name and self._keyring is not None and self._own_port.is_answering:
             request = make_view_query(AddressRequest(reached.endpoint.ip, name))
@@ -244,8 +242,8 @@ class EndpointProbe:
             with _open_connected_udp(endpoint) as udp:
                 answered = None if self._keyring is None else self._ping(udp) is not None
                 if not answered:
-                    takes = min(_read_path_mtu(udp, endpoint), wanted)
-                    return replace(reached, is_udp_answered=answered, max_packet_bytes=takes)
+                    path_mtu = min(_read_path_mtu(udp, endpoint), wanted)
+                    return replace(reached, is_udp_answered=answered, max_packet_bytes=path_mtu)
                 return replace(
                     reached,
                     is_udp_answered=True,
@@ -263,15 +261,15 @@ class EndpointProbe:
         source: tuple[bytes, int] = (b"", 0),
         others: Sequence[socket.socket] = (),
     ) -> socket.socket | None:
-        """Return the socket that gets the answer to a ping: `udp`, or one of `others` at the address `source`. Return
-        None without an answer. The ping has `size` bytes if given. Raises OSError if it is too large."""
+        """Send a ping, optionally padded to `size` bytes, and return the socket that gets the answer: `udp`, or one of
+        `others` if `source` names its address. Return None without an answer. Raises OSError if it is too large."""
         numbers: set[int] = set()
         for _ in range(MAX_UDP_ATTEMPTS):
             number = _new_sequence_number()
             numbers.add(number)
             try:
                 udp.send(self._encode_ping(number, source, size))
-            except OSError as error:  # the error of an earlier datagram; go on with the next
+            except OSError as error:  # left over from an earlier datagram, so carry on
                 if error.errno == errno.EMSGSIZE:
                     raise
             for _, receiver in self._receive_acks([*others, udp], numbers, UDP_RETRY_INTERVAL_S):
@@ -280,10 +278,10 @@ class EndpointProbe:
 
     def _is_own_port_reached(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
         """Return whether an answer arrives at the gossip port itself. Return None if this cannot be tried, or if the
-        member answers only to the port that sent the ping."""
+        node only replies to the source port."""
         ours, own = self._own_port.udp, ip_address(udp.getsockname()[0].partition("%")[0])
         if ours is None or self._settings.advertised_addr not in (None, own):
-            return None  # a NAT may be in between, so members send to another address
+            return None  # a NAT may be in between, so other nodes send to another address
         if reached.is_own_ip_reached is False:
             return None if reached.own_ip != own else False
         source = (reached.own_ip or own).packed, self._settings.gossip_port
@@ -292,12 +290,12 @@ class EndpointProbe:
         return None if receiver is udp else receiver is ours
 
     def _measure_max_packet(self, udp: socket.socket, endpoint: Endpoint, wanted: int) -> int | None:
-        """Return the bytes of the largest packet that arrives whole, up to `wanted`; None if unknown."""
+        """Return the path MTU in bytes, up to `wanted`, or None if it cannot be determined."""
         headers = _IP_UDP_HEADER_BYTES[endpoint.ip.version]
         try:
             if _read_path_mtu(udp, endpoint) >= wanted and self._ping(udp, wanted - headers):
                 return wanted
-        except OSError as error:  # a router has reported its limit, or this host has another one
+        except OSError as error:  # a router has reported its limit, or this host has a lower one
             if error.errno != errno.EMSGSIZE:
                 raise
         known = min(_read_path_mtu(udp, endpoint), wanted - 1)
@@ -334,9 +332,9 @@ class EndpointProbe:
     def _receive_acks(
         self, sockets: Sequence[socket.socket], numbers: Collection[int], within: float, *, every: bool = False
     ) -> Iterator[tuple[int, socket.socket]]:
-        """Yield those of `numbers` that are acknowledged, and the socket of each answer, for `within` seconds. Other
-        traffic does not extend this time, but one packet is read in any case. Stop after the first number, unless
-        `every` is set."""
+        """Yield those of `numbers` that are acknowledged, each with the socket it arrived on, for `within` seconds.
+        Other traffic does not extend that time, but one packet is always read. Stop at the first unless `every` is set.
+        """
         assert self._keyring is not None  # noqa: S101 - the caller checks this
         deadline = time.monotonic() + within
         while True:
@@ -376,8 +374,8 @@ def exchange(
     return None
 
 
-def _encode_padded_ping(number: int, ballast: int) -> bytes:
-    fields = {b"SeqNo": number, b"Node": b"", b"Ballast": bytes(ballast)}
+def _encode_padded_ping(number: int, padding_bytes: int) -> bytes:
+    fields = {b"SeqNo": number, b"Node": b"", b"Ballast": bytes(padding_bytes)}
     return bytes([MessageType.PING]) + write_struct(fields)
 
 
@@ -397,7 +395,7 @@ def _read_path_mtu(udp: socket.socket, endpoint: Endpoint) -> int:
 
 
 def _is_port_closed(tunnel: Endpoint) -> bool:
-    """Return whether the other host reports by ICMP that its WireGuard port is closed. WireGuard does not answer."""
+    """Return whether the other host reports by ICMP that the port is closed. WireGuard itself never answers."""
     try:
         with _open_connected_udp(tunnel) as udp:
             udp.send(b"\0")
@@ -415,7 +413,7 @@ def _remaining_seconds(deadline: float) -> float:
 
 
 def _new_sequence_number() -> int:
-    """Return a random sequence number. Its top bit is set, so that all numbers are encoded in the same length."""
+    """Return a random sequence number. Its top bit is set, so that every number encodes to the same length."""
     return secrets.randbits(31) | 1 << 31
 
 

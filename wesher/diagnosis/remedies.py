@@ -1,10 +1,10 @@
-"""The exact remedies if this node is not signed, or was evicted.
+"""Fill in the parts of a fix that depend on this host: its service, and its name, key and key file.
 
-The agent reports only the fault. An attacker who controls it could otherwise have another key signed, or another file
-removed. So name, key and file come from the helper's settings file (running_helper.py).
+For a node that is unapproved or revoked, the agent reports only the fault's code. A compromised agent could otherwise
+get another key approved, or another file deleted, so the values come from the helper (host/running_helper.py).
 
-If the helper is not visible, for example because it runs in another container, the command has the agent's values. Then
-the user must compare the key with that of the interface.
+If the helper is out of sight, for example in another container, the agent's values have to do, and the fix tells the
+user to compare the key with the interface's.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.host.running_helper import find_helper_service
-from wesher.launcher.keys import locate_node_key
 from wesher.options import parse_overlay_net
 from wesher.text import Name
 
 
 def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
-    """Return `status` with remedies that fit this host."""
+    """Return `status` with its fixes filled in for this host. From now on, all fixes name this host's service."""
     use_service(find_helper_service(daemon.interface))
     return replace(status, problems=tuple(_complete(problem, status, daemon) for problem in status.problems))
 
@@ -31,6 +30,8 @@ def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
 def _complete(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
     settings, interface = daemon.settings, daemon.interface
     if problem.fault is Fault.EVICTED_HERE:
+        from wesher.launcher.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher
+
         file = settings.find("key-file") or locate_node_key(settings.get_text("key-dir"), interface)
         return Fault.EVICTED_WITH_KEY(file=shlex.quote(file))
     if problem.fault is not Fault.NOT_SIGNED_HERE:
@@ -45,11 +46,10 @@ def _complete(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnos
 
 
 def describe_given_address(net: Network, name: Name, address: Address) -> str:
-    """Return the overlay address if it does not follow from the name, because the owner signs it too. Else return an
-    empty text."""
+    """Return the address as an argument for `wesher approve`, or "" if it is derived from the name and not needed."""
     return "" if is_derived(net, name.raw.encode(), address) else str(address)
 
 
 def make_approve_command(name: Name, public_key: str, address: str) -> str:
-    """Return the command with which the owner signs a node. `address` is empty if it follows from the name."""
+    """Return the command with which the owner approves a node. `address` is empty if it is derived from the name."""
     return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, public_key, address))))

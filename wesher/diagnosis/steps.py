@@ -1,7 +1,7 @@
-"""The rules of `wesher why`: the chain of things that a tunnel between two members needs.
+"""The rules of `wesher why`: the chain of things that a tunnel between two nodes depends on.
 
-Each rule looks at one step of the chain. It returns the state of the step, and the fault if the step is broken. A rule
-never guesses: if its facts are missing, the state is UNKNOWN. The first broken step is the cause to mend first.
+Each rule turns the facts that examiner.py has gathered into one step of the chain. A rule never guesses: if its facts
+are missing, the step is UNKNOWN. The first broken step is the one to fix, because it may well explain the later ones.
 """
 
 from __future__ import annotations
@@ -14,18 +14,17 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address
 from wesher.control.answers import End
 from wesher.diagnosis.contacts import find_contact_fault
-from wesher.diagnosis.health import MIN_MISSED_PINGS, get_tunnel_fault
+from wesher.diagnosis.health import MIN_MISSED_PINGS, SESSION_LIFETIME_S, classify_broken_tunnel
 from wesher.diagnosis.probes import EndpointResult, compute_overlay_mtu
 from wesher.diagnosis.proof import Proof
 from wesher.faults import Diagnosis, Fault, qualify_commands
-from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.text import Colour, Line, Name, Span, format_duration
 
-_SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet takes packets of this size
+_SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries packets of this size
 
 
 class StepState(StrEnum):
-    """The state of a step, as the output shows it."""
+    """The values are what `wesher why` prints."""
 
     GOOD = "ok"
     BROKEN = "BROKEN"
@@ -45,15 +44,15 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LocalTests:
-    """The results of tests from this host. They are possible only if it is one end of the tunnel.
+    """Results of tests from this host, which are only possible if it is one end of the tunnel.
 
-    outer            how the gossip address of the far end answers, outside the tunnel; None if there is no such way
-    answers_echo     whether that address answers an ICMP echo request
-    route_source     this host's source address for packets to the overlay address, or None without a route
+    outer            how the far end's gossip port answers outside the tunnel; None if it can't be reached that way
+    answers_echo     whether the far end answers ping outside the tunnel
+    route_source     the source address that this host picks for the far overlay address; None without a route
     proof            whether the tunnel works
-    tunnel_ms        the milliseconds until the far end answers an echo request through the tunnel, or None
-    full_size_ms     the same for the largest packets that the tunnel takes
-    named_addr       the address to which the member's name leads on this host, or None
+    tunnel_ms        round-trip time of a ping through the tunnel; None without an answer
+    full_size_ms     the same for a packet as large as the tunnel's MTU
+    named_addr       what the far end's name resolves to on this host
     """
 
     outer: EndpointResult | None = None
@@ -67,20 +66,18 @@ class LocalTests:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TunnelFacts:
-    """All facts about the tunnel from `near` to `far`. `local` is None if `near` is not this node.
+    """Everything known about the tunnel from `near` to `far`. `local` is None unless `near` is this node.
 
-    near_addr, far_addr     the overlay addresses, or None if this node does not know them
-    far_since_s             seconds since the state of `far` has changed, or None
-    relay                   the member through which this node's packets to `far` go, or None
-    relay_fault             the first fault on the way through the relay, or None
-    witness                 a hidden member whose tunnel to `far` works while this node's does not, or None
-    has_public_member       whether this node knows a live public member
-    hosts_refusal           the fault because of which this host has no hosts line for `far`, or None
-    rule_in_front           the fault of a routing rule that takes packets away from the tunnels, or None
-    interface               the overlay interface of this node
-    gossip_port             the gossip port of all nodes
-    wireguard_port          the WireGuard port of all nodes
-    open_ports_command      the command that opens the ports on this host
+    near_addr, far_addr     the overlay addresses, if this node knows them
+    far_since_s             time since the gossip state of `far` last changed
+    relay                   the node that relays this node's packets to `far`
+    relay_fault             the first fault on the relayed path
+    witness                 a node behind NAT whose tunnel to `far` works while this node's does not
+    has_public_member       whether this node knows a live public node
+    hosts_refusal           why this host has no hosts entry for `far`
+    rule_in_front           a routing rule that diverts packets from the tunnels
+    interface               this node's overlay interface
+    open_ports_command      the command that opens the gossip and WireGuard ports on this host
     """
 
     near: End
@@ -101,18 +98,16 @@ class TunnelFacts:
     open_ports_command: str
 
     def is_hidden(self, end: End) -> bool:
-        """Return whether gossip reaches this end only through its tunnels. It then announces its overlay address."""
+        """Return whether this end is behind NAT, which it shows by advertising its overlay address for gossip."""
         return end.addr is not None and end.addr.ip == (self.near_addr if end is self.near else self.far_addr)
 
 
 def good(text: str) -> Step:
-    """Return a step that works."""
     return Step(StepState.GOOD, text)
 
 
-def broken(fault: Diagnosis, what: str = "") -> Step:
-    """Return a broken step. `what` is the beginning of its text."""
-    return Step(StepState.BROKEN, f"{what}{fault.cause}", fault)
+def broken(fault: Diagnosis, prefix: str = "") -> Step:
+    return Step(StepState.BROKEN, f"{prefix}{fault.cause}", fault)
 
 
 def unknown(text: str) -> Step:
@@ -121,7 +116,7 @@ def unknown(text: str) -> Step:
 
 
 def is_ignoring(end: End) -> bool:
-    """Return whether this end ignores the announcements of the other one, so that its gossip does not know it."""
+    """Return whether this end discards the other's gossip, and therefore doesn't list it as a member."""
     fault = None if end.tunnel is None else end.tunnel.refusal.fault
     return fault in (Fault.CLOCK, Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED)
 
@@ -130,19 +125,19 @@ def is_ignoring(end: End) -> bool:
 
 
 def _check_member(facts: TunnelFacts) -> Step:
-    """Gossip must know the far end."""
+    """The far end must be a member of the mesh."""
     far, near = facts.far, facts.near
     for here, there in ((near, far), (far, near)):
         if here.tunnel is not None and is_ignoring(here):
-            return _refused(here, there, here.tunnel.refusal)
+            return _describe_refusal(here, there, here.tunnel.refusal)
     if near.state is None and near.failure:
         return unknown(f"{near.name} could not be asked: {near.failure}")
     if near.state is None:
         return broken(Fault.STRANGER(near=near.name, far=far.name))
-    since = "" if facts.far_since_s is None else f" for {format_duration(facts.far_since_s)}"
+    age = "" if facts.far_since_s is None else format_duration(facts.far_since_s)
     if near.state == "left":
-        return broken(Fault.LEFT(name=far.name, since=since and f" {format_duration(facts.far_since_s or 0)} ago"))
-    return good(f"{far.name} is a member: {near.state}{since}")
+        return broken(Fault.LEFT(name=far.name, since=age and f" {age} ago"))
+    return good(f"{far.name} is a member: {near.state}" + (age and f" for {age}"))
 
 
 def _check_gossip(facts: TunnelFacts) -> Step:
@@ -153,60 +148,62 @@ def _check_gossip(facts: TunnelFacts) -> Step:
         return _describe_reported_ports(near, far, facts)
     is_silent = outer.tcp_errno != 0 and not outer.is_udp_answered
     if is_silent and (source := _get_proven_source(facts, near)) is not None:
-        return _describe_nat(far, source)
+        return _describe_undetected_nat(far, source)
     ports = facts.gossip_port, facts.wireguard_port
     fault = find_contact_fault(
         far.name, outer, ports, lambda: facts.open_ports_command, answers_echo=local.answers_echo
     )
-    if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the step of the tunnel reports this
-        return good(f"{far.addr} answers by TCP and UDP")
+    if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
+        return good(f"{far.addr} answers over TCP and UDP")
     return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
 
 
 def _blame_own_network(facts: TunnelFacts) -> Diagnosis:
-    """Return the fault that a witness shows. A hidden member has to open its tunnel, so the far end's port is open."""
+    """The witness got in from behind NAT, so the far end's port is open, and UDP must be blocked at this end."""
     ports = {"port": facts.gossip_port, "wireguard_port": facts.wireguard_port}
     return Fault.UDP_BLOCKED(name=facts.far.name, other=facts.witness, **ports)
 
 
 def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
-    """Return the address from which the other end's packets come, if that is not the announced one. WireGuard learns it
-    from each packet. But an attacker could hold packets back, and send them from anywhere when the member has failed.
-    So the address counts only if the two ends have just talked through the tunnel."""
+    """Return the source address of the other end's packets, if it differs from the advertised one.
+
+    WireGuard learns it from every packet, but an attacker could hold packets back and replay them from anywhere once
+    the node has failed. It therefore only counts if the two ends have just talked through the tunnel.
+    """
     proof = None if facts.local is None else facts.local.proof
     return reporting.tunnel.source_ip if proof and proof.answer_ms and reporting.tunnel else None
 
 
-def _describe_nat(member: End, source: Address | None) -> Step:
-    """Return the step for a member behind a router that does not know it."""
-    values = {"name": member.name, "ip": member.addr and member.addr.ip, "source": source or "another address"}
+def _describe_undetected_nat(node: End, source: Address | None) -> Step:
+    """Return the step for a node that is behind NAT without knowing it."""
+    values = {"name": node.name, "ip": node.addr and node.addr.ip, "source": source or "another address"}
     return broken(Fault.HIDDEN(**values))
 
 
-def _check_way_back(facts: TunnelFacts) -> Step:
+def _check_return_path(facts: TunnelFacts) -> Step:
     """The far end must reach the gossip port of the near end."""
     near, far = facts.near, facts.far
     if far.failure:
         reason = "it has failed" if near.state == "failed" else far.failure
         return unknown(f"{far.name} could not be asked ({reason}); run there: sudo wesher why {near.name.argument}")
     if far.tunnel is None:
-        return unknown(f"{far.name} runs the Go wesher or an older version, which does not report this")
+        return unknown(f"{far.name} runs the Go wesher, which does not report this")
     if far.tunnel.is_tcp_open is False and far.tunnel.source_ip is not None and not facts.is_hidden(near):
-        return _describe_nat(near, _get_proven_source(facts, far))
+        return _describe_undetected_nat(near, _get_proven_source(facts, far))
     return _describe_reported_ports(far, near, facts)
 
 
 def _describe_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
-    """Return the step for the gossip port of `target`, as the member `asking` has reported it."""
+    """Return the step for the gossip port of `target`, as `asking` reports it."""
     if asking.tunnel is None or asking.tunnel.is_tcp_open is None:
         return unknown(f"{asking.name} has not reported whether it reaches {target.name}")
     closed = [] if asking.tunnel.is_tcp_open else ["TCP"]
     closed += ["UDP"] if asking.tunnel.missed_pings >= MIN_MISSED_PINGS else []
     if not closed:
-        return good(f"{asking.name} reaches {target.name} by TCP and UDP")
+        return good(f"{asking.name} reaches {target.name} over TCP and UDP")
     if facts.is_hidden(target) and not (facts.local and facts.local.proof.works):
-        return unknown(f"{target.name} is hidden, so gossip reaches it only through the tunnel")
-    if facts.is_hidden(target) and asking.state == "failed":  # no firewall there, because the member sends first
+        return unknown(f"{target.name} is behind NAT, so gossip only reaches it through the tunnel")
+    if facts.is_hidden(target) and asking.state == "failed":  # not a firewall, because that node sends first
         return broken(Fault.NOT_RUNNING(endpoint=target.addr, name=target.name))
     if facts.is_hidden(target) and target is facts.far and facts.local and facts.local.proof.answer_ms is None:
         return broken(Fault.TUNNELLED_DROPPED(name=target.name, interface=facts.interface))  # not just this port
@@ -226,15 +223,14 @@ def _check_peers(facts: TunnelFacts) -> Step:
     """Both nodes must accept the tunnel."""
     for here, there in ((facts.near, facts.far), (facts.far, facts.near)):
         if here.tunnel is not None and here.tunnel.refusal:
-            return _refused(here, there, here.tunnel.refusal)
+            return _describe_refusal(here, there, here.tunnel.refusal)
     if facts.near.tunnel is None or facts.far.tunnel is None:
         silent = facts.near if facts.near.tunnel is None else facts.far
         return unknown(f"{silent.name} has not reported whether it accepts the tunnel")
     return good(f"both nodes accept the tunnel, with {facts.near_addr} and {facts.far_addr}")
 
 
-def _refused(here: End, there: End, reason: Diagnosis) -> Step:
-    """Return the step for a missing tunnel."""
+def _describe_refusal(here: End, there: End, reason: Diagnosis) -> Step:
     return broken(reason, f"{here.name} has no tunnel to {there.name}: ")
 
 
@@ -246,7 +242,7 @@ def _check_route(facts: TunnelFacts) -> Step:
         return broken(facts.rule_in_front)
     source = facts.local.route_source
     if source == facts.near_addr:
-        return good(f"{facts.far_addr} leads to {facts.interface}")
+        return good(f"{facts.far_addr} is routed through {facts.interface}")
     path = f"packets leave from {source}" if source else "there is no route"
     return broken(Fault.OTHER_ROUTE(address=facts.far_addr, interface=facts.interface, path=path))
 
@@ -255,12 +251,12 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
     """WireGuard must carry packets in both directions."""
     near, far, local, port = facts.near, facts.far, facts.local, facts.wireguard_port
     if local is None:
-        if facts.is_hidden(far) and not facts.is_hidden(near) and _is_idle(near):
+        if facts.is_hidden(far) and not facts.is_hidden(near) and _has_no_session(near):
             return broken(Fault.HIDDEN_SILENT(name=far.name, other=near.name))
         return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
     through = f" and the relay {facts.relay}" if facts.relay else ""
     if local.proof.answer_ms is not None:
-        return good(f"{far.name} answers through the tunnel{through} after {local.proof.answer_ms:.1f} ms")
+        return good(f"{far.name} answers through the tunnel{through} in {local.proof.answer_ms:.1f} ms")
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
     if facts.witness and not local.proof.arrives:
@@ -274,18 +270,18 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
         return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
     if local.outer is not None and local.outer.is_wireguard_port_closed:
         return broken(Fault.WIREGUARD_CLOSED(name=far.name, wireguard_port=port))
-    fault = get_tunnel_fault(local.proof)
+    fault = classify_broken_tunnel(local.proof)
     return broken(fault(names=far.name, port=port, open_ports=facts.open_ports_command))
 
 
-def _is_idle(end: End) -> bool:
-    """Return whether this end has no session with a hidden member, which sends a packet every 25 s."""
+def _has_no_session(end: End) -> bool:
+    """A node behind NAT sends a keepalive every 25 s, so its tunnel always has a current session unless it is down."""
     age = None if end.tunnel is None else end.tunnel.last_handshake_s
-    return end.tunnel is not None and (age is None or age > MAX_HANDSHAKE_AGE_S)
+    return end.tunnel is not None and (age is None or age > SESSION_LIFETIME_S)
 
 
 def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
-    """Return the fault of a silent tunnel with a hidden end, which has to open it; None for two public members."""
+    """Explain a silent tunnel with an end behind NAT, which is the one that must open it. None if both are public."""
     near, far, relay = facts.near, facts.far, facts.relay
     if facts.relay_fault is not None:
         return facts.relay_fault
@@ -300,50 +296,50 @@ def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
 
 
 def _check_packet_size(facts: TunnelFacts) -> Step:
-    """The path must take the tunnel's largest packets."""
+    """The path must carry the tunnel's largest packets."""
     local = facts.local
     if local is None:
         return unknown(f"only {facts.near.name} itself can test this")
     if local.tunnel_ms is None:
         reason = "" if local.proof.answer_ms is None else f"; its firewall may drop pings from {facts.interface}"
-        return unknown(f"not tested, because {facts.far.name} does not answer to ping{reason}")
+        return unknown(f"not tested, because {facts.far.name} does not answer ping{reason}")
     if local.full_size_ms is not None:
-        return good("packets of the full size come through, too")
-    takes = None if local.outer is None else local.outer.max_packet_bytes
+        return good("full-size packets get through too")
+    path_mtu = None if local.outer is None else local.outer.max_packet_bytes
     version = 4 if facts.far.addr is None else facts.far.addr.ip.version
-    mtu = compute_overlay_mtu(takes or _SAFE_PACKET_BYTES, version)
+    mtu = compute_overlay_mtu(path_mtu or _SAFE_PACKET_BYTES, version)
     return broken(Fault.LARGE_PACKETS_LOST(mtu=mtu))
 
 
 def _check_name(facts: TunnelFacts) -> Step:
-    """The name must lead to the overlay address."""
+    """The name must resolve to the overlay address."""
     local, far = facts.local, facts.far
     if facts.hosts_refusal and facts.hosts_refusal.fault is Fault.HOSTS_DISABLED:
-        return good("this node writes no names, as its options say")
+        return good("this node is configured not to write names")
     if facts.hosts_refusal:
-        return broken(facts.hosts_refusal, f"the hosts file has no line for {far.name}: ")
+        return broken(facts.hosts_refusal, f"the hosts file has no entry for {far.name}: ")
     if local is None:
-        return unknown(f"only {facts.near.name} itself can look the name up")
+        return unknown(f"only {facts.near.name} itself can resolve the name")
     if local.named_addr == str(facts.far_addr):
-        return good(f"the name {far.name} leads to {facts.far_addr}")
-    return unknown(f"the name {far.name} leads to {local.named_addr or 'no address'} here, not to the overlay address")
+        return good(f"{far.name} resolves to {facts.far_addr}")
+    return unknown(f"{far.name} resolves to {local.named_addr or 'nothing'} here, not to its overlay address")
 
 
 RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
     "member": _check_member,
     "gossip": _check_gossip,
-    "way back": _check_way_back,
+    "way back": _check_return_path,
     "peers": _check_peers,
     "route": _check_route,
     "tunnel": _check_tunnel,
     "packet size": _check_packet_size,
     "name": _check_name,
 }
-"""The steps, in the order in which they must be mended."""
+"""The steps in the order in which to fix them. The names also appear in the JSON output."""
 
 
 def examine(facts: TunnelFacts) -> dict[str, Step]:
-    """Return all steps by name, up to the first one without which the others mean nothing."""
+    """Apply the rules in order. If the far end is not a member, the later steps would be meaningless, so stop there."""
     steps: dict[str, Step] = {}
     for name, rule in RULES.items():
         steps[name] = rule(facts)
@@ -358,7 +354,7 @@ def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
 
 
 def format_steps(steps: Mapping[str, Step]) -> Iterator[Line]:
-    """Yield a line for each step."""
+    """Yield the table that `wesher why` prints."""
     widths = max(map(len, StepState)), max(map(len, steps))
     for name, step in steps.items():
         text = f"{step.state:<{widths[0]}}  {name:<{widths[1]}}  {step.text}"

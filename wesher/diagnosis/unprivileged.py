@@ -1,10 +1,10 @@
 """`python -I -m wesher.diagnosis.unprivileged`: call a function in a process without privileges.
 
-Root often runs a command, but answers from the network may come from a stranger or a hostile member. So root starts a
-process of the agent's user, which calls the function. The process trusts root, and gets the function and its arguments
-as a pickle. Root trusts nothing that comes back, and reads only typed values (wesher/bounded_json.py).
+Commands usually run as root, but what they read from the network may come from a stranger or a hostile node. Root
+therefore has a child do it as the agent's user. The child trusts root, and gets the function and its arguments as a
+pickle. Root trusts nothing that comes back, and only reads typed values from it (bounded_json.py).
 
-The process has its own session. Otherwise it could type commands into root's terminal.
+The child has a session of its own, or it could type commands into root's terminal.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from wesher.host.programs import run_untrusted
 from wesher.host.users import Credentials
 
 _TIMEOUT_S: Final = 120.0
-"""Seconds for all members to join. Sixteen are tried at the same time, and each may take ten seconds."""
+"""Enough to probe all contacts: sixteen are tried at once, and each may take ten seconds."""
 
-_MAX_ANSWER_BYTES: Final = 1 << 20  # bytes of the process's output
+_MAX_ANSWER_BYTES: Final = 1 << 20
 
 _T = TypeVar("_T")
 
 
 def call_unprivileged(user: Credentials, kind: type[_T], function: Callable[..., _T], *arguments: object) -> _T:
-    """Return the result of `function`, which is a `kind`, as a process of `user` finds it. Raises OSError, and
-    ValueError if the process returns something else."""
+    """Call `function` in a child process that runs as `user`, and return its result. Raises OSError, and ValueError if
+    the result is not a `kind`."""
     output = run_untrusted(
         *(sys.executable, "-I", "-m", __spec__.name),
         user=user,

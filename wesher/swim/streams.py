@@ -46,7 +46,16 @@ from wesher.wire.extensions import (
     SignedStatement,
     encode_extensions,
 )
-from wesher.wire.messages import Ack, ErrorReply, NodeState, Ping, PushPull, StreamMessage, UserMessage
+from wesher.wire.messages import (
+    RATE_LIMIT_ERROR_TEXT,
+    Ack,
+    ErrorReply,
+    NodeState,
+    Ping,
+    PushPull,
+    StreamMessage,
+    UserMessage,
+)
 
 DEFERRED_REPLY_DELAY_S: Final = 0.05
 """The most seconds from the merge of a push/pull to its deferred answer. The agent adapts the metadata in between."""
@@ -61,8 +70,6 @@ Otherwise a stranger could repeat a recorded request, and use up all."""
 StreamResult = PushPull | PushPullFinished | ViewQueryFinished | ReportRequested
 """A push/pull to merge, the result of a request of this node, or a member's request for a report."""
 
-
-RATE_LIMIT_ERROR_TEXT: Final = "too much was asked from this address; try again later"
 
 NO_ANSWER: Final = "no answer in time"
 """The failure of a stream that took too long."""

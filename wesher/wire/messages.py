@@ -11,6 +11,7 @@ Sequence numbers and incarnations are uint32. The message with the highest incar
 
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Final
 
 from wesher.wire.errors import WireError
 from wesher.wire.limits import VSN
@@ -154,6 +155,9 @@ class ErrorReply:
 
     error: str
 
+
+RATE_LIMIT_ERROR_TEXT: Final = "too much was asked from this address; try again later"
+"""The error with which a node refuses a sender that has exceeded its rate limit."""
 
 PacketMessage = Ping | IndirectPing | Ack | Nack | Suspect | Dead | Alive | UserMessage
 StreamMessage = Ping | Ack | PushPull | UserMessage | ErrorReply

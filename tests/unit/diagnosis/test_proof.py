@@ -16,7 +16,7 @@ from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import REPORT
 from wesher.control.answers import NodeStatus, Tunnel
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.proof import find_answers, has_arrived, prove_tunnels
+from wesher.diagnosis.proof import has_arrived, measure_connect_times, prove_tunnels
 from wesher.messages import CommandError
 from wesher.swim.io import Endpoint
 from wesher.text import Name
@@ -35,26 +35,26 @@ def test_a_refusal_is_an_answer_and_silence_is_none(silent_port):
     """A member may listen at another address only. Its kernel then refuses the connection, through the tunnel."""
     with socket.create_server((str(HOST), 0)) as listener:
         ports = {"listens": listener.getsockname()[1], "refuses": 1, "silent": silent_port}
-        found = find_answers({Name(name): Endpoint(HOST, port) for name, port in ports.items()}, "lo")
+        found = measure_connect_times({Name(name): Endpoint(HOST, port) for name, port in ports.items()}, "lo")
     assert {str(name) for name in found} == {"listens", "refuses"}
 
 
 def test_more_members_can_answer_than_a_process_has_descriptors():
     """The largest mesh has 4000 members."""
     members = {Name(f"node{number}"): Endpoint(HOST + number, 1) for number in range(1100)}
-    assert find_answers(members, "lo").keys() == members.keys()
+    assert measure_connect_times(members, "lo").keys() == members.keys()
 
 
 def test_no_packet_leaves_through_another_interface():
     """A compromised agent could name any address, and the user may be root."""
     with socket.create_server((str(HOST), 0)) as listener:
         there = Endpoint(HOST, listener.getsockname()[1])
-        assert find_answers({Name("a"): there}, "none") == {}
+        assert measure_connect_times({Name("a"): there}, "none") == {}
 
 
 def test_without_the_interface_nothing_is_proven():
     """The user gave the command next to a container that has the tunnels."""
-    with pytest.raises(CommandError, match="if a container has the tunnels, run the command there"):
+    with pytest.raises(CommandError, match="if the tunnels are in a container, run the command there"):
         prove_tunnels(read(NodeStatus, status(peer())).peers, Daemon("/none", "none"))
 
 

@@ -407,7 +407,7 @@ def test_a_node_announces_itself_to_all_hosts_on_its_link():
     assert take_announcements(node) == []
 
 
-def find_answers(node: Node, source: Endpoint, now: float, at: Endpoint = NEARBY) -> list[Endpoint]:
+def measure_connect_times(node: Node, source: Endpoint, now: float, at: Endpoint = NEARBY) -> list[Endpoint]:
     """Return the endpoints to which the node connects after a packet that arrived at the address of `at`."""
     node.receive_datagram(sealed(alive("z", 9)), source, now, at.ip)
     return [action.to for action in node.drain_actions() if isinstance(action, Connect)]
@@ -417,11 +417,11 @@ def test_a_member_answers_a_node_that_looks_for_the_others_on_its_link():
     """It answers once in a second, because an attacker can send a recorded packet again and again. The kernel also
     delivers the node's own packets for the link."""
     node = make_node_with("b")
-    assert find_answers(node, endpoint(9), START, HERE) == []
-    assert find_answers(node, HERE, START) == []
-    assert find_answers(node, endpoint(9), START) == [endpoint(9)]
-    assert find_answers(node, endpoint(9), START + 0.9) == []
-    assert find_answers(node, endpoint(8), START + 1.1) == [endpoint(8)]
+    assert measure_connect_times(node, endpoint(9), START, HERE) == []
+    assert measure_connect_times(node, HERE, START) == []
+    assert measure_connect_times(node, endpoint(9), START) == [endpoint(9)]
+    assert measure_connect_times(node, endpoint(9), START + 0.9) == []
+    assert measure_connect_times(node, endpoint(8), START + 1.1) == [endpoint(8)]
     assert node.identity.other_reached_ip is None
 
 
@@ -433,4 +433,4 @@ def test_in_a_large_mesh_only_a_few_members_answer():
         for number in range(60):
             node.receive_datagram(sealed(alive(f"n{number}", number + 100)), STRANGER, START)
         node.drain_actions()
-    assert 1 <= sum(bool(find_answers(node, endpoint(9), START)) for node in nodes) <= 12
+    assert 1 <= sum(bool(measure_connect_times(node, endpoint(9), START)) for node in nodes) <= 12

@@ -13,10 +13,9 @@ from wesher.swim.event import PushPullFinished
 from wesher.swim.io import CloseStream, SendStream, StreamAccepted, StreamConnected, StreamData
 from wesher.swim.node import Node
 from wesher.swim.rate_limit import BURST_BYTES, MAX_SOURCES, RATE_BYTES_PER_S, RateLimit
-from wesher.swim.streams import RATE_LIMIT_ERROR_TEXT
 from wesher.swim.view_query import HANDSHAKE_REQUEST, make_view_query
 from wesher.wire.keyring import Keyring
-from wesher.wire.messages import Dead, ErrorReply, PushPull
+from wesher.wire.messages import RATE_LIMIT_ERROR_TEXT, Dead, ErrorReply, PushPull
 from wesher.wire.stream import StreamReader
 
 HERE, THERE = ip_address("192.0.2.1"), ip_address("192.0.2.2")

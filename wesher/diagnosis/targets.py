@@ -1,0 +1,186 @@
+"""Work out what the argument of `wesher why` refers to, and examine the path to it.
+
+A node gets the steps of its tunnel (steps.py), followed by "connection" if a port is given. A host in a subnet gets:
+
+    network       this node accepts the subnet route, or is a gateway for it
+    gateway       some node advertises the subnet
+    tunnel        the tunnel to that gateway works
+    behind it     the gateway's health check passes
+    route         the kernel routes the address into the tunnels, unless a local network takes precedence
+    connection    the host answers
+
+The agent reports on the first, second and fourth. The others are tested here.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from ipaddress import ip_address
+from typing import Final
+
+from wesher.control.answers import (
+    ListedMember,
+    ListedRoute,
+    ListedSubnet,
+    MemberList,
+    NodeStatus,
+)
+from wesher.control.daemon import Daemon
+from wesher.diagnosis.examiner import TunnelExaminer, resolve
+from wesher.diagnosis.proof import measure_round_trip
+from wesher.diagnosis.steps import (
+    Step,
+    StepState,
+    broken,
+    find_cause,
+    good,
+    unknown,
+)
+from wesher.faults import Fault
+from wesher.host.addresses import find_source_address
+from wesher.messages import CommandError
+from wesher.options import DISCARD_PORT, parse_join
+from wesher.swim.io import Endpoint
+from wesher.text import Name, abbreviate_list
+
+_ANSWER_TIMEOUT_S: Final = 3.0
+
+
+def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
+    """Return the name of `target` and the steps from this node to it. It may be a node, a host in a subnet or any other
+    host, with or without a port. Raises CommandError."""
+    examiner, members = TunnelExaminer(daemon, status), daemon.get(MemberList).members
+    by_name = {member.name.raw: member for member in members}
+    host, port = (target, 0) if target in by_name else _split_port(target)
+    member, steps = by_name.get(host), {}
+    if member is None and (address := resolve(host)) is not None:
+        endpoint = Endpoint(ip_address(address), port)
+        member, steps = _find_member(members, endpoint), _examine_subnet_host(examiner, status, members, endpoint)
+    far = Name(target) if member is None else member.name
+    if steps and far != examiner.own_name:
+        return far, steps
+    steps = examine_pair(examiner, examiner.own_name, far)
+    if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
+        steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
+    return far, steps
+
+
+def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
+    """Return the steps of the tunnel between two nodes that the user has named. Raises CommandError."""
+    if near == far:
+        raise CommandError(f"{far} has no tunnel to itself; name another node")
+    return examiner.examine_tunnel(near, far)
+
+
+def _split_port(target: str) -> tuple[str, int]:
+    """Split HOST[:PORT]. A missing port is 0."""
+    try:
+        (contact,) = parse_join(target)
+    except ValueError:
+        return target, 0
+    return contact
+
+
+def _find_member(members: Sequence[ListedMember], target: Endpoint) -> ListedMember | None:
+    """Return the member that has this address, inside the overlay or outside. If several share it, the port decides."""
+    found = [one for one in members if target.ip in (one.overlay_addr, one.gossip_addr and one.gossip_addr.ip)]
+    return min(found, key=lambda one: one.gossip_addr != target, default=None)
+
+
+def _examine_subnet_host(
+    examiner: TunnelExaminer, status: NodeStatus, members: Iterable[ListedMember], target: Endpoint
+) -> dict[str, Step]:
+    """Return the steps to `target`, whose port may be 0. There are none if it isn't in a known subnet."""
+    for route in status.routes:
+        if target.ip in route.network:
+            return _examine_own_subnet(status, route, target)
+    for network in status.networks:
+        if target.ip in network.network:
+            return _examine_accepted_subnet(examiner, status, network, target)
+    for member in members:
+        for found in member.networks:
+            if target.ip in found:
+                return {"network": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
+    return {}
+
+
+def _examine_tcp_port(member: Name, service: Endpoint) -> Step:
+    """Return the step for a TCP port at a node's overlay address."""
+    values = {"name": member, "address": service.ip, "port": service.port}
+    try:
+        socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return broken(Fault.SERVICE_REFUSES(**values))
+    except OSError as error:
+        return broken(Fault.SERVICE_SILENT(**values, error=os.strerror(error.errno or errno.ETIMEDOUT)))
+    return good(f"{service} accepts connections")
+
+
+def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
+    steps = {"network": good(f"this node is a gateway for {route.network}")}
+    for problem in status.problems:
+        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.network):
+            steps["gateway"] = broken(problem)
+    if route.silent_since_s is not None:
+        steps["behind it"] = broken(Fault.NETWORK_SILENT(address=route.network, asked_address=route.asked))
+    elif route.asked is not None:
+        steps["behind it"] = good(f"{route.asked} answers the health check")
+    silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
+    answer = _probe_host(target)
+    return steps | {"connection": broken(silence) if answer is None else good(answer)}
+
+
+def _examine_accepted_subnet(
+    examiner: TunnelExaminer, status: NodeStatus, network: ListedSubnet, target: Endpoint
+) -> dict[str, Step]:
+    steps, gateway = {"network": good(f"this node accepts {network.network}")}, network.gateway
+    if gateway is None:
+        problems = (one for one in status.problems if one.values.get("address") == str(network.network))
+        problem = next(problems, None)
+        return steps | {"gateway": unknown("no node advertises it yet") if problem is None else broken(problem)}
+    failed = {peer.name for peer in status.peers if peer.state == "failed"}
+    others = abbreviate_list([other.name for other in network.others if not other.silent and other.name not in failed])
+    steps["gateway"] = good(f"routed through {gateway}" + (f", with {others} on standby" if others else ""))
+    steps["tunnel"] = _summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
+    steps["behind it"] = good(f"{gateway} reports the subnet as healthy")
+    if gateway in failed:
+        steps["behind it"] = unknown(f"{gateway} has failed, so it reports nothing")
+    elif network.silent:
+        steps["behind it"] = broken(Fault.NETWORK_SILENT_THERE(address=network.network, name=gateway))
+    answer, source = _probe_host(target), find_source_address(target.ip)
+    if source == status.node.overlay_addr:
+        steps["route"] = good(f"{target.ip} is routed through {status.node.interface}")
+    elif answer is not None:
+        steps["route"] = good(f"this host reaches {target.ip} from {source}, without a tunnel")
+    else:
+        path = f"packets leave from {source}" if source else "there is no route"
+        steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
+    silence = Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway)
+    return steps | {"connection": broken(silence) if answer is None else good(answer)}
+
+
+def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
+    """Return the step that decides whether packets of all sizes reach the gateway."""
+    tunnel, size = steps.get("tunnel"), steps.get("packet size")
+    if tunnel is None or size is None or tunnel.state is not StepState.GOOD:
+        cause = find_cause(steps)
+        return tunnel or unknown("not tested") if cause is None else broken(cause)
+    return size if size.state is StepState.BROKEN else tunnel
+
+
+def _probe_host(target: Endpoint) -> str | None:
+    """Return a line on how the target answers, or None. Refusing a connection counts as an answer."""
+    if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
+        return f"{target.ip} answers in {round_trip:.1f} ms"
+    begin = time.monotonic()
+    try:
+        socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return f"{target.ip} answers, but refuses port {target.port}" if target.port else f"{target.ip} answers"
+    except OSError:
+        return None
+    return f"{target.ip} answers on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms"
