@@ -594,7 +594,7 @@ def test_the_documented_container_makes_the_machine_forward_packets(machines: Ca
         rules = machine.node.run("nft", "list", "ruleset").stdout
         return machine.read("/proc/sys/net/ipv4/ip_forward") == "1\n", "192.168.7.0/24 masquerade" in rules
 
-    assert "members on wgoverlay may reach 192.168.7.0/24" in machine.podman(*words).stdout
+    assert "nodes on wgoverlay may reach 192.168.7.0/24" in machine.podman(*words).stdout
     assert is_forwarding() == (True, True)
     machine.podman(*words[:-2], "--remove")
     assert is_forwarding() == (False, False)

@@ -109,7 +109,7 @@ def test_the_page_about_an_office_leads_a_laptop_there_through_two_gateways(
             ("gw2", "net1", "192.168.7.11/24"),
             ("laptop", "net2", "192.168.1.10/24"),
         )
-        assert "members on wgoverlay may reach 192.168.7.0/24" in run(first, lead)
+        assert "nodes on wgoverlay may reach 192.168.7.0/24" in run(first, lead)
         run(laptop, accept)
         until(partial(reaches, laptop, DESK), 30, "the laptop reaches the office")
         assert "No step is broken" in run(laptop, look)

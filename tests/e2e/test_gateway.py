@@ -342,8 +342,8 @@ def list_rules(gateway: Node) -> str:
 def test_everything_is_as_before_when_no_network_is_left(router: Router) -> None:
     """A second run changes nothing. If there is nothing to forward, the command does not even load nftables."""
     gateway, desk, _, member = router
-    assert "reach nothing" in configure(gateway)
-    assert "members on wgoverlay may reach 172.20.7.0/24" in configure(gateway, routes=OFFICE)
+    assert "nothing is forwarded" in configure(gateway)
+    assert "nodes on wgoverlay may reach 172.20.7.0/24" in configure(gateway, routes=OFFICE)
     rules = sorted(list_rules(gateway).split())
     gateway.wesher("gateway")
     assert sorted(list_rules(gateway).split()) == rules
@@ -374,7 +374,7 @@ def test_a_router_stays_a_router(router: Router) -> None:
     assert desk.ping("172.20.8.50")
     assert member.ping("172.20.7.50")
     assert not member.ping("172.20.8.50")
-    assert "a router without wesher, also for members" in gateway.wesher("gateway", "--remove").stdout
+    assert "a router even without wesher" in gateway.wesher("gateway", "--remove").stdout
     assert desk.ping("172.20.8.50")
     assert list_rules(gateway) == ""
 
@@ -386,7 +386,7 @@ def test_a_container_engine_that_started_later_keeps_forwarding(router: Router) 
     gateway.inside.ip("link del wgoverlay")
     plug(gateway, "docker0", container, "172.17.0.2")
     use_as_router(container, "172.17.0.2")
-    assert "until this host restarts" in configure(gateway)
+    assert "until the next reboot" in configure(gateway)
     assert container.ping("172.20.8.50")
     assert not desk.ping("172.20.8.50")
 
@@ -398,7 +398,7 @@ def test_members_reach_nothing_more_if_forwarding_stays_on(router: Router) -> No
     configure(gateway, routes=OFFICE)
     assert member.ping("172.20.7.50")
     gateway.inside.ip("link add docker0 type bridge", "link set docker0 up")
-    assert "members and guests reach nothing behind this host" in configure(gateway)
+    assert "nothing is forwarded for other nodes or guests" in configure(gateway)
     assert is_forwarding(gateway)
     assert not any(map(member.ping, ("172.20.7.50", "172.20.8.50")))
 
@@ -651,7 +651,7 @@ def test_the_check_finds_the_rule_of_each_network(router: Router) -> None:
 def test_without_nft_the_command_names_the_package(router: Router) -> None:
     gateway = router.gateway
     gateway.run("mount", "-t", "tmpfs", "tmpfs", "/usr/sbin")
-    with pytest.raises(AssertionError, match="install the package nftables"):
+    with pytest.raises(AssertionError, match="install the nftables package"):
         configure(gateway, routes=OFFICE)
     assert not is_forwarding(gateway)
 
@@ -660,7 +660,7 @@ def test_nothing_is_forwarded_if_the_closed_interfaces_cannot_be_stored(router: 
     gateway, place = router.gateway, "/run/wesher.gateway"
     gateway.run("mkdir", place)
     gateway.run("mount", "-t", "tmpfs", "-o", "ro", "tmpfs", place)
-    with pytest.raises(AssertionError, match=f"{place} cannot be written: Read-only file system; correct that"):
+    with pytest.raises(AssertionError, match=f"{place} cannot be written: Read-only file system; fix that"):
         configure(gateway, routes=OFFICE)
     assert not is_forwarding(gateway)
     gateway.run("umount", place)

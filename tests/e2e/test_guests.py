@@ -119,11 +119,11 @@ def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:
     for name in ("phone", "a\n[Peer]", "a]", "a#b", "a b", "", "-a", "a" * 33):
         assert server.wesher(*add, "--", name, check=False).returncode in (1, 2)
     for options, reason in {
-        ("--reach", "fd00::/8"): "guests with an address from 172.31.87.0/24 cannot reach fd00::/8; give --reach with",
+        ("--reach", "fd00::/8"): "guests with an address from 172.31.87.0/24 cannot reach fd00::/8; pass IPv4 networks",
         ("--reach", "0.0.0.0/0"): "0.0.0.0/0 cannot be behind a member",
-        ("--net", "192.168.5.0/24"): "the guests have addresses from 172.31.87.0/24 already; leave --net out",
-        ("--endpoint", "https://vpn.example.org"): "is no endpoint; give HOST or HOST:PORT",
-        ("--net", "192.168.9.1/32"): "give one network with room for several guests",
+        ("--net", "192.168.5.0/24"): "the guests already have addresses from 172.31.87.0/24; leave out --net",
+        ("--endpoint", "https://vpn.example.org"): "is not a valid endpoint; use HOST or HOST:PORT",
+        ("--net", "192.168.9.1/32"): "pass one network with room for several guests",
     }.items():
         assert reason in server.wesher(*add, *options, "tablet", check=False).stderr
     assert server.read(FILE) == before
@@ -134,11 +134,11 @@ def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:
     server.run("umount", "/etc/wireguard")
     server.wesher("guest", "remove", "phone")
     for options, reason in {
-        ("--net", NETWORK): f"this host or the mesh uses {NETWORK} already; give another network with --net",
+        ("--net", NETWORK): f"this host or the mesh already uses {NETWORK}; choose another network with --net",
         (
             "--endpoint",
             "vpn.example.org:51820",
-        ): "UDP port 51820 cannot be used for guests: Address already in use; give",
+        ): "UDP port 51820 cannot be used for guests: Address already in use; choose",
     }.items():
         assert reason in server.wesher(*add, *options, "tablet", check=False).stderr
     rules = server.run("nft", "list", "ruleset").stdout
@@ -169,6 +169,6 @@ def test_a_member_that_phones_cannot_reach_asks_for_an_endpoint(make_lab: Callab
     start(node)
     until(lambda: status(node), 10, "it is up")
     assert (
-        f"phones cannot reach {node.address}; run this on a public member, or give --endpoint"
+        f"phones cannot reach {node.address}; run this on a public node, or pass --endpoint"
         in node.wesher("guest", "add", "phone", check=False).stderr
     )

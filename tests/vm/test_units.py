@@ -439,7 +439,7 @@ def test_the_check_of_a_unit_reports_each_problem_and_its_solution(peer: Node) -
         run(*command.split())
     assert missing.keys() == {"wireguard port", "overlay", "state directory", "hosts file", "unit"}
     assert missing["wireguard port"].startswith(
-        "WireGuard's UDP port 51820 cannot be used: Address already in use; end the"
+        "WireGuard's UDP port 51820 cannot be used: Address already in use; stop the"
     )
     assert (
         "the overlay net 10.0.0.0/8 is also a network of this host; choose a different --overlay-net"

@@ -318,7 +318,7 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     is_root = os.geteuid() == 0  # others may not read the rules
     missing = [one for one in networks if not is_forwarding(one.version) or (is_root and not has_rule_for(one))]
     if missing:
-        configured = [one for overlay in read_overlays() if overlay.interface == interface for one in overlay.networks]
+        configured = [one for overlay in read_overlays() if overlay.interface == interface for one in overlay.subnets]
         given = "" if {*missing} <= {*configured} else f" --interface {interface} --routes {join(networks)}"
         yield warning(f"the members' packets to {join(missing)} are not forwarded; run: sudo wesher gateway{given}")
         return

@@ -90,8 +90,7 @@ def compute_overlay_mtu(packet_bytes: int, version: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class EndpointResult:
-    """What the probes of one endpoint have shown. A field is None if it was not tested, or the test was
-    inconclusive."""
+    """What the probes of one endpoint have shown. A field is None if it was untested or inconclusive."""
 
     endpoint: GossipAddress
     tcp_errno: ErrorNumber  # why TCP failed, or 0
@@ -217,8 +216,7 @@ class EndpointProbe:
         return EndpointResult(endpoint, 0, is_foreign=True)
 
     def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
-        """Ask the node at which address it sees this host and whether it can connect back, and add that to
-        `reached`."""
+        """Add to `reached` the address at which the node sees this host, and whether it can connect back."""
         name, answer = self._settings.node_name, None
         if name and self._keyring is not None and self._own_port.is_answering:
             request = make_view_query(AddressRequest(reached.endpoint.ip, name))

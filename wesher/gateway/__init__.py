@@ -1,1 +1,1 @@
-"""Forwarding on a node that leads to networks or serves guests (`wesher gateway`)."""
+"""Forwarding on a node that is a gateway (subnet router) or serves guests: `wesher gateway` and `wesher guest`."""

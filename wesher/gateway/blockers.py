@@ -1,6 +1,6 @@
-"""Other firewalls on this host that drop forwarded packets, and the commands that let those of wesher pass.
+"""Other firewalls on this host that drop forwarded packets, and the commands that let wesher's through.
 
-A packet must pass the tables of all programs. wesher never changes them: that is up to the administrator.
+A packet has to pass every program's tables. wesher never changes anyone else's, which is up to the administrator.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ _FORWARD_CHAIN: Final = re.compile(
 
 
 class Firewall(NamedTuple):
-    """A program that makes rules. `mark` occurs in the name of one of its chains. The commands let packets from
-    a sender pass: one for each sender, and others before and after. Most rules also drop the answers."""
+    """A firewall manager, recognized by `mark` in the name of one of its chains, and the commands that open it.
+
+    `sender_command` is repeated for each mesh or guest, between `first_commands` and `last_commands`. Most firewalls
+    would drop the replies too, which the last commands let through.
+    """
 
     name: str
     mark: str
@@ -37,10 +40,10 @@ class Firewall(NamedTuple):
 
 _POLICY: Final = "firewall-cmd --permanent --policy=wesher"
 _RICH_RULE: Final = f"{_POLICY} --add-rich-rule='rule family=ipv{{version}} source address={{source}} accept'"
-_FIREWALLS: Final = (  # the first with a mark that is found is the one
+_FIREWALLS: Final = (  # the first match wins
     Firewall("", "policy_wesher", (), _RICH_RULE, ("firewall-cmd --reload",)),  # firewalld has the policy already
     Firewall(
-        "",  # its table has its name
+        "",  # the name of its table already says firewalld
         "filter_FORWARD",
         (
             "firewall-cmd --permanent --new-policy=wesher",

@@ -21,7 +21,7 @@ _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN
 
 
 class Exit(NamedTuple):
-    """An interface that a route leads out of."""
+    """The outgoing interface of a route."""
 
     interface: str
     has_carrier: bool = True

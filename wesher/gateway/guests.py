@@ -1,6 +1,6 @@
-"""The guests' file: phones and laptops with the official WireGuard app, which this node serves.
+"""Read and edit the guests' file, which lists the phones and laptops that this node serves.
 
-It is the configuration file of wg-quick for the link `wesher-guests`. wg-quick ignores comments, so two of them have
+It is an ordinary wg-quick configuration for the link `wesher-guests`. wg-quick ignores comments, so two of them carry
 what only wesher needs:
 
     [Peer]
@@ -9,8 +9,8 @@ what only wesher needs:
     PublicKey = …
     AllowedIPs = 172.31.87.2/32
 
-The private keys of the guests are not in the file. The administrator may change the file by hand, so the functions here
-change only the part of one guest.
+The guests' private keys are never stored. The administrator may edit the file by hand, so adding or removing a guest
+leaves the rest of the text untouched.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ GUESTS_INTERFACE: Final = "wesher-guests"
 GUESTS_FILE: Final = f"/etc/wireguard/{GUESTS_INTERFACE}.conf"
 
 _MTU_BYTES: Final = 1280
-"""The size of the largest packets. With WireGuard's headers around them, they pass through every mobile network."""
+"""Small enough to get through any mobile network, even with WireGuard's headers added."""
 
 _KEEPALIVE_S: Final = 25
-"""Routers and mobile networks forget an idle phone after 30 s or later. Then no answer would reach it."""
+"""NAT in routers and mobile networks may forget an idle phone after as little as 30 s, and then nothing reaches it."""
 
 _SECTION_START: Final = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
 _SETTING: Final = re.compile(
@@ -38,7 +38,7 @@ _SETTING: Final = re.compile(
 
 
 class Guest(NamedTuple):
-    """A phone or laptop. `address` is its address on the guests' link, and `reach` has all that it may reach."""
+    """A phone or laptop. `address` is on the guests' link, and `reach` lists everything it is allowed to reach."""
 
     name: str
     public_key: str
@@ -47,7 +47,7 @@ class Guest(NamedTuple):
 
 
 class GuestsLink(NamedTuple):
-    """The guests' link on this node. `address` also has the guests' network."""
+    """The guests' link on this node. The prefix of `address` is the guests' network."""
 
     private_key: str
     address: IPv4Interface | IPv6Interface
@@ -57,14 +57,14 @@ class GuestsLink(NamedTuple):
 def make_file(link: GuestsLink, program: str) -> str:
     """Return the text of a new file. `program` is the command that starts wesher."""
     return (
-        "# The phones and laptops that `wesher guest add` has let in. wg-quick@wesher-guests.service uses this file.\n"
+        "# The phones and laptops added by `wesher guest add`. wg-quick@wesher-guests.service uses this file.\n"
         f"[Interface]\nPrivateKey = {link.private_key}\nAddress = {link.address}\nListenPort = {link.port}\n"
         f"MTU = {_MTU_BYTES}\nPreUp = {program} gateway\n"
     )
 
 
 def read_link(text: str) -> GuestsLink:
-    """Return the link in the text of the file. Raise ValueError if the file is damaged."""
+    """Parse the [Interface] section. Raises ValueError if it is damaged."""
     settings: dict[str, str] = {}
     for section in _SECTION_START.split(text):
         if section.lstrip().lower().startswith("[interface]"):
@@ -79,15 +79,15 @@ def read_link(text: str) -> GuestsLink:
 
 
 def read_port(text: str) -> int:
-    """Return the UDP port in the text of the file, or 0 if it has none."""
+    """Return the link's UDP port, or 0 if the file sets none."""
     found = re.search(r"^[ \t]*ListenPort[ \t]*=[ \t]*(\d+)", text, re.MULTILINE | re.IGNORECASE)
     return int(found[1]) if found else 0
 
 
 def read_guests(text: str) -> list[Guest]:
-    """Return the guests in the text of the file. Raise ValueError if an address or a network there is invalid.
+    """Parse the [Peer] sections. Raises ValueError if an address or a network is invalid.
 
-    A peer that the administrator has added without the two comments has its public key as name, and may reach nothing.
+    A peer that was added by hand without the two comments is named by its public key, and may reach nothing.
     """
     return [guest for _, guest in _split(text) if guest is not None]
 
@@ -112,7 +112,7 @@ def choose_address(link: GuestsLink, guests: Sequence[Guest]) -> Address | None:
 
 
 def make_app_settings(guest: Guest, private_key: str, link_public_key: str, endpoint: str) -> str:
-    """Return the settings of the WireGuard app on the guest. wg-quick takes them, too."""
+    """Return the guest's own configuration, for the WireGuard app or for wg-quick."""
     return (
         f"[Interface]\nPrivateKey = {private_key}\nAddress = {ip_network(guest.address)}\nMTU = {_MTU_BYTES}\n\n"
         f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_join(guest.reach)}\n"
@@ -132,7 +132,7 @@ def _split(text: str) -> Iterator[tuple[str, Guest | None]]:
 
 
 def _read_settings(section: str) -> dict[str, str]:
-    """Return the settings of a section, and those in the two comments. The names have lower case."""
+    """Return a section's settings, including the two in comments, by their lower-case names."""
     return {name.lower(): value.strip() for name, value in _SETTING.findall(section)}
 
 

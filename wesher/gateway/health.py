@@ -16,14 +16,14 @@ from wesher.gateway.system import is_forwarding, is_kubernetes_node
 
 def list_subnets(plan: Forwarding) -> list[tuple[str, Network]]:
     """Return each subnet with the interface of the mesh that may reach it."""
-    return [(overlay.interface, subnet) for overlay in plan.overlays for subnet in overlay.networks]
+    return [(overlay.interface, subnet) for overlay in plan.overlays for subnet in overlay.subnets]
 
 
 def read_plan_exits(plan: Forwarding) -> Exits:
-    """Return the exits of all subnets. A gateway may accept its own subnet too, but that tunnel is no way there."""
+    """Return the exits of all subnets. A gateway may accept its own subnet too, so its tunnel doesn't count."""
     exits: dict[Network, Collection[Exit]] = {}
     for overlay in plan.overlays:
-        exits |= read_exits(overlay.networks, {overlay.interface})
+        exits |= read_exits(overlay.subnets, {overlay.interface})
     return exits
 
 

@@ -1,15 +1,15 @@
 """The rules for packets that this node forwards, as the text of one table for nft(8).
 
     chain      what it does
-    arriving   drops what members and guests send, unless it is for this host, for a network behind it, or for what the
-               guest may reach. In the overlay net, a guest reaches only members, and what root has named. Also drops
-               packets that have a member's or guest's source address, but didn't come through its tunnel
-    crossing   drops what other machines send, unless this host forwarded their packets before wesher, and what would
-               leave for a subnet through the wrong interface. Also clamps the MSS
-    leaving    gives packets the address of this node, because the answers must come back through it
+    arriving   Drops what other nodes and guests send, unless it is for this host, for one of its subnets, or for
+               something the guest may reach. Within the overlay net, a guest only reaches nodes, and whatever root has
+               named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel.
+    crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
+               would leave for a subnet through the wrong interface. Also clamps the MSS.
+    leaving    Masquerades, so that replies come back through this node.
 
-`arriving` comes before the published ports of containers, which change a packet's destination. So it needs no exception
-for them. A member can send any packet, because its user can change its wesher. The same is true for guests.
+`arriving` runs before the DNAT that publishes container ports, and so needs no exception for them. It assumes nothing
+about what a node or guest sends, because their users can modify their software.
 """
 
 from __future__ import annotations
@@ -42,12 +42,11 @@ _CLAMP_MSS: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set r
 
 
 class Overlay(NamedTuple):
-    """A mesh that this host belongs to: its interface here, its overlay net, and the networks that its members may
-    reach through this host."""
+    """A mesh that this host belongs to: its overlay `net`, and the subnets that its nodes may reach through it."""
 
     interface: str
     net: Network
-    networks: Sequence[Network] = ()
+    subnets: Sequence[Network] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,16 +58,16 @@ class Forwarding:
     guests_port: int = 0
 
     def select(self, version: int) -> Forwarding:
-        """Return only the networks and guests of this IP version."""
+        """Return only the subnets and guests of this IP version."""
         return Forwarding(
-            [one._replace(networks=[net for net in one.networks if net.version == version]) for one in self.overlays],
+            [one._replace(subnets=[net for net in one.subnets if net.version == version]) for one in self.overlays],
             [guest for guest in self.guests if guest.address.version == version],
             self.guests_port,
         )
 
     def is_empty(self) -> bool:
         """Return whether there is nothing to forward."""
-        return not any(one.networks for one in self.overlays) and not self.guests
+        return not any(one.subnets for one in self.overlays) and not self.guests
 
     def list_interfaces(self) -> set[str]:
         """Return the interfaces that have rules of their own."""
@@ -78,9 +77,8 @@ class Forwarding:
 def build_table(
     version: int, forwarding: Forwarding, closed_interfaces: Collection[str], exits: Mapping[Network, Collection[str]]
 ) -> str:
-    """Return the commands that replace the table for this IP version. Packets that arrive at `closed_interfaces`
-    are forwarded only if they are answers, or for a published port. `exits` has the interfaces that each subnet is
-    on."""
+    """Return the commands that replace the table for this IP version. Packets that arrive on `closed_interfaces`
+    are only forwarded if they are replies, or for a published port. `exits` has the interfaces of each subnet."""
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
     chains = {
@@ -106,25 +104,25 @@ def get_family(version: int) -> str:
 
 
 def _list_arriving(family: str, forwarding: Forwarding) -> Iterator[str]:
-    if forwarding.guests:  # a packet to WireGuard through the own tunnel would make this tunnel lead into itself
+    if forwarding.guests:  # a WireGuard packet sent through its own tunnel would make that tunnel loop
         yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
         yield _drop_spoofed(family, GUESTS_INTERFACE, _make_set([guest.address for guest in forwarding.guests]))
     for interface, net, _ in forwarding.overlays:
         if get_family(net.version) == family:
             yield _drop_spoofed(family, interface, str(net))
     yield "ct direction reply accept"
-    for interface, _, networks in forwarding.overlays:
-        name, others = _quote(interface), f"{family} daddr != {_make_set(networks)} " if networks else ""
+    for interface, _, subnets in forwarding.overlays:
+        name, others = _quote(interface), f"{family} daddr != {_make_set(subnets)} " if subnets else ""
         yield f"iifname {name} fib daddr type != {{ local, broadcast, multicast }} {others}drop"
-        if networks:  # another member can have an address in one of them
+        if subnets:  # another node can have an address in one of them
             yield f"iifname {name} fib daddr type unicast fib daddr oifname {name} drop"
     yield _drop_guests(family, {guest.address: guest.reach for guest in forwarding.guests})
     if forwarding.guests:
-        members = _make_set([_quote(one.interface) for one in forwarding.overlays])
+        tunnels = _make_set([_quote(one.interface) for one in forwarding.overlays])
         nets = [one.net for one in forwarding.overlays]
-        behind = [network for one in forwarding.overlays for network in one.networks]
-        named = {one.address: [*behind, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
-        yield _drop_guests(family, named, f"fib daddr type != local fib daddr oifname != {members} ")
+        served = [subnet for one in forwarding.overlays for subnet in one.subnets]
+        named = {one.address: [*served, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
+        yield _drop_guests(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
 
 
 def _drop_spoofed(family: str, tunnel: str, sources: str) -> str:
@@ -133,7 +131,7 @@ def _drop_spoofed(family: str, tunnel: str, sources: str) -> str:
 
 
 def _drop_guests(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
-    """Return the rule that drops the packets of guests, except those to the networks that `reach` has for a guest."""
+    """Return the rule that drops each guest's packets, unless they are for one of its networks in `reach`."""
     allowed = [f"{address} . {network}" for address, networks in reach.items() for network in _merge(networks)]
     others = f"{family} saddr . {family} daddr != {_make_set(allowed)} " if allowed else ""
     return f"iifname {_quote(GUESTS_INTERFACE)} {condition}{others}drop"
@@ -147,8 +145,8 @@ def _list_crossing(
     yield f"oifname {tunnels} {_CLAMP_MSS}"
     yield "ct direction reply accept"
     yield "ct status dnat accept"
-    for subnet in dict.fromkeys(subnet for overlay in forwarding.overlays for subnet in overlay.networks):
-        allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a member can have an address in the subnet
+    for subnet in dict.fromkeys(subnet for overlay in forwarding.overlays for subnet in overlay.subnets):
+        allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a node can have an address in the subnet
         yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_make_set([*map(_quote, allowed)])} drop"
     if closed_interfaces:
         yield f"iifname {_make_set([*map(_quote, closed_interfaces)])} drop"
@@ -156,24 +154,24 @@ def _list_crossing(
 
 def _list_leaving(family: str, forwarding: Forwarding) -> Iterator[str]:
     for condition, ports in _MASQUERADE:
-        for interface, _, networks in forwarding.overlays:
-            if networks:
-                target = f"ct original {family} daddr {_make_set(networks)}"
+        for interface, _, subnets in forwarding.overlays:
+            if subnets:
+                target = f"ct original {family} daddr {_make_set(subnets)}"
                 yield f"iifname {_quote(interface)} {condition}{target} masquerade{ports}"
         if forwarding.guests:
             yield f"iifname {_quote(GUESTS_INTERFACE)} {condition}masquerade{ports}"
 
 
 def _merge(networks: Sequence[Network]) -> Iterator[Network]:
-    """Yield the networks, without those that lie in another one. nft refuses a set with both."""
+    """Collapse the networks, because nft refuses a set in which one contains another."""
     yield from collapse_addresses([network for network in networks if isinstance(network, IPv4Network)])
     yield from collapse_addresses([network for network in networks if isinstance(network, IPv6Network)])
 
 
-def _make_set(members: Sequence[object]) -> str:
-    return f"{{ {', '.join(map(str, members))} }}"
+def _make_set(elements: Sequence[object]) -> str:
+    return f"{{ {', '.join(map(str, elements))} }}"
 
 
 def _quote(interface: str) -> str:
-    """Return the name as nft needs it. A `*` at the end would stand for any characters."""
+    """Quote an interface name for nft, which would take a trailing `*` as a wildcard."""
     return '"' + interface.replace("*", "\\*") + '"'

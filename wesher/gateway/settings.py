@@ -1,7 +1,7 @@
-"""The networks and guests for which this host forwards packets, as root has configured them.
+"""The subnets and guests that this host forwards for, as root has configured them.
 
-An attacker may control the agent. So root's command does not ask it for the networks, but reads them where root has
-written them: in /etc/default/wesher for the service `wesher`, and in /etc/default/wesher-NAME for `wesher@NAME`.
+The agent may be compromised, so root's command doesn't ask it, but reads the files that root wrote: /etc/default/wesher
+for wesher.service, and /etc/default/wesher-NAME for wesher@NAME.service.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from privhelper.addressing import Network
 from wesher.gateway.guests import GUESTS_FILE, read_guests, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
@@ -30,13 +31,13 @@ _IN_USE: Final = re.compile(r"^(UnitFileState=enabled|ActiveState=(?!inactive|fa
 def read_forwarding(
     interface: str | None, routes: Sequence[Route] | None, mistakes: list[UserError] | None = None
 ) -> Forwarding:
-    """Return the configured networks and guests. If `routes` are given, they replace those in the files for
-    `interface`. Without `interface`, this is that of the service `wesher`. Raises UserError."""
+    """Return the configured subnets and guests. `routes`, if given, replace the configured ones of `interface`, which
+    defaults to that of wesher.service. Raises UserError; see `read_overlays` for `mistakes`."""
     overlays = {one.interface: one for one in read_overlays(mistakes)}
     first = next(iter(overlays.values()))
     if interface is not None or routes is not None:
         given = overlays.get(interface or first.interface, Overlay(interface or first.interface, first.net))
-        overlays[given.interface] = given if routes is None else given._replace(networks=_get_networks(routes))
+        overlays[given.interface] = given if routes is None else given._replace(subnets=_get_subnets(routes))
     try:
         text = _read_file(GUESTS_FILE)
         return Forwarding([*overlays.values()], read_guests(text), read_port(text))
@@ -45,10 +46,11 @@ def read_forwarding(
 
 
 def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
-    """Yield the meshes of this host, with the networks behind it. The one of the service `wesher` comes first.
+    """Yield this host's meshes with their subnets, starting with that of wesher.service.
 
-    A file with wrong settings raises UserError, unless there is a list of `mistakes` for it. Its mesh then keeps the
-    networks that it has now, if any."""
+    A file with invalid settings raises UserError, unless `mistakes` is a list to collect the error in. That mesh then
+    keeps the subnets it has now, if any.
+    """
     first = _read_overlay(SETTINGS_FILE, {}, mistakes)
     yield first
     for path in sorted(glob.glob(f"{SETTINGS_FILE}-*")):
@@ -62,7 +64,7 @@ def _read_overlay(path: str, overrides: Mapping[str, str], mistakes: list[UserEr
     interface = _parse("interface", {})
     try:
         interface = _parse("interface", variables)
-        return Overlay(interface, _parse("overlay-net", variables), _get_networks(_parse("routes", variables) or ()))
+        return Overlay(interface, _parse("overlay-net", variables), _get_subnets(_parse("routes", variables) or ()))
     except ValueError as error:
         mistake = UserError(f"the settings in {path} are wrong: {error}")
     if mistakes is None or os.geteuid() != 0:
@@ -83,7 +85,7 @@ def _is_instance(name: str) -> bool:
     if not has_systemd():
         return False
     shown = run_program("systemctl", "show", "--property=UnitFileState,ActiveState,Job", f"wesher@{name}.service")
-    # Without an answer, assume a mesh: the firewall would not restrict the members of one that it doesn't know.
+    # Without an answer, assume a mesh: the firewall would not restrict the nodes of one that it doesn't know.
     return shown.returncode != 0 or _IN_USE.search(shown.stdout) is not None
 
 
@@ -94,12 +96,12 @@ def _parse(name: str, variables: Mapping[str, str]) -> Any:
     return parse(text) if text else None
 
 
-def _get_networks(routes: Sequence[Route]) -> list[Any]:
+def _get_subnets(routes: Sequence[Route]) -> list[Network]:
     return [route.network for route in routes]
 
 
 def _read_file(path: str) -> str:
-    """Return the text of a file, which is empty if there is none. Raises UserError."""
+    """Return the text of a file, or "" if it is missing. Raises UserError."""
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
             return file.read()

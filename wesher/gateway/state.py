@@ -78,4 +78,4 @@ def _writing() -> Iterator[None]:
     except OSError as error:
         if os.geteuid() != 0:
             raise UserError("only root can set up forwarding; use sudo") from None
-        raise UserError(f"{GATEWAY_DIR} cannot be written: {error.strerror}; correct that, and try again") from None
+        raise UserError(f"{GATEWAY_DIR} cannot be written: {error.strerror}; fix that and try again") from None

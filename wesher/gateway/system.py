@@ -1,12 +1,12 @@
-"""The kernel's switch for forwarding, and the table of wesher in nftables.
+"""Turn the kernel's forwarding on and off, and load wesher's nftables table.
 
-If forwarding is off, nobody on this host has needed it yet. Switching it on would let each machine around use this host
-as a router. So the interfaces that exist at this moment stay closed for such packets. Container engines and virtual
-machines that start later make interfaces of their own, which are not closed. A later interface with a default route is
-an uplink, though, so it is closed too. Nodes of Kubernetes can forward each other's packets between all interfaces, so
-none of theirs is closed.
+If forwarding is off, nothing on this host has needed it yet, and turning it on would let every neighbour use the host
+as a router. The interfaces that exist at that moment therefore stay closed to forwarded packets. Container engines and
+virtual machines that start later create interfaces of their own, which stay open, but a later interface with a default
+route is an uplink, and is closed too. Kubernetes nodes may forward each other's packets between any interfaces, so none
+of theirs is closed.
 
-The kernel forgets all of this at a restart of the machine. Until then, a file in /run has the closed interfaces.
+The kernel forgets all this at a reboot. Until then, a file in /run lists the closed interfaces.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ VERSIONS: Final = (4, 6)
 _CONF: Final = "/proc/sys/net/ipv{}/conf"
 _KUBELET: Final = "/var/lib/kubelet"
 _RANCHER: Final = "/etc/rancher"
-"""This directory exists on nodes of k3s and RKE2. Other kinds of Kubernetes ask their users to switch forwarding on."""
+"""Exists on k3s and RKE2 nodes. Other Kubernetes distributions have their users turn forwarding on themselves."""
 
 
 class Tables:
@@ -60,45 +60,47 @@ def _list_table(version: int) -> str:
         return ""
 
 
-def forward(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
-    """Make forwarding and the rules right for what is to be forwarded. Return whether this host forwards packets for
-    other programs that have begun to need it. Raises UserError."""
+def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bool:
+    """Bring the sysctls and the rules in line with `forwarding`. Return True if forwarding had to stay on only because
+    another program may have come to rely on it. Raises UserError."""
     is_needed = False
     for version in VERSIONS:
         closed = _read_closed(version)
         if not forwarding.select(version).is_empty():
-            _open(version, forwarding, exits, tables, closed or set())
+            _enable(version, forwarding, exits, tables, closed or set())
         elif closed is not None:
-            is_needed |= not _end(version, forwarding, tables, closed)
+            is_needed |= not _disable(version, forwarding, tables, closed)
     return is_needed
 
 
-def _open(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
-    """Load the rules first, so that no packet passes without them."""
+def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
+    """Load the rules and then turn forwarding on, in that order, so that no packet passes unfiltered."""
     is_off = not is_forwarding(version)
     if os.path.exists(_RANCHER):
         closed = set()
     elif is_off and not closed:  # after `sysctl --system`, the containers that came since must keep working
-        closed = {name for name in _list_interfaces(version) if not _read(version, name, "forwarding")}
+        closed = {name for name in _list_interfaces(version) if not _read_sysctl(version, name, "forwarding")}
     elif closed:
         closed |= read_uplinks(version)
     interfaces = {subnet: {one.interface for one in found} for subnet, found in exits.items()}
     tables.load(version, build_table(version, forwarding, closed, interfaces))
     _write_closed(version, closed)
     if is_off:
-        _switch(version, 1)
+        _set_forwarding(version, 1)
 
 
-def _end(version: int, forwarding: Forwarding, tables: Tables, closed: set[str]) -> bool:
-    """Remove the rules. If wesher has switched forwarding on, switch it off, and return True. But a new interface may
-    belong to a container engine that needs forwarding. Then return False, and keep the other interfaces closed. While
-    the guests' link is there, guests reach nothing."""
+def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[str]) -> bool:
+    """Remove the rules, turn forwarding off if wesher turned it on, and return True.
+
+    If a new interface has appeared, it may belong to a container engine that needs forwarding. In that case, only keep
+    the old interfaces closed, and return False. As long as the guests' link exists, a table stays to block them.
+    """
     interfaces = _list_interfaces(version)
     if closed and interfaces - closed - forwarding.list_interfaces():
         tables.load(version, build_table(version, forwarding, closed, {}))
         return False
     if closed:
-        _switch(version, 0)
+        _set_forwarding(version, 0)
     if GUESTS_INTERFACE in interfaces:  # without rules, guests would reach all of this host
         tables.load(version, build_table(version, forwarding, (), {}))
         _write_closed(version, ())
@@ -117,7 +119,7 @@ def is_forwarding(version: int, interface: str = "all") -> bool:
     """Return whether this host forwards packets of this IP version. An interface that doesn't exist yet will start with
     the default."""
     exists = os.path.exists(f"{_CONF.format(version)}/{interface}")
-    return _read(version, interface if exists else "default", "forwarding") != 0
+    return _read_sysctl(version, interface if exists else "default", "forwarding") != 0
 
 
 def is_kubernetes_node() -> bool:
@@ -125,50 +127,50 @@ def is_kubernetes_node() -> bool:
 
 
 def has_rule_for(network: Network) -> bool:
-    """Return whether members may reach the network through this host. Raises UserError."""
+    """Return whether the loaded rules let other nodes reach the subnet through this host. Raises UserError."""
     family = get_family(network.version)
     found = re.findall(
         rf"ct original {family} daddr (.*?) masquerade", run_nft("--terse", "list", "ruleset"), re.DOTALL
     )
-    return any(_contains(part, network) for part in re.findall(r"[\w.:/-]+", " ".join(found)))
+    return any(_covers(element, network) for element in re.findall(r"[\w.:/-]+", " ".join(found)))
 
 
-def _contains(part: str, network: Network) -> bool:
-    """Return whether a part of a set has the whole network. nft joins neighbours, as in `10.42.0.0/15`, or in
+def _covers(element: str, network: Network) -> bool:
+    """Return whether a set element covers the whole network. nft merges adjacent ones, as in `10.42.0.0/15` or
     `10.42.0.0-10.44.255.255`."""
-    first, _, last = part.partition("-")
+    first, _, last = element.partition("-")
     return int(ip_network(first)[0]) <= int(network[0]) and int(network[-1]) <= int(ip_network(last or first)[-1])
 
 
 def run_nft(*arguments: str, commands: str = "") -> str:
-    """Run nft(8), and return its output. With the arguments `-f -`, it runs all of `commands`, or none of them. Raises
+    """Run nft(8), and return its output. With the arguments `-f -`, it applies `commands` atomically. Raises
     UserError."""
     try:
         done = run_program("nft", *arguments, given=commands)
     except FileNotFoundError:
-        raise UserError("the program nft is missing, which sets the rules; install the package nftables") from None
+        raise UserError("nft is not installed, but forwarding needs it; install the nftables package") from None
     if done.returncode != 0:
         reason = (done.stderr.splitlines() or [f"exit status {done.returncode}"])[0]
-        raise UserError(f"nft cannot set the rules for forwarding: {reason}")
+        raise UserError(f"nft cannot load the forwarding rules: {reason}")
     return done.stdout
 
 
-def _switch(version: int, value: int) -> None:
-    """Switch forwarding on or off. With forwarding, IPv6 ignores router advertisements, from which many hosts have
-    their address. The value 2 of accept_ra lets it go on (ip-sysctl.rst)."""
+def _set_forwarding(version: int, value: int) -> None:
+    """A forwarding host ignores the router advertisements from which many get their IPv6 address, unless accept_ra is 2
+    (ip-sysctl.rst), so set that first."""
     if version == 6 and value:
         for name in os.listdir(_CONF.format(6)):
-            if _read(6, name, "accept_ra") == 1:
-                _write(6, name, "accept_ra", 2)
-    _write(version, "all", "forwarding", value)
+            if _read_sysctl(6, name, "accept_ra") == 1:
+                _write_sysctl(6, name, "accept_ra", 2)
+    _write_sysctl(version, "all", "forwarding", value)
 
 
 def _list_interfaces(version: int) -> set[str]:
     return set(os.listdir(_CONF.format(version))) - {"all", "default", "lo"}
 
 
-def _read(version: int, interface: str, setting: str) -> int:
-    """Return a setting of an interface. If the interface is gone by now, return 0."""
+def _read_sysctl(version: int, interface: str, setting: str) -> int:
+    """An interface that has disappeared in the meantime reads as 0."""
     try:
         with open(f"{_CONF.format(version)}/{interface}/{setting}", encoding="ascii") as file:
             return int(file.read())
@@ -176,13 +178,13 @@ def _read(version: int, interface: str, setting: str) -> int:
         return 0
 
 
-def _write(version: int, interface: str, setting: str, value: int) -> None:
+def _write_sysctl(version: int, interface: str, setting: str, value: int) -> None:
     try:
         with open(f"{_CONF.format(version)}/{interface}/{setting}", "w", encoding="ascii") as file:
             file.write(str(value))
     except OSError as error:
         raise UserError(
-            f"forwarding cannot be switched on here ({error.strerror}); run on the machine itself: "
+            f"forwarding cannot be turned on from here ({error.strerror}); run on the host itself: "
             f"sudo sysctl -w net.ipv{version}.conf.{interface}.{setting}={value}"
         ) from None
 
@@ -192,7 +194,7 @@ def _get_state_path(version: int) -> str:
 
 
 def _read_closed(version: int) -> set[str] | None:
-    """Return the closed interfaces, or None if there have been no rules since the start of the machine."""
+    """Return the closed interfaces, or None if there have been no rules since boot."""
     text = state.read(_get_state_path(version))
     return None if text is None else set(text.split())
 

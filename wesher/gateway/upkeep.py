@@ -18,12 +18,14 @@ from wesher.faults import Fault
 from wesher.gateway import state
 from wesher.gateway.health import judge, list_subnets, read_plan_exits
 from wesher.gateway.rules import Forwarding
-from wesher.gateway.system import Tables, forward, has_tables
+from wesher.gateway.system import Tables, apply_forwarding, has_tables
 from wesher.gateway.verdicts import VERDICTS_FILE, format_verdicts
+from wesher.host.programs import run_program
+from wesher.host.systemd import has_systemd
 from wesher.messages import UserError
 
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
-_MAX_PAUSE_S: Final = 5.0  # iptables-legacy announces no changes
+_MAX_PAUSE_S: Final = 5.0  # iptables-legacy sends no notifications
 _VERDICT_LIFETIME_S: Final = 3 * _MAX_PAUSE_S
 
 _NETLINK_NETFILTER: Final = 12
@@ -47,6 +49,14 @@ def apply(plan: Forwarding) -> Outcome:
         return _enforce(plan, Tables(), math.inf)
 
 
+def warn_and_start_watcher(outcome: Outcome) -> None:
+    """Finish a single run: print its warnings, and leave the plan, if there is one, to the watcher's service."""
+    for warning in outcome.warnings:
+        messages.warn(warning)
+    if has_systemd() and os.path.exists(state.PLAN_FILE):  # this fails harmlessly if wesher's units aren't installed
+        run_program("systemctl", "start", "--no-block", "wesher-gateway-watch.service")
+
+
 def watch() -> None:
     """Maintain the latest plan until there is none. Each warning is printed when it first applies."""
     tables, shown = Tables(), set[str]()
@@ -68,7 +78,7 @@ def _enforce(plan: Forwarding, tables: Tables, lifetime_s: float) -> Outcome:
     verdicts = dict.fromkeys(list_subnets(plan), Fault.GATEWAY_NOT_SET_UP)
     try:
         exits = read_plan_exits(plan)
-        is_still_needed = forward(plan, exits, tables)
+        is_still_needed = apply_forwarding(plan, exits, tables)
         verdicts, warnings = judge(plan, exits)
     finally:
         state.write(VERDICTS_FILE, format_verdicts(verdicts, time.monotonic() + lifetime_s))

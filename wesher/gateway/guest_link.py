@@ -1,0 +1,226 @@
+"""The guests' WireGuard link on this host: choose its settings, and keep it and the firewall in step with its file.
+
+The link belongs to the distribution's wg-quick@.service. Without systemd, wesher starts and stops the link itself, but
+nothing brings it back after a reboot.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from ipaddress import ip_interface, ip_network
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+from wesher.control.answers import InvitationData, NodeStatus
+from wesher.control.daemon import Daemon
+from wesher.gateway import upkeep
+from wesher.gateway.exits import is_catch_all
+from wesher.gateway.guests import GUESTS_FILE, GUESTS_INTERFACE, GuestsLink, make_file
+from wesher.gateway.settings import read_forwarding, read_overlays
+from wesher.host.bind_address import is_private
+from wesher.host.files import prepare_file, read_text
+from wesher.host.programs import BASE_ENVIRONMENT, run_program
+from wesher.host.systemd import has_systemd
+from wesher.messages import CommandError, UserError
+from wesher.options import parse_accepted_routes
+
+SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
+
+_DEFAULT_NETS: Final = {
+    4: ("172.31.87.0/24", "192.168.187.0/24", "10.187.187.0/24"),
+    6: ("fc57:6573:6865::/64",),  # outside fd00::/8, which is often the overlay net
+}
+"""Candidates for the guests' network, by IP version. The first free one is used: clouds and Docker also take parts of
+172.16.0.0/12."""
+
+
+class GuestTunnel(NamedTuple):
+    """The tunnel to a guest, as WireGuard sees it. Both fields are None before the first handshake."""
+
+    endpoint: str | None
+    last_handshake_s: int | None
+
+
+@contextmanager
+def lock_file() -> Iterator[str]:
+    """Lock the guests' file against other commands, and yield its text, which is empty if there are no guests.
+    Raises CommandError."""
+    if os.geteuid() != 0:
+        raise CommandError("only root can manage guests; use sudo")
+    try:
+        lock = os.open(os.path.dirname(GUESTS_FILE), os.O_RDONLY | os.O_DIRECTORY)
+    except FileNotFoundError:
+        raise _make_missing_error("wg-quick") from None
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield read_text(GUESTS_FILE)
+    finally:
+        os.close(lock)
+
+
+def replace_file(before: str, after: str) -> None:
+    """Write the file's new text, and update the link, the service and the firewall to match. If that fails, roll
+    everything back. Raises UserError."""
+    _write_file(after)
+    try:
+        _update_firewall()
+        _update_link()
+    except UserError:
+        _write_file(before)
+        with suppress(UserError):
+            _update_firewall()
+        raise
+
+
+def remove_file() -> None:
+    """Stop the link, disable its service, and remove its file. Raises CommandError."""
+    if has_systemd():
+        _run("systemctl", "disable", "--quiet", "--now", SERVICE)
+    if is_up():  # somebody has started it without the service
+        _run("wg-quick", "down", GUESTS_INTERFACE)
+    _write_file("")
+    _update_firewall()
+
+
+def _write_file(text: str) -> None:
+    try:
+        if text:
+            with prepare_file(GUESTS_FILE, text, mode=0o600) as replace:
+                replace()
+        else:
+            with suppress(FileNotFoundError):
+                os.unlink(GUESTS_FILE)
+    except OSError as error:
+        raise CommandError(f"{GUESTS_FILE} cannot be written: {error.strerror}; fix that and try again") from None
+
+
+def _update_firewall() -> None:
+    """Do what `wesher gateway` does, but print only the warnings."""
+    upkeep.warn_and_start_watcher(upkeep.apply(read_forwarding(None, None)))
+
+
+def _update_link() -> None:
+    """Start the link, or if it is already up, sync its peers with the file without interrupting other guests."""
+    if is_up():
+        _run("wg", "syncconf", GUESTS_INTERFACE, "/dev/stdin", given=_run("wg-quick", "strip", GUESTS_INTERFACE))
+    elif has_systemd():
+        _run("systemctl", "enable", "--quiet", SERVICE)
+        try:
+            _run("systemctl", "restart", SERVICE)  # it may count as active if somebody has removed the link
+        except CommandError:
+            _run("systemctl", "disable", "--quiet", SERVICE)
+            raise CommandError(
+                f"{SERVICE}.service failed to start, so nothing was changed; see: sudo journalctl -u {SERVICE}"
+            ) from None
+    else:
+        _run("wg-quick", "up", GUESTS_INTERFACE)
+
+
+def is_up() -> bool:
+    return os.path.exists(f"/sys/class/net/{GUESTS_INTERFACE}")
+
+
+def read_tunnels() -> dict[str, GuestTunnel]:
+    """Return the tunnel of each guest by its public key. Raises CommandError."""
+    if not is_up():
+        return {}
+    rows = [line.split("\t") for line in _run("wg", "show", GUESTS_INTERFACE, "dump").splitlines()[1:]]
+    now = int(time.time())
+    return {
+        key: GuestTunnel(None if endpoint == "(none)" else endpoint, max(0, now - int(seen)) if int(seen) else None)
+        for key, _, endpoint, _, seen, *_ in rows
+    }
+
+
+def find_public_host(daemon: Daemon) -> str:
+    """Return the address that this node advertises, in brackets if it is IPv6. Raises CommandError if a phone can't
+    reach it."""
+    node = daemon.get(NodeStatus).node
+    address = node.gossip_addr.ip
+    if node.hidden or is_private(address):
+        raise CommandError(
+            f"phones cannot reach {(node.hidden and node.local_addr) or address}; run this on a public node, or pass "
+            "--endpoint"
+        )
+    return f"[{address}]" if address.version == 6 else str(address)
+
+
+def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:
+    """Return the overlay net, followed by the subnets that this node advertises or accepts."""
+    settings = daemon.settings
+    overlay_net = settings.get("overlay-net", daemon.get(InvitationData).overlay_net)
+    accepted = settings.get_text("accept-routes")
+    found = [network for one in read_overlays() if one.interface == daemon.interface for network in one.subnets]
+    found += [one.network for one in parse_accepted_routes(accepted)] if accepted else []
+    return (overlay_net, *(network for network in dict.fromkeys(found) if network.network_address not in overlay_net))
+
+
+def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]) -> Network:
+    """Return a network for the guests that overlaps no local route and none of `networks`. Raises CommandError."""
+    taken = list(networks)
+    for word in _run("ip", f"-{version}", "route", "show", "table", "all").split():
+        with suppress(ValueError):
+            if not is_catch_all(destination := ip_network(word)):
+                taken.append(destination)
+    possible = map(ip_network, _DEFAULT_NETS[version]) if wanted is None else (wanted,)
+    for net in possible:
+        if not any(net.overlaps(other) for other in taken):
+            return net
+    raise CommandError(
+        f"this host or the mesh already uses {wanted or _DEFAULT_NETS[version][0]}; choose another network with --net"
+    )
+
+
+def make_first_file(net: Network, port: int) -> str:
+    """Return the text of a file without guests, in which this node has a new key and the first address of `net`."""
+    own = ip_interface(f"{net[1]}/{net.prefixlen}")
+    return make_file(GuestsLink(generate_private_key(), own, port), _find_program())
+
+
+def _find_program() -> str:
+    """Return the command by which the service can run wesher. It only includes a path if it must, because the script
+    and the package install to different places."""
+    directory, name = os.path.split(os.path.abspath(sys.argv[0]))
+    return name if directory in BASE_ENVIRONMENT["PATH"].split(":") else f"{directory}/{name}"
+
+
+def check_networks(link: GuestsLink, net: Network | None, reach: Sequence[Network]) -> None:
+    """Raise CommandError if --net or --reach doesn't fit the existing link."""
+    own = link.address.network
+    if net not in (None, own):
+        raise CommandError(f"the guests already have addresses from {own}; leave out --net")
+    for network in reach:
+        if network.version != own.version:
+            raise CommandError(
+                f"guests with an address from {own} cannot reach {network}; pass IPv{own.version} networks to --reach"
+            )
+
+
+def generate_private_key() -> str:
+    return _run("wg", "genkey")
+
+
+def derive_public_key(private_key: str) -> str:
+    return _run("wg", "pubkey", given=private_key)
+
+
+def _make_missing_error(program: str) -> CommandError:
+    return CommandError(f"{program} is not installed, but guests need it; install the wireguard-tools package")
+
+
+def _run(*command: str, given: str = "") -> str:
+    """Run a program and return its output. Raises CommandError."""
+    try:
+        done = run_program(*command, given=given)
+    except FileNotFoundError:
+        raise _make_missing_error(command[0]) from None
+    if done.returncode != 0:
+        reasons = [line for line in done.stderr.splitlines() if line and not line.startswith("[")]  # wg-quick's steps
+        reason = reasons[0] if reasons else f"exit status {done.returncode}"
+        raise CommandError(f"the guests' link cannot be changed; {command[0]} {command[1]} reports: {reason}")
+    return done.stdout.strip()
