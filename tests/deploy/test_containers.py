@@ -328,7 +328,7 @@ def test_the_helper_refuses_another_uid_from_another_container(machines: Callabl
     )
     code, output = machine.wait_for_end("agent")
     assert code == 1
-    assert "the helper closed the connection, because it stops or expects another uid than 61003" in output
+    assert "the helper closed the connection: it is stopping, or does not accept uid 61003" in output
     until(
         lambda: (
             "refused a connection from uid 61003, which is not the agent's; see --agent-uid"

@@ -80,7 +80,9 @@ def test_two_nodes_with_one_address_end_with_two_addresses_and_keep_them(
     assert managed_names(second)[first.name] == str(derive(net, first.name.encode(), 0)) != address
     assert address == str(derive(net, second.name.encode(), saved_attempt(second)))
     until(
-        lambda: f"belongs to {first.name}, which claimed it first; this node has {address} now" in later.stderr_text(),
+        lambda: (
+            f"belongs to {first.name}, which claimed it first; this node has moved to {address}" in later.stderr_text()
+        ),
         5,
         "it says why",
     )

@@ -52,7 +52,7 @@ def test_the_first_member_corrects_a_wrong_guess_of_the_first_node(make_lab: Cal
     await_mesh(nodes)
 
     said = running.agent.stderr_text()
-    assert "members do not reach this node at 192.168.77.1; it announces 172.30.0.1 now" in said
+    assert "no other node has reached this one at 192.168.77.1; now advertising 172.30.0.1" in said
     running.agent.signal(15)
     assert running.agent.wait(10) == 0
     again = start_agent(first)

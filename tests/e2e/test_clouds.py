@@ -98,7 +98,7 @@ def test_a_lie_about_the_public_address_ends_if_all_others_are_hidden(lab: Lab) 
     start(hidden, "--join", first.address)
     await_mesh([first, hidden])
     liar.run(sys.executable, "-c", LIE, CLUSTER_KEY_TEXT, first.address, "52.0.66.66")
-    until(lambda: "members reach this node at 52.0.66.66" in server.stderr_text(), 5, "it believes the lie")
+    until(lambda: "this node is reachable at 52.0.66.66" in server.stderr_text(), 5, "it believes the lie")
     until(lambda: announced(first) == first.address, 60, "it knows its address again")
     await_mesh([first, hidden])
 

@@ -292,7 +292,7 @@ def test_an_agent_with_bind_iface_ends_if_the_address_of_the_interface_changes(m
     key = public_key(moved)
     move(moved, "8.8.8.44")
     assert running[2].agent.wait(10) == 1
-    gone = "this host has lost address 8.8.8.3, and has 8.8.8.44 now; the agent ends"
+    gone = "this host has lost address 8.8.8.3 and now has 8.8.8.44; the agent is exiting"
     assert gone in running[2].agent.stderr_text()
     for other in others:
         until(lambda o=other: others_are(o, [moved], "left"), 5, f"{other.name} knows that it has left")

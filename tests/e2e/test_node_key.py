@@ -146,7 +146,7 @@ def test_a_node_with_an_owner_reports_a_clock_behind_its_last_run(make_lab: Call
 
 @pytest.mark.parametrize(
     ("at_helper", "here", "places"),
-    [(OWNED, (), "set at the helper, but not here"), ((), OWNED, "set here, but not at the helper")],
+    [(OWNED, (), "set for the helper but not for the agent"), ((), OWNED, "set for the agent but not for the helper")],
 )
 def test_agent_and_helper_need_the_same_owner(
     node: Node, at_helper: tuple[str, ...], here: tuple[str, ...], places: str
@@ -156,7 +156,7 @@ def test_agent_and_helper_need_the_same_owner(
     start_helper(node, *at_helper)
     agent = start_agent(node, *here)
     assert agent.wait(10) == 2
-    assert f"--owner is {places}; give agent and helper the same value, and restart both" in agent.stderr_text()
+    assert f"--owner is {places}; set the same value for both, then restart them" in agent.stderr_text()
 
 
 # --- the file ---------------------------------------------------------------------------------------------------------

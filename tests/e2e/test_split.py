@@ -177,7 +177,7 @@ def test_the_next_helper_takes_over_the_tunnels_of_a_killed_one(pair: tuple[Spli
 
     until(lambda: not split.agent.alive(), 1, "the agent ends")
     assert split.agent.wait(1) == 1
-    assert "the helper has ended" in split.agent.stderr_text()
+    assert "the helper has exited" in split.agent.stderr_text()
     helper, agent = start_helper(first), start_agent(first)
     until(lambda: status(first)["cluster"]["alive"] == 2, 10, "the new agent is in the mesh")
     pinging.go_on()
@@ -265,7 +265,7 @@ def test_an_agent_that_waits_for_the_helper_logs_it(waiting: tuple[Split, Daemon
     """An agent also waits if its helper cannot start, and a service manager holds the socket. The log then names the
     cause."""
     _, agent = waiting
-    until(lambda: "the helper does not answer" in agent.stderr_text(), 10, "the log names the cause")
+    until(lambda: "the helper is not responding" in agent.stderr_text(), 10, "the log names the cause")
     assert agent.alive()
 
 
@@ -278,7 +278,7 @@ def test_an_agent_that_waits_for_the_helper_can_be_stopped(waiting: tuple[Split,
 
     assert second.wait(5) == 0
     assert split.alive()
-    assert [line for line in second.stderr_text().splitlines() if "the helper does not answer" not in line] == []
+    assert [line for line in second.stderr_text().splitlines() if "the helper is not responding" not in line] == []
 
 
 def test_a_helper_refuses_an_agent_with_another_uid(node: Node) -> None:
@@ -293,7 +293,7 @@ def test_a_helper_refuses_an_agent_with_another_uid(node: Node) -> None:
 
     assert one_line(stranger) == (
         1,
-        "wesher: error: the helper closed the connection, because it stops or expects another uid than 61003; see its "
+        "wesher: error: the helper closed the connection: it is stopping, or does not accept uid 61003; check its "
         "log and its --agent-uid",
     )
     until(
@@ -346,10 +346,10 @@ def test_an_agent_without_a_helper_ends_with_one_line(node: Node) -> None:
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("--overlay-net", "10.9.0.0/16"), "--overlay-net is 10.9.0.0/16 here, but 10.0.0.0/8 at the helper"),
-        (("--wireguard-port", "51821"), "--wireguard-port is 51821 here, but 51820 at the helper"),
-        (("--mtu", "1400"), "--mtu is 1400 here, but 1420 at the helper"),
-        (("--no-etc-hosts",), "--no-etc-hosts is set here, but not at the helper"),
+        (("--overlay-net", "10.9.0.0/16"), "--overlay-net is 10.9.0.0/16 for the agent but 10.0.0.0/8 for the helper"),
+        (("--wireguard-port", "51821"), "--wireguard-port is 51821 for the agent but 51820 for the helper"),
+        (("--mtu", "1400"), "--mtu is 1400 for the agent but 1420 for the helper"),
+        (("--no-etc-hosts",), "--no-etc-hosts is set for the agent but not for the helper"),
         (("--hosts-file", "/etc/hosts"), "--hosts-file cannot be used with --helper-socket"),
         (("--wireguard", "userspace"), "--wireguard cannot be used with --helper-socket"),
         (("--ip-as-name",), "--ip-as-name cannot be used with --helper-socket"),

@@ -10,7 +10,7 @@ source address. Each packet goes to one other client or is dropped:
 
 The sender of an initiation or a response chooses a new index and puts it in bytes 4 to 7. A relay can therefore only
 carry sessions whose handshake it has seen. Two things ensure that it has: a peer that moves to a relay starts a new
-session (mesh/paths.py), and the indexes outlive the relay's agent (state/relay_indexes.py).
+session (mesh/paths.py), and the indexes outlive the relay's agent (relay_indexes.py).
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ _MIN_DATA_BYTES: Final = 32
 _BYTES: Final = {_INITIATION: 148, _RESPONSE: 92, _COOKIE: 64}
 
 _MAX_PACKETS_PER_SECOND: Final = 5000  # gossip shares the process
-_PACKET_BURST: Final = 1000  # a busy machine reads the packets of a tenth of a second at once
+_PACKET_BURST: Final = 1000  # a busy host reads a tenth of a second's packets at once
 
 _MAX_NEW_INDEXES_PER_SECOND: Final = 200  # each one takes memory
-_INDEX_BURST: Final = 20_000  # half of it takes over every pair of 100 clients from another relay
+_INDEX_BURST: Final = 20_000  # half of it is enough to take over all pairs of 100 clients from another relay
 
 _MAX_HASHES_PER_SECOND: Final = 200_000  # an initiation costs up to one hash per client
 
@@ -71,12 +71,11 @@ class PacketRelay:
         self._packet_limit = _SharedLimit(_MAX_PACKETS_PER_SECOND, _PACKET_BURST)
         self._index_limit = _SharedLimit(_MAX_NEW_INDEXES_PER_SECOND, _INDEX_BURST)
         self._hash_limit = _SharedLimit(_MAX_HASHES_PER_SECOND, _MAX_HASHES_PER_SECOND)
-        self.packets = 0
-        """The number of forwarded packets."""
+        self.packets = 0  # totals of what was forwarded
         self.bytes = 0
 
     def set_clients(self, keys: Mapping[Address, bytes]) -> None:
-        """Relay only between these nodes. `keys` has their public keys by overlay address."""
+        """Relay only between these nodes. `keys` maps their overlay addresses to their public keys."""
         known = {(address, client.key): client for address, client in self._by_address.items()}
         self._by_address = {
             address: known.get((address, key)) or _Client(Endpoint(address, self._port), key)
@@ -85,7 +84,8 @@ class PacketRelay:
         self._by_key = {client.key: client for client in self._by_address.values()}
 
     def forward(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
-        """Return the datagram's one receiver, nothing if it must be dropped, or None if it is not for the relay."""
+        """Decide where a datagram goes; the caller sends it. Return its one receiver, an empty sequence if it must be
+        dropped, or None if it isn't meant for the relay."""
         if source.port != self._port or (sender := self._by_address.get(source.ip)) is None:
             return None
         kind = data[:4]
@@ -121,7 +121,7 @@ class PacketRelay:
         return True
 
     def _add_index(self, value: bytes, sender: _Client, now: float) -> bool:
-        """Record the index if it is free and `sender` is within its limit, and return whether that was so."""
+        """Record the index and return True, unless it is taken or `sender` is over its limit."""
         while self._indexes and next(iter(self._indexes.values())).expires_at <= now:
             self._indexes.popitem(last=False)
         if value in self._indexes or not self._index_limit.take(sender, 1, now):
@@ -131,6 +131,7 @@ class PacketRelay:
         return True
 
     def _find_by_mac1(self, data: bytes, sender: _Client, now: float) -> _Client | None:
+        """Return the receiver of an initiation, or None if it is unknown or `sender` is over its limit."""
         if not self._hash_limit.take(sender, len(self._by_key), now):
             return None
         signed, mac1 = data[:116], data[116:132]
@@ -158,8 +159,8 @@ class _Client:
 
 
 class _SharedLimit:
-    """A limit for all clients together. A client that uses more than a third of it leaves half of each burst to
-    the others. So a flood from one client does not stop them."""
+    """A token bucket shared by all clients. A client that uses more than a third of the rate can't touch the last half
+    of the burst, so a flood from one client doesn't starve the others."""
 
     def __init__(self, per_second: int, burst: int) -> None:
         self._per_second = per_second
@@ -170,7 +171,7 @@ class _SharedLimit:
         self._used_before: Counter[_Client] = Counter()  # in the second before
 
     def take(self, client: _Client, number: int, now: float) -> bool:
-        """Return whether `client` may use the limit so many times now. If so, count it."""
+        """Take `number` tokens for `client` if it may have them now, and return whether it got them."""
         if int(now) != int(self._updated_at):
             self._used, self._used_before = Counter(), self._used
         self._left = min(self._burst, self._left + (now - self._updated_at) * self._per_second)

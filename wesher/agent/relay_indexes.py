@@ -49,7 +49,7 @@ class RelayIndexFile:
         return [indexes[position] for expires_at, position in self._slots if expires_at > now]
 
     def add(self, index: Index) -> None:
-        """Have `keep_saving` write the index."""
+        """Queue the index for `keep_saving` to write."""
         now = monotonic()
         position = self._slots.popleft()[1] if self._slots and self._slots[0][0] <= now else len(self._slots)
         self._slots.append((index.expires_at, position))
@@ -58,7 +58,7 @@ class RelayIndexFile:
         self._changed.set()
 
     async def keep_saving(self) -> None:
-        """Write new indexes in the worker thread, so that a slow disk delays no packet. Never return."""
+        """Write new indexes until cancelled. This uses the worker thread, so that a slow disk delays no packet."""
         has_warned = False
         while True:
             await self._changed.wait()

@@ -1,8 +1,8 @@
-"""The node's sockets, streams and timer. After each input, the transport handles the node's actions and events.
+"""Gossip's I/O: the sockets and the timer that drive the SWIM node.
 
-One UDP socket sends and receives, because old peers answer to the source address of a packet. Before the timer runs,
-all waiting datagrams are read. Otherwise a busy process would suspect peers whose acks it has not read yet.
-"""
+After every input, the transport performs the node's actions and passes on its events. A single UDP socket both sends
+and receives, because old peers reply to a packet's source address. All waiting datagrams are read before the timer
+runs, or a busy process would suspect members whose acks it simply hasn't read yet."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import struct
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
@@ -41,15 +42,16 @@ from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
 from wesher.wire.limits import MAX_DATAGRAM_BYTES
 
 _MAX_DATAGRAMS_PER_DRAIN: Final = 256
-"""The number of datagrams that are read at once. Then the event loop continues."""
+"""Datagrams read in one go, before the event loop gets to run something else."""
 
 _MAX_DRAINS_BEFORE_TIMER: Final = 16
-"""The number of such reads before the timer runs. They read more datagrams than the kernel stores by default."""
+"""Together, this many drains read more datagrams than the kernel buffers by default."""
 
-_LINGER_TIMEOUT_S: Final = 10.0  # seconds in which a closed stream can send its buffered bytes
+_LINGER_TIMEOUT_S: Final = 10.0
+"""How long a closed stream may take to send its buffered bytes."""
 
 _MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
-"""If all closed streams together have more unsent bytes, the oldest one is aborted. An attacker may never read them."""
+"""The limit for all closed streams together, above which the oldest is aborted. An attacker may simply never read."""
 
 _PKTINFO_SIZE: Final = socket.CMSG_SPACE(20)  # for the address at which a datagram arrived (launcher/sockets.py)
 
@@ -57,7 +59,7 @@ _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
 
 
 class GossipTransport:
-    """Runs `node` on gossip's UDP and TCP sockets. `on_event` is called for each event of the node."""
+    """Runs `node` on the gossip sockets, and calls `on_event` for each of its events."""
 
     def __init__(self, node: Node, udp: socket.socket, tcp: socket.socket, on_event: Callable[[Event], None]) -> None:
         self._node = node
@@ -74,42 +76,42 @@ class GossipTransport:
         self._is_running = False
         self._exchanges: dict[tuple[type[Event], Endpoint, ReportRequest | None], asyncio.Future[Any]] = {}
         self.failed_dials: Counter[Endpoint] = Counter()
-        """For each endpoint, the number of connections in a row that failed, in exchanges of any kind."""
+        """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
         self._timer_ran = asyncio.Event()
         self.relay: PacketRelay | None = None
         self._relay_interface = 0
         self._peer_addrs: Collection[Address] = ()
         self._overlay_addr: Address | None = None
         self._arrivals: dict[Address, Address] = {}
-        """The address of this host at which each sender's datagrams have just arrived. Answers must come from there.
-        Otherwise a firewall in between, or the sender, drops them."""
-        self.ignored_ip: Address | None = None  # datagrams that arrive at this address of the host are not read
-        self.link_index = 0  # the number of the interface that has this host's own address, if that is an IPv6 address
+        """The local address at which each sender's datagrams have just arrived. Replies must come from that address,
+        or the sender or a firewall along the path will drop them."""
+        self.ignored_ip: Address | None = None  # datagrams that arrive at this local address are dropped
+        self.link_index = 0  # the index of the interface with this host's own address, if that is IPv6
 
     def start_relay(self, relay: PacketRelay, interface: int) -> None:
-        """Offer `relay` the datagrams from WireGuard's interface, which has this number. On any other interface,
-        anybody could send packets with the address of a member."""
+        """Offer `relay` the datagrams that arrive on the WireGuard interface, whose index is `interface`. On any other
+        interface, anyone could forge a member's source address."""
         self.relay, self._relay_interface = relay, interface
 
     def set_tunnels(self, peer_addrs: Collection[Address], own_addr: Address) -> None:
-        """Set the overlay addresses of the peers and of this node. Tunnels accept packets only from there, even if
-        gossip is bound to another address."""
+        """Set the overlay addresses of the peers and of this node. Datagrams to a peer are then sent from `own_addr`,
+        even if gossip is bound to another address, because tunnels accept no other source."""
         self._peer_addrs, self._overlay_addr = peer_addrs, own_addr
 
     def set_relay_clients(self, active_peers: Iterable[Peer]) -> None:
-        """If this node relays, let it serve every peer that it reaches without a relay of its own."""
+        """If this node is a relay, have it serve every peer that isn't itself set to use a relay."""
         if self.relay is not None:
             self.relay.set_clients({peer.overlay_addr: peer.public_key for peer in active_peers if not peer.relay_port})
 
     async def start(self) -> None:
-        """Begin to receive, and to send what the node has prepared."""
+        """Start receiving, and send whatever the node has queued."""
         self._loop.add_reader(self._udp, self._on_readable)
         self._server = await self._loop.create_server(self._create_accepted_stream, sock=self._tcp)
         self._is_running = True
         self.process_output()
 
     def stop(self) -> None:
-        """Close everything. The node gets no more input."""
+        """Close all sockets and streams. The node gets no further input."""
         self._is_running = False
         if self._timer is not None:
             self._timer.cancel()
@@ -126,20 +128,20 @@ class GossipTransport:
         self._streams.clear()
 
     def unbind(self) -> None:
-        """Send datagrams from any address of this host, because the bound one is gone. Receive none."""
+        """Replace the UDP socket with an unbound one that only sends, because the bound address is gone."""
         self._loop.remove_reader(self._udp)
         family = self._udp.family
         self._udp.close()
         self._udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
 
     def process_output(self) -> None:
-        """Perform the node's actions, report its events, and set its timer. This must follow every input to the node.
-        Before `start`, it does nothing."""
+        """Perform the node's actions, pass on its events and reset its timer. Call this after every input to the node.
+        It does nothing before `start` or after `stop`."""
         if not self._is_running:
             return
         try:
             self._process_actions_and_events()
-        finally:  # also after an error, because a node without a timer does nothing, but looks healthy
+        finally:  # even after an error, because a node without a timer does nothing and yet looks healthy
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = self._loop.call_later(max(0.0, self._node.get_timer() - monotonic()), self._on_timer)
@@ -156,20 +158,20 @@ class GossipTransport:
         self._arrivals.clear()
 
     async def wait_for_timer(self) -> None:
-        """Return when the node's timer runs the next time. It runs at least once for each probe."""
+        """Wait until the node's timer next fires, which it does at least once per probe."""
         await self._timer_ran.wait()
 
     # --- exchanges
 
     async def push_pull(self, to: Endpoint, key: bytes | None = None) -> PushPullFinished:
-        """Do a push/pull with the node at `to`, and return its result. `key` encrypts it, else the primary key."""
+        """Run a push/pull with the node at `to`, encrypted with `key` or else the primary key."""
         return await self._exchange(PushPullFinished, to, None, lambda now: self._node.join([to], now, key))
 
     async def query_view(
         self, to: Endpoint, request: ReportRequest | None = HANDSHAKE_REQUEST, key: bytes | None = None
     ) -> ViewQueryFinished:
-        """Ask the node at `to` for its members, and for the report that `request` names. Return the result. That node
-        does not learn of this one. `key` encrypts the request, else the primary key."""
+        """Ask the node at `to` for its members and for the report named by `request`, without joining it. The query is
+        encrypted with `key`, or else the primary key."""
         return await self._exchange(
             ViewQueryFinished, to, request, lambda now: self._node.start_view_query(to, now, request, key)
         )
@@ -177,25 +179,25 @@ class GossipTransport:
     async def _exchange(
         self, kind: type[_Result], to: Endpoint, request: ReportRequest | None, start: Callable[[float], None]
     ) -> _Result:
-        """Return the result of the exchange that `start` begins with `to`. Equal exchanges at the same time are one."""
+        """Call `start`, and wait for the exchange with `to` to finish. Identical concurrent exchanges share one run."""
         result = self._exchanges.get((kind, to, request))
         if result is None:
             result = self._exchanges[kind, to, request] = self._loop.create_future()
             start(monotonic())
             self.process_output()
-        finished: _Result = await asyncio.shield(result)  # another caller may wait for it, too
+        finished: _Result = await asyncio.shield(result)  # another caller may be waiting for it too
         return finished
 
     def _finish_exchange(self, event: Event) -> None:
-        """Note the result of an exchange for its callers, and count failed connections."""
+        """Hand the result of an exchange to whoever is waiting for it, and update `failed_dials`."""
         match event:
             case MemberJoined(member):
                 self.failed_dials.pop(member.endpoint, None)
             case PushPullFinished() | ViewQueryFinished():
-                if not event.failure or event.is_unreadable:  # there was a connection
+                if not event.failure or event.is_unreadable:  # the connection itself succeeded
                     self.failed_dials.pop(event.endpoint, None)
                 else:
-                    if len(self.failed_dials) >= self._node.config.max_members:  # old addresses, most of them unused
+                    if len(self.failed_dials) >= self._node.config.max_members:  # mostly stale addresses by now
                         self.failed_dials.clear()
                     self.failed_dials[event.endpoint] += 1
                 is_regular = isinstance(event, PushPullFinished) and not event.join
@@ -211,7 +213,7 @@ class GossipTransport:
         self._timer_ran.clear()
         try:
             self._node.set_wall_clock(seconds_since_2020(), monotonic())
-            for _ in range(_MAX_DRAINS_BEFORE_TIMER):  # an ack may be behind many other datagrams
+            for _ in range(_MAX_DRAINS_BEFORE_TIMER):  # an ack may be queued behind many other datagrams
                 if not self._drain():
                     break
             self._node.handle_timer(monotonic())
@@ -225,7 +227,7 @@ class GossipTransport:
             self.process_output()
 
     def _drain(self) -> bool:
-        """Read the waiting datagrams, up to a limit. Return whether there may be more."""
+        """Pass waiting datagrams to the relay or the node, up to a limit. Return whether there may be more."""
         for _ in range(_MAX_DATAGRAMS_PER_DRAIN):
             try:
                 data, ancillary, _, source = self._udp.recvmsg(MAX_DATAGRAM_BYTES, _PKTINFO_SIZE)
@@ -236,7 +238,7 @@ class GossipTransport:
                 self._node.counters["receive error"] += 1
                 continue
             if not data:
-                continue  # a hidden member keeps its router and its firewall open for answers
+                continue  # a hidden member's keepalive
             endpoint, now = _parse_endpoint(source), monotonic()
             local_ip, interface = _parse_arrival(ancillary)
             is_tunnelled = interface == self._relay_interface
@@ -256,17 +258,14 @@ class GossipTransport:
         return _Stream(self, self._last_accepted, accepted=True)
 
     def on_stream_input(self, event: StreamInput) -> None:
-        """Give the input of a stream to the node."""
         if self._is_running:
             self._node.receive_stream(event, monotonic())
             self.process_output()
 
     def on_stream_opened(self, stream: int, transport: asyncio.Transport) -> None:
-        """Note the transport of a new stream, so that the node can write to the stream."""
         self._streams[stream] = transport
 
     def on_stream_lost(self, stream: int) -> None:
-        """Forget the transport of a closed stream."""
         self._streams.pop(stream, None)
 
     # --- output
@@ -285,20 +284,22 @@ class GossipTransport:
                 transport = self._streams.pop(stream, None)
                 if transport is not None:
                     transport.close()
-                    # Unsent bytes are still sent, but not for ever: a peer that does not read must not fill the memory.
+                    # Buffered bytes are still sent, but not forever: a peer that doesn't read must not exhaust memory.
                     self._loop.call_later(_LINGER_TIMEOUT_S, _abort_unsent, transport)
                     self._abort_oldest_unsent(transport)
-                elif stream in self._dials:  # else the kernel tries for two minutes, and needs a descriptor
+                elif stream in self._dials:  # or it would hold a file descriptor for two minutes
                     self._dials[stream].cancel()
 
     def _abort_oldest_unsent(self, closing: asyncio.Transport) -> None:
+        """Add `closing` to the lingering streams, and abort the oldest of them until they fit into
+        _MAX_UNSENT_BYTES."""
         self._closing = [transport for transport in self._closing if transport.get_write_buffer_size()]
         self._closing.append(closing)
         while sum(transport.get_write_buffer_size() for transport in self._closing) > _MAX_UNSENT_BYTES:
             self._closing.pop(0).abort()
 
     def send(self, to: Endpoint, data: bytes) -> None:
-        """Send a datagram from gossip's port."""
+        """Send a datagram from the gossip port. Errors are only counted."""
         mapped = self._udp.family == socket.AF_INET6 and to.ip.version == 4
         host = f"::ffff:{to.ip}" if mapped else str(to.ip)
         source = self._arrivals.get(to.ip)
@@ -316,55 +317,54 @@ class GossipTransport:
         try:
             await self._loop.create_connection(lambda: _Stream(self, stream, accepted=False), str(to.ip), to.port)
         except OSError as error:
-            # asyncio's own text would name the address again
+            # asyncio's own text would repeat the address
             reason = os.strerror(error.errno) if error.errno else str(error)
             self.on_stream_input(StreamEnded(stream, reason))
 
 
+@dataclass(eq=False)
 class _Stream(asyncio.Protocol):
     """One TCP connection, which the node knows by its number."""
 
-    def __init__(self, gossip: GossipTransport, number: int, *, accepted: bool) -> None:
-        self._gossip = gossip
-        self._number = number
-        self._accepted = accepted
+    gossip: GossipTransport
+    number: int
+    accepted: bool
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)  # noqa: S101 - true for TCP
-        self._gossip.on_stream_opened(self._number, transport)
-        if self._accepted:
+        self.gossip.on_stream_opened(self.number, transport)
+        if self.accepted:
             peer, here = transport.get_extra_info("peername"), transport.get_extra_info("sockname")
             # An end is None if the peer has already closed the connection.
             ends = (_parse_endpoint(end).ip if end else None for end in (peer, here))
-            self._gossip.on_stream_input(StreamAccepted(self._number, *ends))
+            self.gossip.on_stream_input(StreamAccepted(self.number, *ends))
         else:
-            self._gossip.on_stream_input(StreamConnected(self._number))
+            self.gossip.on_stream_input(StreamConnected(self.number))
 
     def data_received(self, data: bytes) -> None:
-        self._gossip.on_stream_input(StreamData(self._number, data))
+        self.gossip.on_stream_input(StreamData(self.number, data))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._gossip.on_stream_lost(self._number)
-        self._gossip.on_stream_input(StreamEnded(self._number, str(exc) if exc else ""))
+        self.gossip.on_stream_lost(self.number)
+        self.gossip.on_stream_input(StreamEnded(self.number, str(exc) if exc else ""))
 
 
 def _abort_unsent(transport: asyncio.Transport) -> None:
-    """Close a stream that still has unsent bytes. asyncio reports an error if `abort` comes after the end."""
+    """Abort a stream if it still has unsent bytes. asyncio reports an error for aborting one that has finished."""
     if transport.get_write_buffer_size():
         transport.abort()
 
 
 def _make_source(own: Address, interface: int = 0) -> tuple[int, int, bytes]:
-    """Return the ancillary data that sends a datagram from an address of this host. For an IPv6 address, the number of
-    the `interface` may be necessary; 0: the routes decide."""
+    """Return the ancillary data that sends a datagram from `own`. An IPv6 address may need the index of its
+    `interface`; 0 leaves that to the routing table."""
     if own.version == 4:
         return socket.IPPROTO_IP, IP_PKTINFO, struct.pack("=i4s4s", 0, own.packed, bytes(4))
     return socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, own.packed + struct.pack("=I", interface)
 
 
 def _parse_arrival(ancillary: Sequence[tuple[int, int, bytes]]) -> tuple[Address | None, int]:
-    """Return the address of this host at which a datagram arrived, and the number of the interface, from its ancillary
-    data."""
+    """Return the local address and the interface index at which a datagram arrived."""
     for level, kind, data in ancillary:
         if (level, kind) == (socket.IPPROTO_IPV6, socket.IPV6_PKTINFO):
             return make_endpoint(data[:16], 0).ip, int.from_bytes(data[16:20], sys.byteorder)
@@ -374,6 +374,6 @@ def _parse_arrival(ancillary: Sequence[tuple[int, int, bytes]]) -> tuple[Address
 
 
 def _parse_endpoint(source: tuple[Any, ...]) -> Endpoint:
-    """Return the endpoint of a source address from the socket. An IPv6 address may end with its interface."""
+    """Convert a socket address to an endpoint, dropping any IPv6 zone."""
     family = socket.AF_INET6 if ":" in source[0] else socket.AF_INET
     return make_endpoint(socket.inet_pton(family, source[0].partition("%")[0]), source[1])

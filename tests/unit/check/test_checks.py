@@ -136,7 +136,7 @@ def test_the_announced_address_is_the_one_that_leads_to_the_contacts(get_finding
     text = "0.0.0.0 is bound, 192.168.1.10 is announced (the best address is on eth0)"
     assert get_findings("address") == [("ok", text)]
     monkeypatch.setattr(advertised, "find_source_address", lambda _: there)
-    text = "0.0.0.0 is bound, 10.1.0.10 is announced (it leads to the members)"
+    text = "0.0.0.0 is bound, 10.1.0.10 is announced (the route to the other nodes uses it)"
     assert get_findings("address", "--join", "127.0.0.1") == [("ok", text)]
 
 

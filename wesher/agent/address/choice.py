@@ -1,18 +1,14 @@
-"""The choice of the address that gossip announces. The same rules apply at the start and while the agent runs.
+"""The rules for which of this host's addresses to advertise. They apply both at startup and while the agent runs.
 
-    case                             address to announce
-    members reach this host at the   the same address
-    announced address
-    it is IPv6, and a member         the IPv4 address on the members' link, because that member may have no IPv6
-    announces IPv4
-    members reach this host only     that address
-    at another address
-    no member has reached it         the source address of packets to the members
-    the host has lost the address,   the source address of packets to the members, else the best address of this host
-    or the address ends soon
+    situation                                            advertise
+    members reach this host at the advertised address    the same address
+    that address is IPv6, and a member advertises IPv4   the IPv4 address on the members' link, as it may lack IPv6
+    members reach this host only at another address      that address
+    no member has reached this host                      the source address of packets to the members
+    the address is gone, or about to expire              that source address, or else this host's best address
 
-An IPv6 address ends soon if its network gets another prefix: the kernel calls it deprecated, and both work for a while.
-"""
+An IPv6 address is about to expire when its network is renumbered: the kernel marks it deprecated, and for a while both
+the old and the new address work."""
 
 from __future__ import annotations
 
@@ -28,53 +24,53 @@ from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity
 
 MAX_ROUTE_LOOKUPS: Final = 32
-"""The number of members for which the kernel is asked for a source address, even if there are more."""
+"""The kernel is asked for the source address towards at most this many members."""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """This host. `usable` has the addresses at which others probably reach it, the best first (`list_usable`). `direct`
-    has the same without those of a VPN that carries all traffic, unless there are no others. `find_source` returns the
-    source address of packets to an address."""
+    """What the rules need to know about this host."""
 
-    usable: Sequence[Address]
-    direct: Sequence[Address]
-    find_source: Callable[[Address], Address | None]
+    usable: Sequence[Address]  # the addresses at which others can probably reach it, best first (`list_usable`)
+    direct: Sequence[Address]  # the same without those of a full-tunnel VPN, unless there are no others
+    find_source: Callable[[Address], Address | None]  # returns the source address of packets to a destination
 
 
 def choose_address(
     identity: Identity, host: Host, live: Sequence[Endpoint], remembered: Sequence[Endpoint], *, is_held: bool
 ) -> Address | None:
-    """Return the address to announce in place of that of `identity`; None if that one stays, or if there is no other.
-    `is_held`: whether the host has it. `live` are the endpoints of live members, or at the start those of --join."""
-    announced = identity.endpoint.ip
-    if announced not in host.usable:
-        best = find_best_source((live, remembered), host.find_source, host.direct, version=announced.version)
+    """Return the address to advertise instead of `identity`'s, or None if that should stay or there is no other.
+
+    `is_held` says whether the host still has that address. `live` holds the endpoints of live members, or at startup
+    those of --join, and `remembered` those from the state file."""
+    advertised = identity.endpoint.ip
+    if advertised not in host.usable:
+        best = find_best_source((live, remembered), host.find_source, host.direct, version=advertised.version)
         found = best or next(iter(host.direct), None)
-        # While a public address works, a private one cannot replace it, because distant members do not reach that.
-        return None if found and is_held and is_private(found) and not is_private(announced) else found
+        # While a public address works, a private one cannot replace it, as distant members couldn't reach it.
+        return None if found and is_held and is_private(found) and not is_private(advertised) else found
     untried = [address for address in host.direct if not identity.is_former_ip(address)]
-    if (ipv4 := _find_ipv4(announced, host, live, untried)) is not None or identity.is_reached:
+    if (ipv4 := _find_ipv4(advertised, host, live, untried)) is not None or identity.is_reached:
         return ipv4
     source = None
-    if announced not in [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]:
-        source = find_best_source((live, remembered), host.find_source, untried, version=announced.version)
+    if advertised not in [host.find_source(member.ip) for member in islice(live, MAX_ROUTE_LOOKUPS)]:
+        source = find_best_source((live, remembered), host.find_source, untried, version=advertised.version)
     reached = identity.other_reached_ip
     # On one link, the kernel's choice is better: the other address may be temporary, or belong to a service.
-    if reached and reached in host.usable and not is_same_link(reached, source or announced):
+    if reached and reached in host.usable and not is_same_link(reached, source or advertised):
         return reached
     # Some members have no IPv6, so an IPv4 address stays until a member has reached this host only by IPv6.
-    if reached is None and source and announced.version < source.version:
+    if reached is None and source and advertised.version < source.version:
         return None if any(is_same_link(source, member.ip) for member in live) else source
     return source
 
 
-def _find_ipv4(announced: Address, host: Host, live: Sequence[Endpoint], untried: Sequence[Address]) -> Address | None:
-    """Return an IPv4 address to announce in place of an IPv6 one, if a member announces IPv4. Each member must be
-    on the link of one of the two addresses, so that all can reach the new one."""
-    fours = [member for member in live if member.ip.version == 4 and announced.version == 6]
-    source = find_best_source((fours,), host.find_source, untried, version=4)
-    is_near = source is not None and all(is_same_link(at.ip, source) or is_same_link(at.ip, announced) for at in live)
+def _find_ipv4(advertised: Address, host: Host, live: Sequence[Endpoint], untried: Sequence[Address]) -> Address | None:
+    """Return an IPv4 address to replace an advertised IPv6 one, if some member advertises IPv4. Every member must be on
+    the link of one of the two addresses, so that all of them can reach the new one."""
+    ipv4_members = [member for member in live if member.ip.version == 4 and advertised.version == 6]
+    source = find_best_source((ipv4_members,), host.find_source, untried, version=4)
+    is_near = source is not None and all(is_same_link(at.ip, source) or is_same_link(at.ip, advertised) for at in live)
     return source if is_near else None
 
 
@@ -91,8 +87,8 @@ def find_best_source(
     *,
     version: int,
 ) -> Address | None:
-    """Return the one of `candidates` from which packets to most members leave. Only the first of `groups` with a route
-    counts. An address of the IP `version` is preferred, but not if NAT hides it from the member."""
+    """Return the candidate that is the source address towards the most members, in the first of `groups` that has any.
+    The given IP `version` is preferred, unless NAT would hide that address from the member."""
     for group in groups:
         found: Counter[tuple[bool, bool, Address]] = Counter()
         for member in islice(group, MAX_ROUTE_LOOKUPS):
@@ -101,5 +97,5 @@ def find_best_source(
                 is_hidden = is_private(address) and not is_private(member.ip)
                 found[not is_hidden, address.version == version, address] += 1
         if found:
-            return max(found, key=lambda way: (*way[:2], found[way]))[2]
+            return max(found, key=lambda source: (*source[:2], found[source]))[2]
     return None

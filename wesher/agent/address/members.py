@@ -1,10 +1,9 @@
-"""The addresses outside the overlay at which a member may be reached, in the order in which they are preferred.
+"""The underlay addresses at which a member may be reached, in order of preference.
 
-local         its address in its own network, if this host may be in the same one
+local         its address on its own network, if this host may be on the same one
 advertised    unless the member is hidden, or this host has no route to it
 alternate     its public address in the other IP version
-last proven   where it last answered this node. An advertised address may be wrong, so this one is not forgotten
-"""
+last proven   where it last answered this node; this is remembered because an advertised address may be wrong"""
 
 from __future__ import annotations
 
@@ -20,14 +19,14 @@ from wesher.swim.member import Identity
 
 
 class MemberAddresses:
-    """Lists the addresses of members, for a node with this `identity` that accepts routes to these subnets."""
+    """Lists members' addresses as seen by the node with this `identity`, which has routes to the `accepted` subnets."""
 
     def __init__(self, identity: Identity, accepted: Iterable[Network] = ()) -> None:
         self._identity = identity
         self._accepted = list(accepted)
 
     def list(self, advertised: Address, metadata: bytes | None, proven: Address | None) -> list[Address]:
-        """Return the addresses of the member that advertises this address and these metadata, the best first."""
+        """Return a member's addresses, best first."""
         meta = decode_or_none(metadata)
         local, alternate, overlay = (meta.local_addr, meta.alternate_addr, meta.overlay_addr) if meta else (None,) * 3
         found = dict.fromkeys((local if local and self._may_be_near(local) else None, advertised, alternate, proven))
@@ -38,9 +37,11 @@ class MemberAddresses:
         ]
 
     def _may_be_near(self, local: Address) -> bool:
-        """A host with nothing but a public address has no neighbours. A public local address elsewhere belongs to a
-        member with a firewall. If this host has one too, pings that both send open both firewalls: the member then
-        answers, although no tunnel gets through."""
+        """Return whether this host may share a network with a member that has the address `local`.
+
+        A host with nothing but a public address has no neighbours. A public local address on another link belongs to a
+        member behind a firewall. If this host has one too, their pings would open both firewalls, and the member would
+        answer even though no tunnel gets through."""
         own = self._identity.own_ip if local.version == self._identity.own_ip.version else find_source_address(local)
         if own is None:
             return False
@@ -48,8 +49,8 @@ class MemberAddresses:
         return has_own_network and (is_private(local) or is_same_link(local, own))
 
     def _is_usable(self, ip: Address) -> bool:
-        """A member also answers at an address in an accepted subnet, but through a tunnel to a gateway, and the helper
-        refuses such an endpoint. That does not apply to the subnet that this host is in."""
+        """Return whether `ip` can be a tunnel's endpoint: it isn't this host's own, or in a remote accepted subnet. A
+        member does answer there, but only through the tunnel to a gateway, and the helper refuses such an endpoint."""
         own = self._identity.own_ip
         return ip != own and not covers((subnet for subnet in self._accepted if own not in subnet), ip)
 

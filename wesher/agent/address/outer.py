@@ -1,30 +1,30 @@
-"""The address at which others reach this node, and whether they do. Only they know that, so the node asks them.
+"""NAT detection: learning this node's outer address, the one that others see, and whether they can connect to it.
 
-A cloud translates the public address of a server, and the server sees only a private one. A router or a firewall lets
-no connection in. So a node that chooses its address itself asks members before it joins them (address requests in
-wire/extensions.py). It announces then:
+A cloud server sees only the private address that its public one is translated to, and a node behind NAT or a firewall
+can't accept connections at all. Only other nodes can tell, so a node that chooses its own address asks some members to
+call it back before it joins them (address requests in wire/extensions.py).
 
-    the answer                                 the node is            it announces
-    reached at an address of this host         public                 this host's own address
-    reached at another address                 public                 that address, and its own as its local address
-    not reached                                hidden                 its overlay address, and its own as its local one
-    none, or only from Go members              public                 this host's own address
+    the answer                            the node is    it advertises
+    reached at an address of this host    public         this host's own address
+    reached at another address            public         that address, with its own as the local address
+    not reached                           hidden         its overlay address, with its own as the local address
+    none, or only from Go members         public         this host's own address
 
-The answer of the farthest member counts: one on the Internet before one in another network, and one on this link last.
-The host of a virtual machine reaches the machine, but translates its address for all others. So in private networks, a
-member that sees a translated address counts before one that does not. An answer over the other IP version says little
-about the advertised address, but it reveals the node's alternate one.
+The farthest member's answer counts: the Internet ranks above another private network, which ranks above this link.
+Within private networks, a member that sees a translated address outranks one that doesn't, because a hypervisor reaches
+its virtual machine directly but translates the address for everyone else. An answer over the other IP version says
+little about the advertised address, but it reveals the node's alternate one.
 
-The node asks again when a farther member appears, after a suspicion or missed pings, after a change of its own address,
-and if it is hidden, every few minutes. It remembers the result across reboots, because there may be nobody to ask then:
-a server whose members are all hidden learns its address only from their requests, and those need the address.
-"""
+The node asks again when a farther member appears, after a suspicion or missed pings, when its own address changes, and
+every few minutes while it is hidden. It remembers the result across reboots, because there may be nobody to ask then:
+a server whose members are all hidden learns its address only from their requests, and those need the address."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from ipaddress import ip_address
 from math import inf
 from random import Random
@@ -53,12 +53,11 @@ from wesher.wire.messages import PushNodeState
 
 MAX_ASKED: Final = 3  # members that are asked at the same time
 
-
-MIN_INTERVAL_S: Final = 10.0  # seconds between two questions
-MIN_INTERVAL_FOR_NEWS_S: Final = 1.0  # the same, if there is an address that has not been asked yet
+MIN_INTERVAL_S: Final = 10.0  # between two queries
+MIN_INTERVAL_FOR_NEWS_S: Final = 1.0  # the same, if there is an address that hasn't been asked yet
 
 HIDDEN_INTERVAL_S: Final = 600.0
-"""Seconds until a hidden node asks again. The router or the firewall may let connections in by then."""
+"""How often a hidden node asks again, in case the router or firewall has started to let connections in."""
 
 _ROUTED: Final = (False, True)
 """The distance of a member with a private address on another link (`measure_distance`)."""
@@ -67,37 +66,31 @@ log = logging.getLogger("agent")
 
 
 class AddressAnswer(NamedTuple):
-    """The report of the member that this node has asked at `asked`."""
+    """A member's report, and the address at which that member was asked."""
 
     asked: Address
     report: AddressReport
 
 
+@dataclass(eq=False)
 class OuterAddress:
-    """Asks members how they reach this node, and lets `local_node` announce the right address."""
+    """Asks members how they reach this node, and has the local node advertise the address that follows."""
 
-    def __init__(
-        self,
-        config: AgentConfig,
-        node: Node,
-        gossip: GossipTransport,
-        local_node: LocalNode,
-        known_nodes: KnownNodes,
-        rng: Random,
-    ) -> None:
-        self._config = config
-        self._node = node
-        self._gossip = gossip
-        self._local_node = local_node
-        self._known_nodes = known_nodes
-        self._rng = rng
-        self._is_automatic = config.is_advertised_addr_automatic and not config.bind_iface
+    _config: AgentConfig
+    _node: Node
+    _gossip: GossipTransport
+    _local_node: LocalNode
+    _known_nodes: KnownNodes
+    _rng: Random
+
+    def __post_init__(self) -> None:
+        self._is_automatic = self._config.is_advertised_addr_automatic and not self._config.bind_iface
         self._witness: Address | None = None  # the member whose answer counts
         self._is_dialled = False  # a request from the Internet has arrived at the advertised address
-        self._asked: set[Address] = set()  # the addresses of live members that have had the question
+        self._asked: set[Address] = set()  # the addresses of live members that have already been asked
         self._new: Address | None = None  # an address to ask first
         self._asked_at = -inf
-        self._is_wanted = False
+        self._is_wanted = False  # whether `ask_soon` has requested a query
         self._changed = asyncio.Event()
 
     def restore(self, saved: SavedLocalNode | None) -> None:
@@ -112,8 +105,8 @@ class OuterAddress:
             self._local_node.change_address(translated, local_ip=own)
 
     async def ask_before_join(self) -> None:
-        """Ask the contacts of --join and some remembered members, unless a member has answered already. If only Go
-        members respond, ask the members they know, because they may refuse a later change of address for a minute."""
+        """Ask the contacts in --join and some remembered members, unless one has already answered. If only Go members
+        respond, ask the members they know, because Go nodes may refuse a later change of address for a minute."""
         if not self._is_automatic or self._witness is not None or self._node.identity.is_hidden:
             return  # a hidden node's address works in any case, so it need not wait
         found = [contact.ip for contact in await resolve_contacts(self._config)]
@@ -127,17 +120,17 @@ class OuterAddress:
             await self._ask(sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)[:MAX_ASKED])
 
     async def run(self) -> None:
-        """Ask again when it is necessary. Never return."""
+        """Ask again whenever a query is due, until cancelled."""
         while True:
-            due = self._get_next_question()
+            due = self._get_next_query()
             await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
             self._changed.clear()
-            if monotonic() >= self._get_next_question():
+            if monotonic() >= self._get_next_query():
                 self._is_wanted = False
                 await self._ask(await self._choose_members())
 
     def on_member_changed(self, member: Member) -> None:
-        """Ask soon if a member is farther away than all that have answered."""
+        """Schedule a query if the member is farther away than any that has answered."""
         if not member.is_live:
             self._asked.difference_update(at.ip for at in list_endpoints(member))
         for ip in filter(self._is_farther, self._list_addresses(member)):
@@ -145,13 +138,14 @@ class OuterAddress:
             self.ask_soon()
 
     def on_joined(self, ip: Address) -> None:
-        """Ask the member that has answered at `ip` if nobody advertises that address, because it may not know it."""
+        """Schedule a query to the member that has answered at `ip` if that is a public address which nobody advertises,
+        because the member may not know that it has it."""
         if not is_private(ip) and not self._is_advertised(ip):
             self._new = ip
             self.ask_soon()
 
     def ask_soon(self) -> None:
-        """Ask soon, because a member suspects this node, or because this host has another address."""
+        """Schedule a query for as soon as the rate limit allows. Does nothing if the user has fixed the address."""
         self._is_wanted = self._is_automatic
         self._changed.set()
 
@@ -172,18 +166,19 @@ class OuterAddress:
         is_plausible = is_public if is_of_this_host(dialled) else is_private(identity.own_ip)
         if is_plausible and (is_public or not identity.is_hidden):
             self._witness = None
-            self._announce(dialled, is_reached=True)
+            self._advertise(dialled, is_reached=True)
 
-    def _get_next_question(self) -> float:
-        """Return when to ask again, or infinity."""
+    def _get_next_query(self) -> float:
+        """Return the monotonic time of the next query, or infinity."""
         if self._is_wanted:
             return self._asked_at + (MIN_INTERVAL_S if self._new is None else MIN_INTERVAL_FOR_NEWS_S)
         return self._asked_at + HIDDEN_INTERVAL_S if self._node.identity.is_hidden else inf
 
     async def _choose_members(self) -> list[Address]:
-        """Return the addresses of some members to ask, the farthest first. They are chosen at random, so that this node
-        does not ask a member that lies again and again. A public contact of --join is among them: if somebody has lied
-        to that member about its address, it learns the right one from the question."""
+        """Return the addresses of a few members to ask, farthest first.
+
+        The choice is random, so that this node doesn't keep asking a member that lies. It includes a public contact
+        from --join: if somebody has lied to that member about its address, it learns the right one from the request."""
         found = [ip for member in self._node.get_live_others() for ip in self._list_addresses(member)]
         self._asked.intersection_update(found)
         self._rng.shuffle(found)
@@ -193,10 +188,11 @@ class OuterAddress:
         own_version, new, self._new = self._node.identity.own_ip.version, self._new, None
         chosen = [*dict.fromkeys([new, *found] if new else found)][:MAX_ASKED]
         # Only IPv4 is translated, so a node that advertises IPv6 needs an answer to learn its other public address.
-        return [*dict.fromkeys([*chosen, *[ip for ip in found if ip.version == 4][: own_version == 6]])]
+        ipv4 = [ip for ip in found if ip.version == 4] if own_version == 6 else []
+        return [*dict.fromkeys([*chosen, *ipv4[:1]])]
 
     async def _ask(self, members: Sequence[Address]) -> list[Address]:
-        """Ask `members`, and announce the address that follows from their answers. Go members reply with their member
+        """Ask `members`, and advertise the address that follows from their answers. Go members reply with their member
         list instead; return the addresses in it that could answer."""
         self._asked_at, identity, port = monotonic(), self._node.identity, self._config.cluster_port
         if not members:
@@ -216,21 +212,24 @@ class OuterAddress:
                 answers.append(AddressAnswer(found.endpoint.ip, found.address))
                 is_best = rank_answer(answers[-1], identity.own_ip) == (farthest, farthest == _ROUTED, True)
                 if is_best and answers[-1].asked.version == identity.own_ip.version == 4:
-                    break  # no other answer can count more
+                    break  # no other answer can outrank this one
         except TimeoutError:
             pass
         finally:
             for each in tasks:
                 each.cancel()
-        self._conclude(members, answers)
+        self._apply_answers(members, answers)
         return referrals
 
-    def _conclude(self, asked: Sequence[Address], answers: Sequence[AddressAnswer]) -> None:
+    def _apply_answers(self, asked: Sequence[Address], answers: Sequence[AddressAnswer]) -> None:
+        """Update the advertised and the alternate address from the `answers` that the members in `asked` gave."""
         identity = self._node.identity
         is_translated = identity.local_ip is not None and not identity.is_hidden
-        crossed = [answer for answer in answers if answer.asked.version != identity.own_ip.version]
-        answers = [answer for answer in answers if answer not in crossed]
-        if reached := [report.source for _, report in crossed if report.is_reached and not is_private(report.source)]:
+        other_version = [answer for answer in answers if answer.asked.version != identity.own_ip.version]
+        answers = [answer for answer in answers if answer not in other_version]
+        if reached := [
+            report.source for _, report in other_version if report.is_reached and not is_private(report.source)
+        ]:
             identity.alternate_ip = reached[0]
             self._local_node.announce()
         if answers:
@@ -239,18 +238,18 @@ class OuterAddress:
             # A neighbour sees neither the public address, nor the router that keeps the Internet out.
             is_settled = is_translated or (identity.is_hidden and self._knows_public_member())
             if not (is_private(decisive.asked) and is_settled):
-                self._announce(decisive.report.source, is_reached=decisive.report.is_reached)
-        elif crossed:
-            self._witness = self._witness or crossed[0].asked
+                self._advertise(decisive.report.source, is_reached=decisive.report.is_reached)
+        elif other_version:
+            self._witness = self._witness or other_version[0].asked
             if not (reached or is_translated or self._is_dialled):
-                self._announce(identity.own_ip, is_reached=False)
+                self._advertise(identity.own_ip, is_reached=False)
         if is_private(identity.endpoint.ip) and any(map(self._is_translated_neighbour, asked)):
-            self._announce(identity.own_ip, is_reached=False)
+            self._advertise(identity.own_ip, is_reached=False)
 
     def _is_translated_neighbour(self, ip: Address) -> bool:
-        """Return whether the member at this public address shares a private network with this node. Then the mesh
-        spans the Internet, where this node's private address is of no use, even if the router keeps the two from
-        finding that out by not turning their packets around."""
+        """Return whether the member at this public address shares a private network with this node. If so, the mesh
+        spans the Internet, where this node's private address is useless, even though a router without hairpin NAT keeps
+        the two from detecting that."""
         members = (member for member in self._node.get_live_others() if member.endpoint.ip == ip)
         return not is_private(ip) and any(is_private(self._node.locate(member).ip) for member in members)
 
@@ -269,8 +268,8 @@ class OuterAddress:
             and self._local_node.ownership.is_admitted(member.name, member.meta)
         ]
 
-    def _announce(self, seen: Address, *, is_reached: bool) -> None:
-        """Announce the address for this answer (see the table in this module's docstring), if that is a change."""
+    def _advertise(self, seen: Address, *, is_reached: bool) -> None:
+        """Advertise what the table in this module's docstring gives for an answer, unless it is advertised already."""
         identity = self._node.identity
         self._is_dialled &= is_reached
         own, is_own = identity.own_ip, is_of_this_host(seen)
@@ -278,18 +277,18 @@ class OuterAddress:
         if address == identity.endpoint.ip:
             return
         if not is_reached:
-            log.info("members cannot open connections to %s, so this node takes part through its tunnels", own)
+            log.info("%s is behind NAT or a firewall, so this node will gossip through its tunnels", own)
         elif is_own:
-            log.info("members reach this node at its own address %s", own)
+            log.info("this node is reachable at its own address %s", own)
         else:
-            log.info("members reach this node at %s, which is translated to %s", seen, own)
+            log.info("this node is reachable at %s, which is translated to %s", seen, own)
         local_ip = None if address == own else own
         self._local_node.change_address(address, local_ip=local_ip, is_hidden=not is_reached)
         self._changed.set()
 
     @staticmethod
     def _can_answer(member: Member) -> bool:
-        """Return whether a member may answer. Go members ignore the question."""
+        """Return whether a member can be asked. Hidden members can't be dialled, and Go members ignore the request."""
         return has_claim(member.meta) and not is_hidden(member.endpoint.ip, member.meta)
 
     def _list_addresses(self, member: Member) -> list[Address]:
@@ -320,8 +319,8 @@ def choose_answer(answers: Iterable[AddressAnswer], own: Address) -> AddressAnsw
 
 
 def rank_answer(answer: AddressAnswer, own: Address) -> tuple[tuple[bool, bool], bool, bool]:
-    """Return how much an answer counts for a host with the address `own`. The distance of the member comes first. In
-    private networks, the next is whether it sees a translated address. The last is whether it reaches this node."""
+    """Return a sort key for an answer, on a host with the address `own`: the member's distance, then, in private
+    networks, whether it sees a translated address, and last whether it reaches this node."""
     distance = measure_distance(answer.asked, own)
     is_translated = distance == _ROUTED and not is_of_this_host(answer.report.source)
     return distance, is_translated, answer.report.is_reached
@@ -333,13 +332,13 @@ def measure_distance(ip: Address, own: Address) -> tuple[bool, bool]:
 
 
 def is_conclusive(asked: Address, report: AddressReport, identity: Identity) -> bool:
-    """Return whether the report of the member at `asked` says how others reach this node. At a former address, this
-    node refuses the question whether it is there."""
+    """Return whether the report from the member at `asked` shows how others reach this node. A failed callback to a
+    former address doesn't, because this node refuses to answer there."""
     is_refused = not report.is_reached and report.source != identity.own_ip and identity.is_former_ip(report.source)
     return not (is_refused or is_private_path(asked, report))
 
 
 def is_private_path(asked: Address, report: AddressReport) -> bool:
-    """Return whether the request to a public address has come from a private one. Then the member is a neighbour, and
-    does not see the address that a cloud translates."""
+    """Return whether a request to a public address arrived from a private one. The member is then a neighbour, and
+    doesn't see the address that a cloud translates."""
     return is_private(report.source) and not is_private(asked)

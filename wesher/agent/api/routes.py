@@ -142,7 +142,7 @@ class ControlApi:
 
     async def get_graph(self) -> dict[str, Any]:
         """Return the answer to `wesher graph --json`. Ask members which members they see. This changes nothing."""
-        own = await self._tunnels.handshakes.read_latest()
+        own = await self._tunnels.status.read_handshakes()
         views = await self._topology.query_members()
         return build_graph(me=self._node.me, members=self._node.members(), own_handshakes=own, views=views)
 

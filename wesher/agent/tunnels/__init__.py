@@ -1,1 +1,1 @@
-"""The agent's connection to the helper, over which it asks for tunnels."""
+"""Turning members into WireGuard tunnels: choosing peers, paths and gateways, and passing them to the helper."""

@@ -1,20 +1,20 @@
-"""The change of this node's overlay address when a live member has the better claim to it.
+"""Moving this node to another overlay address when a live member has a better claim to the current one.
 
-The rules that compare two claims are in `wesher/mesh/address_claims.py`. The steps of a change are:
+mesh/address_claims.py decides which claim is better. A move takes three steps:
 
-    1   wait (see MoveBackoff); the conflict may end by itself
-    2   ask the helper for the next of this node's possible addresses that no known member has. If the helper refuses
-        it, because a local network covers it, try the next one
-    3   save the new claim, and then announce it. Members know it from then on, so a restart must not forget it
+    1   Wait (see MoveBackoff), because the conflict may resolve itself.
+    2   Ask the helper for the next of this node's possible addresses that no known member has. If a local network
+        covers that address, the helper refuses it, and the one after it is tried.
+    3   Save the new claim, and only then advertise it: once members know it, a restart must not forget it.
 
-Nothing else changes meanwhile. Other nodes keep their tunnels to the old address until they receive the new one."""
+Other nodes keep their tunnels to the old address until they hear of the new one."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from privhelper.addressing import Network
@@ -31,44 +31,34 @@ from wesher.swim.node import Node
 from wesher.text import escape_name
 
 MIN_CHECK_INTERVAL_S: Final = 0.1
-"""Seconds between two checks of all members, however often members change."""
+"""Each check goes through all members, so checks are this far apart however often the membership changes."""
 
 RETRY_INTERVAL_S: Final = 30.0
-"""Seconds between two tries while this node has no right to its address. Another address may have become free."""
+"""How often a node that is stuck on someone else's address looks for a free one."""
 
 log = logging.getLogger("agent")
 
 
+@dataclass(eq=False)
 class AddressConflictResolver:
-    """The task that changes this node's overlay address if a member has the better claim to it.
-    `problem` is the reason why this node keeps an address without the right to it, or empty."""
+    """The task that moves this node. If it can't, `problem` holds the encoded fault."""
 
-    def __init__(
-        self,
-        helper: HelperClient,
-        node: Node,
-        local_node: LocalNode,
-        peer_sync: PeerSync,
-        known_nodes: KnownNodes,
-        backoff: MoveBackoff,
-        networks_behind: Collection[Network],
-    ) -> None:
-        self.problem = ""
-        self._helper = helper
-        self._node = node
-        self._local_node = local_node
-        self._peer_sync = peer_sync
-        self._known_nodes = known_nodes
-        self._backoff = backoff
-        self._networks_behind = networks_behind
-        self._changed = asyncio.Event()
+    _helper: HelperClient
+    _node: Node
+    _local_node: LocalNode
+    _peer_sync: PeerSync
+    _known_nodes: KnownNodes
+    _backoff: MoveBackoff
+    _own_subnets: Collection[Network]
+    _changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    problem: str = field(default="", init=False)
 
     def on_members_changed(self) -> None:
-        """Check again, because a member has come, gone or changed its claim."""
+        """Schedule a check, because a member has joined, left or changed its claim."""
         self._changed.set()
 
     async def run(self) -> None:
-        """Check the claims after each change of the members, and change the address if necessary. Raise HelperGone."""
+        """Check the claims after each membership change, and move if necessary. Raises HelperGone."""
         while True:
             await wait_for_event(self._changed, RETRY_INTERVAL_S if self.problem else None)
             self._changed.clear()
@@ -86,7 +76,7 @@ class AddressConflictResolver:
         return find_better_claimant(self._node.members(), session.build_policy(revoked), session.claim)
 
     def _list_free_attempts(self) -> list[int]:
-        """Return the attempts with addresses that no known member has. Return none if the address was given."""
+        """Return the attempts whose addresses no known member has, or none if `--address` fixes the address."""
         pinned, attempt = self._local_node.session.pinned, self._local_node.session.claim.attempt
         if attempt == PINNED_ATTEMPT:
             return []
@@ -94,19 +84,20 @@ class AddressConflictResolver:
         taken = {address for address in live if address is not None}
         taken |= {peer.overlay_addr for peer in self._peer_sync.active_peers.values()}
         absent = self._known_nodes.get_overlay_addrs()
-        return find_free_attempts(pinned.overlay_net, pinned.node_name, attempt, taken, absent, self._networks_behind)
+        return find_free_attempts(pinned.overlay_net, pinned.node_name, attempt, taken, absent, self._own_subnets)
 
     async def _change_address(self, rival: str) -> None:
+        """Move to the first free address that the helper accepts, or set `problem` if there is none."""
         before, free = self._local_node.session, self._list_free_attempts()
         if free:
-            self._backoff.record_move(monotonic())  # even if no try succeeds, to limit the requests to the helper
+            self._backoff.record_move(monotonic())  # even if every attempt fails, to limit requests to the helper
         for attempt in free:
             try:
                 address = await self._helper.set_address(attempt)
             except HelperRefused:
                 continue
             log.warning(
-                "overlay address %s belongs to %s, which claimed it first; this node has %s now",
+                "overlay address %s belongs to %s, which claimed it first; this node has moved to %s",
                 before.address,
                 rival,
                 address,

@@ -1,12 +1,11 @@
-"""A first packet into each new tunnel, so that no later packet waits long for a handshake.
+"""Sending a first packet into each new tunnel, so that real traffic doesn't have to wait for a handshake.
 
-WireGuard starts a handshake when it has a packet to send, and tries again only after 5 s. A peer that does not have
-this node's key yet does not answer. Neither end knows when the other end is ready. So each end sends an empty datagram
-when it is ready itself. The end that is ready last gets an answer. If the tunnel works by then, the datagram changes
-nothing.
+WireGuard starts a handshake when it has a packet to send, and retries only after 5 s. A peer that doesn't have this
+node's key yet won't respond, and neither end knows when the other is ready. Each end therefore sends an empty datagram
+as soon as it is ready itself, and the later one gets a response. If the tunnel is already up, the datagram is harmless.
 
-The two ends must not start at the same time, because each would answer the other's handshake and drop its own. So both
-wait a moment, in which the other's handshake can arrive. The end with the higher public key waits longer."""
+The two handshakes must not cross, or each end would answer the other's and abandon its own. So both ends pause to let
+the other's handshake arrive, and the one with the higher public key pauses longer."""
 
 from __future__ import annotations
 
@@ -25,14 +24,14 @@ from wesher.options import DISCARD_PORT
 
 LOWER_KEY_DELAY_S: Final = 0.3
 HIGHER_KEY_DELAY_S: Final = 0.9
-"""Seconds from the new tunnel to the packet, at the ends with the lower and the higher public key."""
+"""The pause at the end with the lower public key, and at the end with the higher one."""
 
 MAX_JITTER_PER_PEER_S: Final = 0.005
-"""Seconds that each peer adds to the longest random delay. So a thousand handshakes are spread over 5 s."""
+"""What each peer adds to the longest random delay, which spreads a thousand handshakes over 5 s."""
 
 MAX_JITTER_PER_MOVED_PEER_S: Final = 0.04
-"""The same for peers that have moved to a relay. When a relay fails, the next one gets the handshakes of all pairs.
-Busy tunnels start theirs at once, so only idle ones wait."""
+"""The same for peers that have moved to a relay, because when a relay fails, the next one gets the handshakes of every
+pair. Only idle tunnels wait; busy ones start their handshake at once."""
 
 MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/paths.py)
 
@@ -40,8 +39,8 @@ MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path count
 def send_first_packets(
     local_node: LocalNode, new_peers: Collection[Peer], peer_count: int, reset_peers: Collection[Peer] = ()
 ) -> None:
-    """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions.
-    `peer_count` is the number of all peers, and lengthens the delays."""
+    """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions. The
+    delays grow with `peer_count`, the total number of peers."""
     for peer in new_peers:
         _schedule(local_node, peer, MAX_JITTER_PER_PEER_S * peer_count)
     for peer in reset_peers:
@@ -52,20 +51,20 @@ def send_first_packets(
 def _schedule(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:
     is_lower = local_node.session.pinned.public_key < peer.public_key
     delay = LOWER_KEY_DELAY_S if is_lower else HIGHER_KEY_DELAY_S
-    delay += random.uniform(0, max_jitter_s)  # noqa: S311 - a delay is no secret
+    delay += random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret
     asyncio.get_running_loop().call_later(delay, _send, local_node, peer.overlay_addr)
 
 
 def _send(local_node: LocalNode, to: Address) -> None:
-    """Send the packet from the overlay address that this node has by now."""
+    """Send the packet from this node's current overlay address, which may have changed during the delay."""
     send_into_tunnel(to, local_node.session.address)
 
 
 def send_into_tunnel(to: Address, own_addr: Address) -> bool:
-    """Send an empty datagram to the overlay address `to`, unless the route leads elsewhere. Return whether it was sent.
+    """Send an empty datagram to `to` if that address is routed into a tunnel, and return whether it was sent.
 
-    If the socket gets this node's overlay address as its source, the route leads through the overlay's link.
-    MSG_DONTROUTE keeps the packet from a gateway if that route disappears in between."""
+    The route goes through the WireGuard link if the kernel picks `own_addr` as the source. Should the route vanish
+    just after that check, MSG_DONTROUTE keeps the packet from being sent to a router."""
     family = socket.AF_INET6 if to.version == 6 else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sender:
         sender.connect((str(to), DISCARD_PORT))

@@ -1,4 +1,4 @@
-"""The member that leads to each accepted network (mesh/gateways.py), from what gossip and the helper know."""
+"""Choosing the gateway for each accepted subnet. The rules are in mesh/gateways.py; this module gathers their input."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from wesher.wire.messages import NodeState
 
 
 class SubnetGateways:
-    """Chooses the gateway of each of the `accepted` networks. `ranked` has the gateways of each, the used one first.
-    `routes` are the networks behind this node. `on_switched` gets a network, and the names of its former and its new
-    gateway."""
+    """Chooses a gateway for each of the `accepted` subnets, given the `routes` that this node advertises itself.
+
+    `ranked` lists each subnet's gateways, starting with the one in use. When that changes, `on_switched` is called with
+    the subnet and the names of the old and the new gateway."""
 
     def __init__(
         self,
@@ -35,43 +36,45 @@ class SubnetGateways:
         self._on_switched = on_switched
         self._node = node
         self._known_nodes = known_nodes
-        self._own_networks = [route.network for route in routes]
+        self._own_subnets = [route.network for route in routes]
         self._liveness = GatewayLiveness()
 
     def choose(
         self, peers: Sequence[Peer], active_peers: Mapping[str, Peer], rejected_names: Collection[str]
     ) -> tuple[Peer, ...]:
-        """Return `peers` with the networks that each of them leads to. `active_peers` are those that the helper has
-        accepted last, by name. It has refused those in `rejected_names`."""
+        """Return `peers`, each with the subnets that are routed through it. `active_peers` are those that the helper
+        last accepted, by name, and `rejected_names` those that it refused."""
         if not self.accepted:
             return tuple(peers)
         candidates = self._list_candidates({peer.name for peer in peers}.difference(rejected_names), active_peers)
-        before, self.ranked = self.ranked, rank_gateways(self.accepted, candidates, self._own_networks)
+        before, self.ranked = self.ranked, rank_gateways(self.accepted, candidates, self._own_subnets)
         for one, old, new in zip(self.accepted, before, self.ranked, strict=True):
-            former, present = (gateways[0].name if gateways else None for gateways in (old, new))
-            if former != present:
-                self._on_switched(one.network, former, present)
+            old_name, new_name = (gateways[0].name if gateways else None for gateways in (old, new))
+            if old_name != new_name:
+                self._on_switched(one.network, old_name, new_name)
         bits = get_network_bits(self.ranked)
         return tuple(replace(peer, subnets=bits.get(peer.name, 0)) for peer in peers)
 
     def next_change(self) -> float | None:
-        """Return when `choose` must be called again, even if nothing else happens; None if it need not."""
+        """Return the monotonic time at which `choose` is due even if nothing else happens, or None."""
         return self._liveness.next_change()
 
     def _list_candidates(self, names: Collection[str], active_peers: Mapping[str, Peer]) -> list[Gateway]:
-        """Return the peers with these names that announce networks. The one that this node has known for longest comes
-        first. After a restart, gossip does not know them yet, but the state file has their last metadata."""
+        """Return the peers among `names` that advertise subnets, longest known first. After a restart, their metadata
+        comes from the state file until gossip has caught up."""
         members = self._node.members()
         alive = {member.name: member.state is NodeState.ALIVE for member in members}
-        announced = {
+        advertised = {
             name: meta.networks
             for name, data in self._known_nodes.get_metadata(members).items()
             if name in names and (meta := decode_or_none(data)) is not None and meta.networks
         }
-        said, now, config = {name: alive.get(name) for name in announced}, monotonic(), self._node.config
-        # A node that is cut off suspects the first member after a whole probe. This counts a second later.
+        gossip_view = {name: alive.get(name) for name in advertised}
+        now, config = monotonic(), self._node.config
+        # A node that is cut off suspects a member after one whole probe. It must notice its own isolation before that
+        # suspicion counts, SUSPICION_DELAY_S later.
         longest_silence = config.probe_interval * config.probe_overlap + SUSPICION_DELAY_S / 2
         is_connected = now - self._node.heard_at <= longest_silence
-        is_alive = self._liveness.update(said, now, is_connected=is_connected)
+        is_alive = self._liveness.update(gossip_view, now, is_connected=is_connected)
         in_use = {name: peer.subnets for name, peer in active_peers.items()}
-        return [Gateway(name, networks, is_alive[name], in_use.get(name, 0)) for name, networks in announced.items()]
+        return [Gateway(name, networks, is_alive[name], in_use.get(name, 0)) for name, networks in advertised.items()]

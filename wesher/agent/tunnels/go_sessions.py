@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from dataclasses import dataclass, field
 from typing import Final
 
 from privhelper.protocol import Peer
@@ -40,27 +41,26 @@ from wesher.swim.event import (
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 
-REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # seconds before each attempt after a change
+REQUEST_INTERVALS_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)  # the wait before each attempt after a change
 
 REPLY_TIMEOUT_S: Final = 0.5  # a round trip of 300 ms, plus jitter
 
 
+@dataclass(eq=False)
 class GoSessionRenewal:
-    """The task that renews the sessions with the Go members among `peer_sync.active_peers`."""
+    """The task that renews the sessions with the Go members among the active peers."""
 
-    def __init__(
-        self, node: Node, gossip: GossipTransport, local_node: LocalNode, helper: HelperClient, peer_sync: PeerSync
-    ) -> None:
-        self._node = node
-        self._gossip = gossip
-        self._local_node = local_node
-        self._helper = helper
-        self._peer_sync = peer_sync
-        self._changed = asyncio.Event()
-        self._unapproved: dict[str, bytes] = {}  # the metadata of nodes that only the Go members accept, by name
+    _node: Node
+    _gossip: GossipTransport
+    _local_node: LocalNode
+    _helper: HelperClient
+    _peer_sync: PeerSync
+    _changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
+    _unapproved: dict[str, bytes] = field(default_factory=dict, init=False)
+    """The metadata of nodes that only the Go members accept, by name."""
 
     def on_event(self, event: Event) -> None:
-        """Renew soon if the Go members see `event` as a change."""
+        """Schedule a renewal if the Go members will see `event` as a membership change."""
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
                 self._changed.set()
@@ -78,7 +78,7 @@ class GoSessionRenewal:
                 pass
 
     async def run(self) -> None:
-        """Renew the sessions after each change. Never return. Raise HelperGone."""
+        """Renew the sessions after each change, until cancelled. Raises HelperGone."""
         first, *others = REQUEST_INTERVALS_S
         while True:
             await self._changed.wait()

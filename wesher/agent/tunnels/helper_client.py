@@ -211,7 +211,7 @@ class HelperClient:
             self._disconnect(error.strerror or "receive failed")
             return
         if not data:
-            self._disconnect("the helper has ended")
+            self._disconnect("the helper has exited")
             return
         try:
             self._dispatch(data)

@@ -1,9 +1,8 @@
-"""The task that watches the paths of the tunnels (mesh/paths.py), and keeps those of a hidden node open.
+"""The task that monitors each tunnel's path (mesh/paths.py), and keeps the paths of a hidden node open.
 
-NAT and firewalls let a node's packets in only for a while after this one has sent to it. So a hidden node sends an
-empty datagram into each direct tunnel: regularly, after a suspicion, and when its address changes. Relayed tunnels need
-none, because the tunnels to the relays are open already.
-"""
+NAT and firewalls only let a peer's packets in for a while after this node has sent to it. A hidden node therefore sends
+an empty datagram into each direct tunnel as a keepalive: periodically, after a suspicion, and when its address changes.
+Relayed tunnels need none, because the tunnels to the relays are already open."""
 
 from __future__ import annotations
 
@@ -33,8 +32,8 @@ from wesher.swim.member import Member
 from wesher.swim.node import Node
 from wesher.wire.messages import NodeState
 
-OPEN_INTERVAL_S: Final = 25.0
-"""Seconds between two packets to a public node. Most routers forget a UDP flow after 30 s."""
+KEEPALIVE_INTERVAL_S: Final = 25.0
+"""Most routers forget a UDP flow after 30 s."""
 
 CHECK_INTERVAL_S: Final = 5.0
 MIN_CHECK_INTERVAL_S: Final = 0.25
@@ -51,8 +50,10 @@ log = logging.getLogger("agent")
 
 
 class TunnelPaths:
-    """Chooses the endpoints of peers, and tells gossip where else to look for members. `request_sync` makes the caller
-    choose again. It holds `lock` from `choose` to `on_applied`, so that no reading of counters straddles a reset."""
+    """Chooses the peers' endpoints, and tells gossip where else to look for members.
+
+    `request_sync` asks the caller to run `choose` again. The caller must hold `lock` from `choose` until `on_applied`,
+    so that no reading of WireGuard's counters straddles a reset."""
 
     def __init__(
         self,
@@ -75,11 +76,11 @@ class TunnelPaths:
         self._paths = Paths(local_node.session.pinned.public_key)
         self._resets: set[bytes] = set()
         self._changed = asyncio.Event()
-        self._checked_at = self._opened_at = -inf
+        self._checked_at = self._keepalives_sent_at = -inf
 
     async def choose(self, peers: Sequence[Peer], rejected_names: Collection[str] = ()) -> tuple[Peer, ...]:
-        """Return `peers` with their endpoints. Those in `rejected_names` are no relays, because the helper has refused
-        them, for example by --peers. Raise HelperGone."""
+        """Return `peers` with their endpoints filled in. The helper has refused those in `rejected_names`, for example
+        because of --peers, so they can't serve as relays. Raises HelperGone."""
         if self._checked_at == -inf:
             statuses = await self._helper.read_status()
             self._paths.adopt(statuses)
@@ -97,20 +98,22 @@ class TunnelPaths:
         return tuple(chosen)
 
     def on_applied(self, active_peers: Mapping[str, Peer]) -> None:
-        """Tell gossip and the relay which peers have a tunnel. Without one, packets to an overlay address could reach a
-        machine in this host's network, and a member can choose its address."""
+        """Tell gossip and the relay which peers have a tunnel. Without a tunnel, packets for an overlay address could
+        reach a host on the local network, and a member is able to choose its address."""
         _log_paths(self._peers, active_peers)
         self._peers = active_peers
         self._paths.on_applied(monotonic())
         self._gossip.set_tunnels(
             {peer.overlay_addr for peer in active_peers.values()}, self._local_node.session.address
         )
+        # The transport leaves out the peers that are set to use a relay. This also drops those that WireGuard still
+        # reaches through one.
         clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(active_peers.values())
         self._gossip.set_relay_clients(clients)
         self._changed.set()
 
     def doubt(self, name: str) -> None:
-        """Test the tunnel to a member, which may have restarted or moved."""
+        """Schedule a test of the tunnel to a member that may have restarted or moved."""
         if name in self._peers:
             self._paths.doubt(self._peers[name].public_key)
             self._changed.set()
@@ -129,35 +132,37 @@ class TunnelPaths:
             asyncio.get_running_loop().call_later(SUSPECT_RELAY_S, self._request_sync)
 
     def reopen(self) -> None:
-        """Send through each direct tunnel soon, because peers may no longer reach this node where they last did."""
-        self._opened_at = -inf
+        """Send a packet through each direct tunnel soon, because the peers' endpoints for this node may be stale."""
+        self._keepalives_sent_at = -inf
         for peer in self._peers.values():
             if not peer.relay_port:
                 self.doubt(peer.name)
         self._changed.set()
 
     async def run(self) -> None:
-        """Watch the paths, and keep them open. Never return. Raise HelperGone."""
+        """Monitor the paths and keep them open, until cancelled. Raises HelperGone."""
         while True:
-            due = min(self._get_next_check(), self._get_next_opening())
+            due = min(self._get_next_check(), self._get_next_keepalive())
             await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
             self._changed.clear()
             if monotonic() >= self._get_next_check():
                 async with self.lock:
                     self._observe(await self._helper.read_status())
-            if monotonic() >= self._get_next_opening():
-                self._opened_at = monotonic()
-                self._open()
+            if monotonic() >= self._get_next_keepalive():
+                self._keepalives_sent_at = monotonic()
+                self._send_keepalives()
 
     def _get_next_check(self) -> float:
         stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
         due = min(self._checked_at + stretch * CHECK_INTERVAL_S, self._paths.check_at) if self._peers else inf
         return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
 
-    def _get_next_opening(self) -> float:
-        return self._opened_at + OPEN_INTERVAL_S if self._node.identity.is_hidden else inf
+    def _get_next_keepalive(self) -> float:
+        return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if self._node.identity.is_hidden else inf
 
     def _observe(self, statuses: Iterable[PeerStatus]) -> None:
+        """Feed WireGuard's counters to the path logic, send the test packets it asks for, and resync if a path is due
+        to change."""
         self._checked_at = monotonic()
         is_due, tested = self._paths.observe(statuses, self._checked_at)
         for peer in self._peers.values():
@@ -166,9 +171,10 @@ class TunnelPaths:
         if is_due:
             self._request_sync()
 
-    def _open(self) -> None:
-        """Send a packet through the tunnel to each public member. It comes from gossip's port. So if a firewall on this
-        host lets in only answers, it also lets in the member's gossip. A Go member would log an error about it."""
+    def _send_keepalives(self) -> None:
+        """Send an empty datagram through each direct tunnel. It comes from the gossip port, so that a stateful firewall
+        on this host also admits the member's gossip. A Go member would log an error about it, so its datagram goes to
+        the discard port."""
         for member in self._node.get_live_others():
             meta, peer = decode_or_none(member.meta), self._peers.get(member.name)
             if meta is not None and peer is not None and Path(peer.endpoint, peer.relay_port).is_direct:
@@ -176,7 +182,7 @@ class TunnelPaths:
                 self._gossip.send(Endpoint(meta.overlay_addr, port), b"")
 
     def _find_reach(self, peer: Peer, member: Member | None) -> Reach:
-        """Return what gossip knows about a peer, or for a retained one what the state file does."""
+        """Return how a peer can be reached, according to gossip or, for a retained peer, to the state file."""
         saved = self._known_nodes.get(peer.name)
         if member is not None:
             advertised, metadata = member.endpoint.ip, member.meta
@@ -204,8 +210,8 @@ class TunnelPaths:
         return self._addresses.list(advertised, metadata, proven)
 
     def _offer_addresses(self, relayed: Collection[str]) -> None:
-        """Give gossip the addresses of the members that have more than the advertised one. Where a tunnel needs a
-        relay, gossip may need the tunnel."""
+        """Tell gossip about members that have addresses besides the advertised one. For the members in `relayed` that
+        includes the overlay address: where a tunnel needs a relay, gossip may need the tunnel."""
         candidates = {}
         for member in self._node.get_live_others():
             advertised = member.endpoint.ip
@@ -221,13 +227,13 @@ class TunnelPaths:
     def _list_relays(
         self, peers: Sequence[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
     ) -> list[RelayPeer]:
-        """Return the relays among `peers`: first those that answer directly, then by their round trips."""
+        """Return the relays among `peers`, best first: those that respond directly, and then by round-trip time."""
         found = [
             (members[peer.name], peer)
             for peer in peers
             if reach[peer.name].is_live and reach[peer.name].advertised and _is_relay(members[peer.name])
         ]
-        found = [(member, peer) for member, peer in found if not _is_silent(member)] or found
+        found = [(member, peer) for member, peer in found if not _is_long_suspect(member)] or found
 
         def rank(member: Member) -> tuple[bool, float, bool, str]:
             round_trip = self._node.round_trips.get(member.name, inf)
@@ -241,7 +247,7 @@ class TunnelPaths:
 
 
 def _log_paths(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> None:
-    """Log the tunnels that have moved. First paths and resets are routine, and only interest a developer."""
+    """Log the tunnels that have moved. First paths and resets are routine, so they are logged at debug level."""
     if before is after:
         return
     names = {peer.overlay_addr: peer.name for peer in after.values()}
@@ -258,5 +264,5 @@ def _is_relay(member: Member) -> bool:
     return meta is not None and meta.is_relay
 
 
-def _is_silent(relay: Member) -> bool:
+def _is_long_suspect(relay: Member) -> bool:
     return relay.state is NodeState.SUSPECT and monotonic() >= relay.state_changed_at + SUSPECT_RELAY_S

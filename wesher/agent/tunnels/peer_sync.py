@@ -1,7 +1,7 @@
-"""The task that keeps the helper's peers equal to those that gossip asks for. After a change, it sends the latest set.
+"""The task that keeps the helper's peers in step with the membership.
 
-Changes are combined: a hundred joins while one set is being sent cause only one more set. A slow helper delays peers,
-but never probes."""
+Changes are coalesced: a hundred joins that arrive while one set is being sent cause just one more set. The whole set is
+sent every time, so each one also repairs whatever was missed before. A slow helper delays peers, but never probes."""
 
 from __future__ import annotations
 
@@ -31,26 +31,27 @@ from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
 from wesher.swim.node import Node
 
-RETRY_INTERVAL_S: Final = 5.0  # seconds until a set is sent again after the kernel refused a part of it
+RETRY_INTERVAL_S: Final = 5.0
+"""The wait before resending a set that the kernel has refused in part."""
 
 HANDSHAKE_CHECK_INTERVAL_S: Final = 10.0
-"""Seconds between two readings of the handshakes, while they may decide which member has an address."""
+"""How often the handshakes are read while they may decide which of two members gets an address."""
 
 CAPACITY_CHECK_INTERVAL_S: Final = 5.0
-"""Seconds between two selections while there are too many members. Probes show meanwhile which ones answer."""
+"""How often peers are reselected while members exceed `--max-peers`, as probes reveal which of them respond."""
 
 log = logging.getLogger("agent")
 
 
 class PeerSync:
-    """The task, and its last results:
+    """Chooses the peers and sends them to the helper. Its attributes hold the latest outcome:
 
     active_peers    the peers that the helper has accepted, by name
-    refused         the members without a tunnel, or without a line in the hosts file
-    failures        the requests that the helper could not carry out
-    paths           the choice of their endpoints
-    gateways        the choice of the members that lead to accepted networks
-    hosts_result    whether the hosts file was written, or why not; None if the helper has not reported it yet"""
+    refused         the members that got no tunnel, or no line in the hosts file
+    failures        the requests that the helper couldn't carry out
+    hosts_result    whether the hosts file was written, or None before the first attempt
+    paths           chooses each peer's endpoint
+    gateways        chooses the gateway for each accepted subnet"""
 
     def __init__(
         self,
@@ -88,7 +89,7 @@ class PeerSync:
 
     @property
     def problems(self) -> list[str]:
-        """The faults in the last set of peers, and in the hosts file."""
+        """The encoded faults from the last attempt to set the peers and write the hosts file."""
         found = [
             Fault.HOSTS_NOT_WRITTEN.encode(failure.errno)
             if failure.op is Op.WRITE_HOSTS
@@ -97,32 +98,32 @@ class PeerSync:
         ]
         if self.hosts_result is HostsResult.REPLACED:
             found.append(Fault.HOSTS_REPLACED.encode())
-        elif self.hosts_result is HostsResult.DISABLED:  # only a helper that should write names replies this
+        elif self.hosts_result is HostsResult.DISABLED:  # it is only asked if it is supposed to write names
             found.append(Fault.HOSTS_NOT_OPENED.encode())
         return found
 
     @property
     def retained(self) -> list[Peer]:
-        """The active peers without a live member."""
+        """The active peers that are kept although their member isn't live."""
         active = {peer.public_key for peer in self.active_peers.values()}
         return [peer for peer in self._retained_peers if peer.public_key in active]
 
     def request_sync(self, *, resend: bool = False) -> None:
-        """Wake up the task, because members have changed. With `resend`, it sends the set of peers even if that is the
-        same as before, because the helper has repaired something."""
+        """Wake the task to choose the peers again. With `resend`, it sends the set even if it hasn't changed, as is
+        needed after the helper has repaired something."""
         if resend:
             self._last_applied = None
             self._resend_count += 1
         self._changed.set()
 
     def on_member_suspected(self, member: Member) -> None:
-        """Choose again if the member may be a relay or a gateway of this node."""
+        """Choose again if the member may be one of this node's relays or gateways."""
         self.paths.on_member_suspected(member)
         if self.gateways.accepted:
             self.request_sync()
 
     async def run(self) -> None:
-        """Send the wanted peers to the helper after each change, until cancelled. Raise HelperGone."""
+        """Send the wanted peers to the helper after each change, until cancelled. Raises HelperGone."""
         while True:
             await wait_for_event(self._changed, self._compute_timeout())
             self._changed.clear()
@@ -130,6 +131,7 @@ class PeerSync:
                 await self._sync()
 
     def _compute_timeout(self) -> float | None:
+        """Return the seconds until the selection may change by itself, or None if it won't."""
         times = [at for at in (self._retention.next_change(), self.gateways.next_change()) if at is not None]
         if self._is_contested:
             times.append(self._handshakes_read_at + HANDSHAKE_CHECK_INTERVAL_S)
@@ -138,7 +140,7 @@ class PeerSync:
         return max(0.05, min(times) - monotonic()) if times else None
 
     async def _sync(self) -> None:
-        selection = await self._choose_peers()
+        selection = await self._select_with_handshakes()
         peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
         if peers != self._last_applied or any(peer.is_reset for peer in peers):
@@ -146,33 +148,34 @@ class PeerSync:
             await self._apply(peers)
             if not self.failures:
                 self.synced.set()
-                if resend_count == self._resend_count:  # else the helper has repaired something since
+                if resend_count == self._resend_count:  # otherwise the helper has repaired something meanwhile
                     self._last_applied = peers
             else:
                 asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self.request_sync)
         self.paths.on_applied(self.active_peers)
-        # Refusals of retained peers are not reported, but kept, so that the helper is not asked again.
+        # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
         kept = {peer.name for peer in self._retained_peers}
         self._log_refusals(
             (*selection.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
         )
 
-    async def _choose_peers(self) -> PeerSelection:
-        """Return the wanted peers. Read the handshakes only if they may decide, and not often."""
-        selection = self._compute_desired()
+    async def _select_with_handshakes(self) -> PeerSelection:
+        """Select the wanted peers. If an address is contested and the known handshakes are stale, reread them and
+        select again."""
+        selection = self._select_peers()
         self._is_over_capacity = selection.is_over_limit
         self._is_contested = selection.is_contested
         if selection.is_contested and monotonic() - self._handshakes_read_at >= HANDSHAKE_CHECK_INTERVAL_S:
             tunnels = await self._helper.read_status()
             self._handshakes_read_at = monotonic()
             self._keys_with_handshake = frozenset(t.public_key for t in tunnels if _is_recent(t.last_handshake))
-            selection = self._compute_desired()
+            selection = self._select_peers()
         return selection
 
-    def _compute_desired(self) -> PeerSelection:
+    def _select_peers(self) -> PeerSelection:
         members, ownership = list(self._node.rank_members()), self._local_node.ownership
         retained = self._retention.update(members, self.active_peers, monotonic())
-        self._retained_peers = () if ownership.is_evicted else retained  # nobody answers an evicted node
+        self._retained_peers = () if ownership.is_evicted else retained  # nobody answers a revoked node
         return select_peers(
             members,
             self._local_node.session.build_policy(ownership.revoked),
@@ -207,6 +210,7 @@ class PeerSync:
         self.hosts_result = result
 
     def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[tuple[int, int]]) -> None:
+        """Record which peers the helper accepted or refused, and start the handshakes of new tunnels."""
         judged = list(zip(peers, verdicts, strict=True))
         before = {(peer.public_key, peer.overlay_addr) for peer in self.active_peers.values()}
         self.active_peers = {peer.name: peer for peer, (verdict, _) in judged if verdict == PeerVerdict.ACCEPTED}
@@ -216,7 +220,7 @@ class PeerSync:
         acceptable = (PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY)
         rejected_names = {p.name for p, (v, _) in judged if v not in acceptable}
         if rejected_names != self._rejected_names:
-            self.request_sync()  # other members can have their places, lead to their networks, or relay
+            self.request_sync()  # other members may take over as peers, gateways or relays
         self._rejected_names = frozenset(rejected_names)
         self._helper_refusals = tuple(
             self._explain_refusal(peer, verdict, hosts)
@@ -225,22 +229,24 @@ class PeerSync:
         )
 
     def _explain_refusal(self, peer: Peer, verdict: int, hosts: int) -> Refusal:
-        """Return the refusal by the helper, for which an accepted network counts as a local one."""
+        """Turn the helper's verdicts into a Refusal. The helper reports an accepted subnet as a local network, so that
+        case is told apart here."""
         found = make_refusal(peer.name, verdict, hosts)
         accepted = [one.network for one in self.gateways.accepted]
         is_accepted = verdict == PeerVerdict.LOCAL_NETWORK and covers(accepted, peer.overlay_addr)
         return replace(found, peer_reason=Fault.IN_ACCEPTED_NETWORK.encode()) if is_accepted else found
 
     def _log_refusals(self, refused: tuple[Refusal, ...]) -> None:
+        """Log the refusals that are new and unexpected, and store all of them in `refused`."""
         known = set(self.refused)
         for refusal in refused:
             if refusal not in known and not refusal.is_expected and self._log_limit.allow(refusal, monotonic()):
                 what = "" if refusal.peer_reason else "no hosts line: "
                 reason = read_fault(refusal.peer_reason or refusal.hosts_reason)
-                log.warning("member %s: %s%s", ascii(refusal.name), what, reason.cause)
+                log.warning("node %s: %s%s", ascii(refusal.name), what, reason.cause)
         self.refused = refused
 
 
 def _is_recent(last_handshake: int) -> bool:
-    """Return whether a handshake (Unix time) is recent. The clock may have been set since, forward or back."""
+    """Return whether a handshake, in Unix time, is recent. The clock may since have been set forward or back."""
     return abs(EPOCH_2020 + seconds_since_2020() - last_handshake) < MAX_HANDSHAKE_AGE_S

@@ -1,14 +1,13 @@
-"""The last handshakes of this node's tunnels, for `wesher graph` on this node or on any other member.
+"""Reports on this node's tunnels, for commands that run here or on any other member.
 
-Reports about this node's tunnels to members that ask: how it reaches one member (`wesher why`), or the last
-handshakes of all tunnels (`wesher graph`).
-"""
+`wesher why` asks how this node reaches one member, and `wesher graph` asks for the last handshake of every tunnel."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
@@ -26,20 +25,31 @@ from wesher.swim.node import Node
 from wesher.swim.view_query import make_handshake_reports
 from wesher.wire.extensions import ExtensionMessage, Handshake, HandshakeRequest, TunnelReport, TunnelRequest
 
-MIN_READ_INTERVAL_S: Final = 1.0  # seconds between two readings, so that members cannot keep the helper busy
+MIN_READ_INTERVAL_S: Final = 1.0
+"""Keeps members from tying up the helper with requests for reports."""
+
+DIAL_TIMEOUT_S: Final = 1.5
+"""The time allowed for connecting to the member. The whole report is due within REPORT_TIMEOUT_S
+(swim/view_query.py)."""
+
+MAX_RUNNING_REPORTS: Final = 8
+"""The limit on concurrent reports about different members. Each opens a connection, and any member can ask for one."""
+
+TEST_INTERVAL_S: Final = 8.0
+"""Two reports on a member that are less than this far apart belong to the same tunnel test (diagnosis/proof.py)."""
 
 
-class OwnHandshakes:
-    """The last handshakes with the active peers, which are read from the helper at most once a second."""
+@dataclass(eq=False)
+class TunnelStatusCache:
+    """What WireGuard reports about the peers, read from the helper at most once per MIN_READ_INTERVAL_S."""
 
-    def __init__(self, helper: HelperClient, peer_sync: PeerSync) -> None:
-        self._helper = helper
-        self._peer_sync = peer_sync
-        self._tunnels: Mapping[bytes, PeerStatus] = {}
-        self._read_at = -inf
+    _helper: HelperClient
+    _peer_sync: PeerSync
+    _tunnels: Mapping[bytes, PeerStatus] = field(default_factory=dict, init=False)
+    _read_at: float = field(default=-inf, init=False)
 
-    async def read_latest(self) -> list[Handshake]:
-        """Return the age of the last handshake with each active peer, sorted by name. Raise HelperGone."""
+    async def read_handshakes(self) -> list[Handshake]:
+        """Return the age of the last handshake with each active peer, sorted by name. Raises HelperGone."""
         tunnels = await self.read_tunnels()
         return [
             Handshake(name, compute_handshake_age(tunnels.get(peer.public_key)))
@@ -47,7 +57,7 @@ class OwnHandshakes:
         ]
 
     async def read_tunnels(self) -> Mapping[bytes, PeerStatus]:
-        """Return WireGuard's data about all peers by their public keys. Raise HelperGone."""
+        """Return the status of each peer by its public key. Raises HelperGone."""
         if monotonic() - self._read_at >= MIN_READ_INTERVAL_S:
             self._tunnels = {tunnel.public_key: tunnel for tunnel in await self._helper.read_status()}
             self._read_at = monotonic()
@@ -55,44 +65,27 @@ class OwnHandshakes:
 
 
 def compute_handshake_age(tunnel: PeerStatus | None) -> int | None:
-    """Return the seconds since the last handshake of a tunnel, or None if there was none."""
+    """Return the seconds since the tunnel's last handshake, or None if it has never had one."""
     return max(0, round(time.time() - tunnel.last_handshake)) if tunnel is not None and tunnel.last_handshake else None
 
 
-DIAL_TIMEOUT_S: Final = 1.5
-"""Seconds for the connection to the member. The whole report must be ready within REPORT_TIMEOUT_S (view_query.py)."""
-
-MAX_RUNNING_REPORTS: Final = 8
-"""Reports about different members at the same time. Each opens a connection, and any member may ask for it."""
-
-TEST_INTERVAL_S: Final = 8.0
-"""Seconds until the next report in the same test of a tunnel (wesher/diagnosis/proof.py)."""
-
-
+@dataclass(eq=False)
 class TunnelReporter:
-    """Builds the reports, and sends them. `explain_absence` returns the fault because of which this node ignores the
-    announcements of a node, or an empty text."""
+    """Builds and sends the reports."""
 
-    def __init__(
-        self,
-        node: Node,
-        gossip: GossipTransport,
-        local_node: LocalNode,
-        peer_sync: PeerSync,
-        tunnels: OwnHandshakes,
-        explain_absence: Callable[[str], str],
-    ) -> None:
-        self._node = node
-        self._gossip = gossip
-        self._local_node = local_node
-        self._peer_sync = peer_sync
-        self._tunnels = tunnels
-        self._explain_absence = explain_absence
-        self._running: dict[HandshakeRequest | TunnelRequest, asyncio.Task[None]] = {}
-        self._received: dict[str, tuple[float, int]] = {}
+    _node: Node
+    _gossip: GossipTransport
+    _local_node: LocalNode
+    _peer_sync: PeerSync
+    _tunnels: TunnelStatusCache
+    _explain_absence: Callable[[str], str]
+    """Given a name, returns the encoded fault that makes this node ignore that node's gossip, or an empty string."""
+    _running: dict[HandshakeRequest | TunnelRequest, asyncio.Task[None]] = field(default_factory=dict, init=False)
+    _received: dict[str, tuple[float, int]] = field(default_factory=dict, init=False)
+    """The time of the last report on each member, and the bytes received from it by then."""
 
     def on_report_requested(self, request: HandshakeRequest | TunnelRequest) -> None:
-        """Start a report for a member that asked. Members that ask the same before it is ready share it."""
+        """Start building a report, unless too many are running. Members that ask for the same report share one."""
         has_room = isinstance(request, HandshakeRequest) or len(self._running) < MAX_RUNNING_REPORTS
         if has_room and request not in self._running:
             task = self._running[request] = asyncio.create_task(self._send_report(request))
@@ -102,16 +95,17 @@ class TunnelReporter:
         report: Sequence[ExtensionMessage]
         try:
             if isinstance(request, HandshakeRequest):
-                report = make_handshake_reports(await self._tunnels.read_latest())
+                report = make_handshake_reports(await self._tunnels.read_handshakes())
             else:
                 report = [await self.build_report(request.peer)]
         except HelperGone:
-            return  # the process ends because of it, and logs the reason
+            return  # the agent is about to exit, and logs the reason
         self._node.send_report(request, report)
         self._gossip.process_output()
 
     async def build_report(self, name: str) -> TunnelReport:
-        """Return how this node reaches the member `name`. This takes up to DIAL_TIMEOUT_S. Raise HelperGone."""
+        """Describe how this node reaches the member `name`, which takes up to DIAL_TIMEOUT_S. During a tunnel test,
+        also send a packet back to it. Raises HelperGone."""
         member = next((member for member in self._node.members() if member.name == name), None)
         is_tcp_open = None if member is None else await _is_tcp_open(self._node.locate(member))
         peer = self._peer_sync.active_peers.get(name)
@@ -124,14 +118,15 @@ class TunnelReporter:
             tx_bytes=0 if tunnel is None else tunnel.tx_bytes,
             missed_pings=self._node.missed_pings.get(name, 0),
             is_tcp_open=is_tcp_open,
-            source_ip=None if peer is None or tunnel is None else _find_source(peer, tunnel),
+            source_ip=None if peer is None or tunnel is None else _find_unexpected_source(peer, tunnel),
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
         )
 
     def _is_receiving(self, name: str, rx_bytes: int) -> bool:
-        """Return whether the tunnel has received something since a report some seconds ago. This node then answers,
-        because a firewall may drop the packets of the member's test. It must not send the first packet, because that
-        opens many firewalls for a while, and the test would not find the closed port."""
+        """Record `rx_bytes`, and return whether it has changed since the previous report of the same test.
+
+        If so, this node sends a packet back, because its firewall may be dropping the member's test packets. It must
+        never send first: that opens many firewalls for a while, and the test would then miss a closed port."""
         now = monotonic()
         self._received = {peer: seen for peer, seen in self._received.items() if now - seen[0] < TEST_INTERVAL_S}
         _, before = self._received.get(name, (now, rx_bytes))
@@ -139,9 +134,9 @@ class TunnelReporter:
         return rx_bytes != before
 
     def _explain_missing_tunnel(self, name: str, *, is_known: bool) -> str:
-        """Return the fault because of which there is no working tunnel to the member, or an empty text."""
+        """Return the encoded fault that explains why there is no working tunnel to `name`, or an empty string."""
         refusals = (refusal.peer_reason for refusal in self._peer_sync.refused if refusal.name == name)
-        is_active = name in self._peer_sync.active_peers  # also if the member has failed, and gossip has forgotten it
+        is_active = name in self._peer_sync.active_peers  # even if the member has failed and gossip has dropped it
         if not is_active and (absence := self._explain_absence(name)):
             return absence
         if not is_active and not is_known:
@@ -153,15 +148,16 @@ class TunnelReporter:
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
 
 
-def _find_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
-    """Return the address from which a peer's packets come, if that is not the announced one. A hidden peer announces
-    none. A stranger can replay gossip from any address, but WireGuard accepts no packet twice."""
+def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
+    """Return the address that a peer's packets come from, if it isn't the advertised one. A hidden peer advertises
+    none. WireGuard is the better witness here: a stranger can replay gossip from any address, but not tunnel
+    packets."""
     is_expected = peer.endpoint in (LEARNED, tunnel.endpoint) or peer.relay_port != 0
     return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
 
 
 async def _is_tcp_open(endpoint: Endpoint) -> bool:
-    """Return whether a member accepts a connection at its gossip port. Nothing is sent, so this costs it little."""
+    """Return whether a member accepts connections on its gossip port. Nothing is sent, so this costs it little."""
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             _, writer = await asyncio.open_connection(str(endpoint.ip), endpoint.port)

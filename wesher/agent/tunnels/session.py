@@ -1,7 +1,6 @@
-"""The start of the agent's session with the helper: its pinned policy, this node's address, and the active peers.
+"""Opening the session with the helper: learn the pinned options, and set this node's overlay address.
 
-The pinned policy has the options that the agent cannot change. Peers that an earlier agent left are taken over, so that
-a restart closes no tunnel."""
+The agent also takes over any peers that an earlier agent left behind, so that a restart interrupts no tunnel."""
 
 from __future__ import annotations
 
@@ -26,13 +25,13 @@ from wesher.mesh.saved_state import SavedState
 from wesher.options import describe_value
 
 HELPER_WARNING_DELAY_S: Final = 5.0
-"""Seconds after which the log says that the helper does not reply. The agent continues to wait."""
+"""How long to wait for the reply to HELLO before logging a warning. The agent keeps waiting afterwards."""
 
 log = logging.getLogger("agent")
 
 
 class SessionError(Exception):
-    """The reason why agent and helper do not fit together, in one line. `is_usage_error`: their options differ."""
+    """The session can't be opened. `is_usage_error` is set if agent and helper were started with different options."""
 
     def __init__(self, reason: str, *, is_usage_error: bool = False) -> None:
         super().__init__(reason)
@@ -41,7 +40,7 @@ class SessionError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class HelperSession:
-    """The pinned policy, this node's overlay address and claim to it, and the peers that were active at the start."""
+    """The pinned options, this node's overlay address and claim, and the peers that were active at startup."""
 
     pinned: PinnedPolicy
     address: Address
@@ -49,74 +48,81 @@ class HelperSession:
     active_peers: dict[str, Peer]
 
     def build_policy(self, revoked: Collection[bytes]) -> Policy:
-        """Return the helper's rules for peers, as far as the agent knows them. Only the helper knows this host's
-        networks. `revoked` are the public keys that an owner has revoked."""
+        """Return the helper's rules for peers, except for this host's own networks, which only the helper knows.
+        `revoked` holds the public keys that an owner has revoked."""
         return Policy(self.pinned, self.address, self.pinned.public_key, revoked=revoked)
 
 
 async def open_session(config: AgentConfig, saved: SavedState, helper: HelperClient) -> HelperSession:
-    """Greet the helper, set this node's overlay address, and return the session. Raise SessionError or HelperGone."""
+    """Greet the helper and set this node's overlay address. Raises SessionError or HelperGone."""
     pinned = await _send_hello(config, helper)
     _check_options(config, pinned)
     active_peers = {peer.name: peer for peer in await helper.read_active_peers()} if pinned.active_peer_count else {}
-    is_pinned = pinned.address is not None
-    claim = restore_address_claim(saved, pinned.node_name, seconds_since_2020(), pinned=is_pinned)
-    first = claim.attempt
-    behind = [route.network for route in config.routes]
-    attempts = [first] if is_pinned else order_first_attempts(pinned.overlay_net, pinned.node_name, first, behind)
-    errno = EADDRNOTAVAIL
-    for attempt in attempts:
+    address, claim = await _set_own_address(config, saved, helper, pinned)
+    return HelperSession(pinned, address, claim, active_peers)
+
+
+async def _set_own_address(
+    config: AgentConfig, saved: SavedState, helper: HelperClient, pinned: PinnedPolicy
+) -> tuple[Address, AddressClaim]:
+    """Take the address set by `--address`, or else the first derived one that this host can use, starting with the
+    one from the last run. Raises SessionError or HelperGone."""
+    is_fixed = pinned.address is not None
+    claim = restore_address_claim(saved, pinned.node_name, seconds_since_2020(), pinned=is_fixed)
+    if is_fixed:
+        try:
+            return await helper.set_address(claim.attempt), claim
+        except HelperRefused as refusal:
+            raise SessionError(
+                f"the helper's --address cannot be used here: {refusal}; choose one outside this host's local networks"
+            ) from None
+    reason = "each is inside a local network, or is the first or last address of the net"
+    own_subnets = [route.network for route in config.routes]
+    for attempt in order_first_attempts(pinned.overlay_net, pinned.node_name, claim.attempt, own_subnets):
         try:
             address = await helper.set_address(attempt)
         except HelperRefused as refusal:
-            errno = refusal.errno
-            if errno == EADDRNOTAVAIL:
+            if refusal.errno == EADDRNOTAVAIL:
                 continue
+            reason = str(refusal)
             break
-        if attempt != first:
+        if attempt != claim.attempt:
             claim = AddressClaim(attempt, seconds_since_2020())
-            log.warning("new overlay address %s, because the former one cannot be used here", address)
-        return HelperSession(pinned, address, claim, active_peers)
-    reason = os.strerror(errno)
-    if is_pinned:
-        raise SessionError(
-            f"the helper's --address cannot be used here: {reason}; give one that no local network covers"
-        )
-    if errno == EADDRNOTAVAIL:
-        reason = "local networks cover them, or they are the net's first and last"
+            log.warning("switching to overlay address %s, because the previous one cannot be used here", address)
+        return address, claim
     raise SessionError(
-        f"no overlay address of {pinned.node_name} in {pinned.overlay_net} can be used here: {reason}; "
-        "give another --overlay-net"
+        f"none of the overlay addresses for {pinned.node_name} in {pinned.overlay_net} can be used here: {reason}; "
+        "set a different --overlay-net"
     )
 
 
 async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
-    answer = asyncio.ensure_future(helper.hello())
-    await asyncio.wait({answer}, timeout=HELPER_WARNING_DELAY_S)
-    if not answer.done():  # perhaps the service manager holds the socket, and the helper fails at each start
-        log.warning("the helper does not answer, because it cannot start or serves another agent; see its log")
+    reply = asyncio.ensure_future(helper.hello())
+    await asyncio.wait({reply}, timeout=HELPER_WARNING_DELAY_S)
+    if not reply.done():  # the service manager may be holding the socket for a helper that keeps failing
+        log.warning("the helper is not responding: it may be failing to start, or serving another agent; see its log")
     try:
-        return await answer
+        return await reply
     except HelperRefused as refusal:
         raise SessionError(_describe_refusal(refusal, config)) from None
     except HelperGone:
         if not config.has_separate_helper:
             raise
         raise SessionError(
-            f"the helper closed the connection, because it stops or expects another uid than {os.getuid()}; see its "
-            "log and its --agent-uid"
+            f"the helper closed the connection: it is stopping, or does not accept uid {os.getuid()}; "
+            "check its log and its --agent-uid"
         ) from None
 
 
 def _describe_refusal(refusal: HelperRefused, config: AgentConfig) -> str:
     if refusal.errno == EPROTONOSUPPORT:
-        return "the helper has another version; restart wesher-privhelper"
-    return f"the helper cannot make interface {config.interface}: {refusal}; see its log"
+        return "the helper is running a different version; restart wesher-privhelper"
+    return f"the helper cannot create interface {config.interface}: {refusal}; see its log"
 
 
 def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
-    """Raise SessionError if the user gave the agent an option with another value than the helper's. If only the
-    node's name differs from this host's, log a warning."""
+    """Raise SessionError if an option that was passed to the agent has a different value in the helper. A node name
+    that differs from the host name only gets a warning."""
     theirs = {
         "interface": pinned.interface,
         "overlay-net": pinned.overlay_net,
@@ -136,16 +142,18 @@ def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
             raise SessionError(_describe_difference(name, ours, value), is_usage_error=True)
     if config.has_separate_helper and socket.gethostname() != pinned.node_name:
         log.warning(
-            "the name of this node in the mesh is %s, not %s, because the helper decides; see its --node-name",
+            "this node is named %s in the mesh, not %s, because the helper sets the name; see its --node-name",
             pinned.node_name,
             ascii(socket.gethostname()),
         )
 
 
 def _describe_difference(name: str, ours: str, theirs: str) -> str:
-    """Return the error for an option with the value `ours` here, and `theirs` at the helper. An empty value means that
-    the option is not set."""
-    if ours and theirs:
-        return f"--{name} is {ours} here, but {theirs} at the helper; give both the same value, and restart both"
-    places = ("here", "at the helper") if ours else ("at the helper", "here")
-    return f"--{name} is set {places[0]}, but not {places[1]}; give agent and helper the same value, and restart both"
+    """Return the error for an option whose value is `ours` in the agent and `theirs` in the helper. An empty value
+    means that the option isn't set."""
+    fix = "set the same value for both, then restart them"
+    if not theirs:
+        return f"--{name} is set for the agent but not for the helper; {fix}"
+    if not ours:
+        return f"--{name} is set for the helper but not for the agent; {fix}"
+    return f"--{name} is {ours} for the agent but {theirs} for the helper; {fix}"

@@ -13,7 +13,7 @@ from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
-from wesher.agent.tunnels.reports import OwnHandshakes, TunnelReporter
+from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.host.addresses import read_index
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.own_address import MoveBackoff
@@ -41,7 +41,7 @@ class Tunnels:
 
     peer_sync    chooses the peers and their paths, and sends them to the helper
     conflicts    moves this node to another overlay address if a member has a better claim to it
-    handshakes   reads the latest handshakes from the helper
+    status       caches what WireGuard reports about the peers
     reporter     describes the tunnels to members that run `wesher why` or `wesher graph`
     """
 
@@ -64,8 +64,8 @@ class Tunnels:
         self.conflicts = AddressConflictResolver(
             helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
         )
-        self.handshakes = OwnHandshakes(helper, self.peer_sync)
-        self.reporter = TunnelReporter(node, gossip, local_node, self.peer_sync, self.handshakes, explain_absence)
+        self.status = TunnelStatusCache(helper, self.peer_sync)
+        self.reporter = TunnelReporter(node, gossip, local_node, self.peer_sync, self.status, explain_absence)
         self._go_sessions = GoSessionRenewal(node, gossip, local_node, helper, self.peer_sync)
         self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
 

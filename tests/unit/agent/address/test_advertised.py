@@ -99,7 +99,7 @@ def test_a_node_keeps_the_address_of_the_go_wesher_before_it():
     guessed = config(advertised_addr=encode_address(ip_address(GUESS)))
     assert find_fixed_address(guessed, make_host(), after_go) == (
         guessed.advertised_addr,
-        "the Go wesher announced this address",
+        "the Go wesher advertised this address",
     )
     assert find_fixed_address(guessed, make_host(), after_join) is None  # `wesher join` has written this state
 

@@ -19,7 +19,7 @@ from wesher.agent.api import topology
 from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery
 from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.helper_client import HelperGone
-from wesher.agent.tunnels.reports import OwnHandshakes, TunnelReporter
+from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.swim.event import ViewQueryFinished
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
@@ -169,19 +169,20 @@ class HandshakeReceiver:
         self.processed += 1
 
 
-def with_helper(run: Callable[[Helper, OwnHandshakes], Any], **last_handshakes: int) -> Any:
+def with_helper(run: Callable[[Helper, TunnelStatusCache], Any], **last_handshakes: int) -> Any:
     """Run a coroutine function with a helper that has tunnels to a, b and c, and with its handshakes."""
 
     async def main() -> Any:
         helper = Helper(**{"a": 0, **last_handshakes})
         return await run(
-            helper, OwnHandshakes(helper, SimpleNamespace(active_peers={name: peer(name) for name in ("c", "b", "a")}))
+            helper,
+            TunnelStatusCache(helper, SimpleNamespace(active_peers={name: peer(name) for name in ("c", "b", "a")})),
         )
 
     return asyncio.run(main())
 
 
-def make_reporter(node: HandshakeReceiver, own: OwnHandshakes) -> TunnelReporter:
+def make_reporter(node: HandshakeReceiver, own: TunnelStatusCache) -> TunnelReporter:
     """Return the reporter of `node`, which needs nothing else for a report of handshakes."""
     return TunnelReporter(node, node, None, None, own, lambda _: "")
 
@@ -190,9 +191,9 @@ def test_handshakes_are_reported_as_ages(monkeypatch):
     """The age is None if there was no handshake, or if the helper does not know the peer. It is never negative."""
     monkeypatch.setattr(reports.time, "time", lambda: 1000.4)
 
-    async def run(helper: Helper, own: OwnHandshakes) -> list[Handshake]:
+    async def run(helper: Helper, own: TunnelStatusCache) -> list[Handshake]:
         helper.may_answer.set()
-        return await own.read_latest()
+        return await own.read_handshakes()
 
     assert with_helper(run, b=990) == [Handshake("a", None), Handshake("b", 10), Handshake("c", None)]
     assert with_helper(run, b=2000)[1] == Handshake("b", 0)
@@ -204,12 +205,12 @@ def test_the_helper_is_asked_at_most_once_a_second(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(reports, "monotonic", lambda: now[0])
 
-    async def run(helper: Helper, own: OwnHandshakes) -> list[int]:
+    async def run(helper: Helper, own: TunnelStatusCache) -> list[int]:
         helper.may_answer.set()
         counts = []
         for later in (0.0, 0.5, 0.5, 0.9):
             now[0] += later
-            await own.read_latest()
+            await own.read_handshakes()
             counts.append(helper.request_count)
         return counts
 
@@ -219,7 +220,7 @@ def test_the_helper_is_asked_at_most_once_a_second(monkeypatch):
 def test_members_that_ask_at_the_same_time_get_one_report():
     """The helper is asked only once. A member that asks later gets its own report."""
 
-    async def run(helper: Helper, own: OwnHandshakes) -> tuple[int, list[int]]:
+    async def run(helper: Helper, own: TunnelStatusCache) -> tuple[int, list[int]]:
         node = HandshakeReceiver()
         reporter = make_reporter(node, own)
         counts = []
@@ -244,7 +245,7 @@ def test_members_that_ask_at_the_same_time_get_one_report():
 def test_without_a_helper_no_handshakes_are_sent():
     """Not even an empty report is sent. An empty report would mean that the node has no tunnels."""
 
-    async def run(helper: Helper, own: OwnHandshakes) -> list[list[Handshake]]:
+    async def run(helper: Helper, own: TunnelStatusCache) -> list[list[Handshake]]:
         node = HandshakeReceiver()
         helper.gone = True
         helper.may_answer.set()

@@ -267,7 +267,7 @@ def test_the_client_notices_the_end_of_the_helper(when):
             await helper.receive()
         helper.connection.close()
         gone = await client.gone
-        assert gone in ("the helper has ended", "Broken pipe", "Connection reset by peer")
+        assert gone in ("the helper has exited", "Broken pipe", "Connection reset by peer")
         if asked is not None:
             with pytest.raises(HelperGone, match=gone):
                 await asked

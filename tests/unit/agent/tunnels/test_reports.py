@@ -127,4 +127,4 @@ def test_only_a_member_that_announces_another_address_has_a_source(endpoint, rel
     """A hidden member announces no address, so that of its router is no fault."""
     peer = Peer(b"key", ip_address(endpoint), ip_address("10.0.0.2"), "n2", relay_port=relay_port)
     tunnel = PeerStatus(b"key", ip_address("198.51.100.9"), 1, 0, 0)
-    assert reports._find_source(peer, tunnel) == (reported and ip_address(reported))
+    assert reports._find_unexpected_source(peer, tunnel) == (reported and ip_address(reported))
