@@ -16,6 +16,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from errno import EPROTONOSUPPORT
 from ipaddress import ip_network
 from typing import Final, NamedTuple, Self
 
@@ -92,7 +93,8 @@ class HelperClient:
         asyncio.get_running_loop().add_reader(connection, self._on_readable)
 
     async def hello(self) -> PinnedPolicy:
-        """Open the session. This must be the first request, and may be sent only once."""
+        """Open the session. This must be the first request, and may be sent only once. The refusal is EPROTONOSUPPORT
+        if the helper speaks another version of the protocol."""
         build = protocol.pack_text(f"wesher-{VERSION}"[: protocol.BUILD.size - 1])
         reply = await self._ask(Op.HELLO, protocol.BUILD.pack(*build))
         pinned = PinnedPolicy.from_json(reply.body)
@@ -216,6 +218,10 @@ class HelperClient:
         try:
             self._dispatch(data)
         except Violation as violation:
+            pending, is_hello = self._pending_reply, self.request_count == 1
+            if violation.code is ViolationCode.VERSION and is_hello and pending is not None and not pending.done():
+                # Such a helper refuses HELLO in its own version of the protocol, which this agent can't decode.
+                pending.set_exception(HelperRefused(Op.HELLO, EPROTONOSUPPORT))
             self._disconnect(f"the helper broke the protocol: {violation.code.value}")
 
     def _dispatch(self, data: bytes) -> None:

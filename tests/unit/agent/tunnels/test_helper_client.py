@@ -7,6 +7,7 @@ import errno
 import socket
 from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Address, ip_network
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from privhelper.protocol import (
     MAX_MESSAGE,
     MAX_PART,
     MAX_SIGNED_PART,
+    VERSION,
     Event,
     HostsResult,
     Op,
@@ -39,6 +41,7 @@ from tests.lab.helper_protocol import (
 from tests.lab.helper_side import decode_request, encode_reply
 from tests.unit.privhelper import helper_with_fakes as real
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
+from wesher.agent.tunnels.session import SessionError, open_session
 
 ADDRESS = OwnAddress(IPv4Address("10.1.2.3"))
 IDLE_TURNS = 20
@@ -220,7 +223,6 @@ def test_events_may_arrive_at_any_time():
     ("sent", "reason"),
     [
         (b"garbage", "length"),
-        (b"\xff" * 10, "version"),
         (encode_reply(2, ADDRESS), "sequence"),  # of another request
         (encode_reply(0, ADDRESS), "sequence"),
         (bytes(MAX_MESSAGE + 1), "length"),
@@ -239,6 +241,31 @@ def test_an_invalid_reply_ends_the_connection(sent, reason):
         assert await client.gone == f"the helper broke the protocol: {reason}"
 
     run_scenario(scenario)
+
+
+def test_a_helper_of_another_version_is_reported_as_such():
+    """It refuses HELLO in its own version. Later in a session, another version is just a broken protocol."""
+    refusal = bytes([VERSION + 1]) + encode_reply(0, OperationFailure(Op.HELLO, errno.EPROTONOSUPPORT))[1:]
+
+    async def at_the_start(client: HelperClient, helper: Helper, _: list[Event]) -> None:
+        opening = asyncio.create_task(open_session(SimpleNamespace(has_separate_helper=True), None, client))
+        await helper.receive()
+        helper.connection.send(refusal)
+        with pytest.raises(SessionError, match=r"^the helper is running a different version; restart"):
+            await opening
+
+    async def later(client: HelperClient, helper: Helper, _: list[Event]) -> None:
+        first, second = (asyncio.create_task(client.set_address(1)) for _ in range(2))
+        await helper.receive()
+        helper.send_reply(1, ADDRESS)
+        await first
+        await helper.receive()
+        helper.connection.send(refusal)
+        with pytest.raises(HelperGone, match=r"^the helper broke the protocol: version$"):
+            await second
+
+    run_scenario(at_the_start)
+    run_scenario(later)
 
 
 def test_an_unexpected_reply_ends_the_connection():
