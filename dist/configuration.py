@@ -35,14 +35,14 @@ HEAD: Final = """\
 
 <!-- Written by `python3 -m dist.configuration`. Change the options' texts in wesher/options.py. -->
 
-Each option is also an environment variable. For example, `--bind-addr` is `WESHER_BIND_ADDR`. If both are given, \
+Each option is also an environment variable. For example, `--bind-addr` is `WESHER_BIND_ADDR`. If both are set, \
 the command line wins.
 
 - **Services** read the variables from `/etc/default/wesher`, which also has a comment on each. The service \
 `wesher@lab` reads `/etc/default/wesher-lab`.
 - **A switch**, such as `--static-addresses`, has the value `1` or `0` as a variable.
 - **A time** is a number of seconds, or a number with `s`, `m`, `h` or `d`, such as `5m`.
-- **An empty variable** counts as not given.
+- **An empty variable** counts as unset.
 - **Quotes** around a variable's value are removed.
 - **An unknown variable** whose name begins with `WESHER_` is ignored with a warning.
 
@@ -54,7 +54,7 @@ Run `sudo systemctl restart wesher`. The tunnels stay up, unless the interface, 
 changes. A new interface name renames the node's files too, so it stays in its mesh. In containers, restart the \
 process that the last column of each table names.
 
-The helper gives its options to the agent. If the agent is started with one of them too, both must have the same \
+The helper passes its options to the agent. If the agent is started with one of them too, both must have the same \
 value.
 
 If wesher runs as one command, a restart applies all options.
@@ -65,29 +65,29 @@ _NEEDS_DROP_IN: Final = "A service also needs the [drop-in](services.md#options-
 _ONLY_HELPER: Final = "Only `wesher-privhelper` has this option."
 
 DETAILS: Final = {
-    "join": "Each can have a port: `node1:7946`, `[fd00::1]:7946`. The agent tries until the member answers, and "
-    "resolves the name again each time.",
+    "join": ("Each can have a port: `node1:7946`, `[fd00::1]:7946`. The agent keeps trying until the node answers, resolving "
+    "the name again each time."),
     "cluster-key-file": "A systemd credential with the name `cluster-key` has the same effect. See [keys](keys.md).",
     "cluster-key": "wesher hides the key in its own argument list and environment, but a `sudo` with the same "
     "arguments still shows it.",
-    "init": "Its name then ends in `.old-N`. As a variable, this option begins a new mesh at every start.",
+    "init": "The backup's name ends in `.old-N`. As a variable, this option creates a new mesh at every start.",
     "cluster-port": "If root starts wesher, ports below 1024 are refused, because the agent is not root.",
     "advertise-addr": "See [networking](networking.md#several-addresses-on-one-machine).",
     "routes": f"ADDR can have a TCP port, such as `10.43.0.0/16=10.43.0.1:443`. There can be up to "
-    f"{MAX_ADVERTISED_SUBNETS} networks.",
-    "accept-routes": f"There can be up to {MAX_ACCEPTED_ROUTES}. With `--owner`, a network can name its gateways: "
-    "`192.168.7.0/24=gw1+gw2`. Then no other member can lead there.",
+    f"{MAX_ADVERTISED_SUBNETS} subnets.",
+    "accept-routes": f"There can be up to {MAX_ACCEPTED_ROUTES}. With `--owner`, a subnet can name its gateways: "
+    "`192.168.7.0/24=gw1+gw2`. No other node is then used for it.",
     "no-relay": "See [relays](networking.md#relays).",
     "profile": "Nodes with different profiles understand each other.",
     "meta-format": "See [Go nodes](from-go-wesher.md#meshes-with-go-nodes).",
-    "retain-failed": "A tunnel can work although gossip does not reach the member.",
+    "retain-failed": "A tunnel can work even if gossip doesn't reach the node.",
     "forget-after": "`wesher forget` ends the search earlier.",
     "overlay-net": "It can be IPv4 or IPv6, with any prefix length. See [networking](networking.md#the-overlay-network).",
     "static-addresses": "Go nodes always accept them.",
     "hosts-suffix": "See [networking](networking.md#names).",
     "no-etc-hosts": f"{_NEEDS_DROP_IN} `no-hosts-file.conf`.",
     "hosts-file": f"{_NEEDS_DROP_IN} `other-hosts-file.conf`.",
-    "mtu": "If all members use IPv4, 60 bytes are enough.",
+    "mtu": "If all nodes use IPv4, 60 bytes less is enough.",
     "wireguard": "For `userspace`, [install](install.md) wireguard-go.",
     "user": "Services have their users from systemd.",
     "sandbox": "[SECURITY.md](../SECURITY.md#sandboxes) says what each value leaves.",
@@ -97,7 +97,7 @@ DETAILS: Final = {
     "runtime-dir": "The socket is `INTERFACE.sock`.",
     "owner": "See [signed members](owner.md).",
     "key-dir": "The files are `INTERFACE.blocked` and `INTERFACE.key`. If the key is lost, an owner must approve the node again.",
-    "log-level": "`warn` reports errors and members that fail. `info` also reports members that join, return or leave, "
+    "log-level": "`warn` reports errors and nodes that fail. `info` also reports nodes that join, return or leave, "
     "and tunnels that try another path.",
     "node-name": f"{_ONLY_HELPER} `wesher` as one command always uses the host name.",
     "listen": _ONLY_HELPER,
@@ -113,7 +113,7 @@ FILES: Final = """\
 |---|---|
 | `/etc/default/wesher` | variables for the services |
 | `/etc/credstore/wesher.cluster-key` | the cluster key for the services; root's, mode 600 |
-| `/var/lib/wesher/wgoverlay.json` | the state: cluster keys and known members; the agent's, mode 600 |
+| `/var/lib/wesher/wgoverlay.json` | the state: cluster keys and known nodes; the agent's, mode 600 |
 | `/var/lib/wesher/wgoverlay.json.relay` | on a relay, which node each relayed session belongs to; it holds no secret and needs no backup |
 | `/var/lib/wesher-priv/wgoverlay.key` | with `--owner`, the private WireGuard key; the helper's, mode 600 |
 | `/run/wesher/wgoverlay.sock` | the [control socket](commands.md#the-control-socket); for root and the agent's group |

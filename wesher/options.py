@@ -1,7 +1,7 @@
-"""All options of the daemon and of the helper. Each is declared once, in the tables at the end.
+"""Every option of the daemon and the helper, declared once in the tables near the end.
 
-A parser raises ValueError with a sentence that names the mistake and the remedy. The caller puts the option's name
-before this sentence. Parsers only read the text. They resolve no name, and look at no interface or file.
+A parser raises ValueError with the mistake and its fix, and the caller puts the option's name in front. Parsers only
+read their text: they resolve no names and look at no interface or file.
 """
 
 from __future__ import annotations
@@ -25,29 +25,29 @@ from wesher.swim.io import Endpoint
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
-"""The levels of the Go wesher, without those that make no difference here."""
+"""The Go wesher's levels, minus those that make no difference here."""
 
 LOG_FORMATS: Final = ("text", "json")
 
 _LOG_LEVEL_ALIASES: Final[Mapping[str, str]] = {"warning": "warn", "trace": "debug", "fatal": "error", "panic": "error"}
-"""Other levels that the Go wesher's logging library accepts. An old unit file may contain one."""
+"""Further levels that the Go wesher's logging library accepts, which an old unit file may still set."""
 
 MAX_OWNERS: Final = 4
-MAX_UNSIGNED: Final = 100  # names, so that the helper's first answer has room for them
+MAX_UNSIGNED: Final = 100  # names; they must fit into the helper's reply to HELLO
 
-MAX_ACCEPTED_ROUTES: Final = 16  # the helper gets a bit for each
-MAX_GATEWAYS: Final = 8  # names for one network, so that the helper's first answer has room for them
+MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
+MAX_GATEWAYS: Final = 8  # names per subnet; they must fit into the helper's reply to HELLO
 MAX_PEER_PATTERNS: Final = 100
-MAX_WILDCARDS: Final = 3  # in one pattern, because with each, a long name can take much longer to compare
+MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
 
 DISCARD_PORT: Final = 9
-"""The discard port of RFC 863. A gateway asks a host in its network there. No program listens, so the host refuses the
-connection at once. That is an answer, too."""
+"""The discard port (RFC 863), the default for health checks. Nothing listens there, so a live host refuses the
+connection at once, which counts as a reply."""
 
 _ED25519_KEY_HEADER: Final = b"\0\0\0\x0bssh-ed25519\0\0\0\x20"
 
 MIN_MTU_IPV6: Final = 1280
-"""The minimum link MTU of RFC 8200, in bytes. If a link has a smaller MTU, Linux removes IPv6 from it."""
+"""The minimum link MTU of RFC 8200, in bytes. Linux disables IPv6 on a link with less."""
 
 
 class OptionGroup(StrEnum):
@@ -58,16 +58,17 @@ class OptionGroup(StrEnum):
     TIMING = "Timing"
     WIREGUARD = "WireGuard"
     NAMES = "Addresses and names"
-    NETWORKS = "Networks behind members"
-    OWNER = "Signed members"
+    SUBNETS = "Subnet routes"
+    OWNER = "Meshes with an owner"
     PROCESSES = "Processes and files"
 
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """A command-line option, such as --log-level. Its `name` is then `log-level`. A switch has no `metavar`.
+    """A command-line option. The `name` of --log-level is `log-level`.
 
-    If the option accepts only certain words, a shell offers these `choices`.
+    A switch has no `metavar`. `default` is text for `parse`, or "" if there is none. `choices` are for shell
+    completion.
     """
 
     name: str
@@ -91,7 +92,6 @@ class Option:
 
 
 def parse_port(text: str) -> int:
-    """Return a UDP or TCP port number."""
     return _parse_number(text, 1, 65535)
 
 
@@ -100,14 +100,14 @@ def parse_overlay_net(text: str) -> Network:
     try:
         net = ip_network(text, strict=False)
     except ValueError:
-        raise ValueError(f"'{text}' is no network; give one in CIDR form such as 10.0.0.0/8") from None
+        raise ValueError(f"'{text}' is not a valid network; use CIDR notation, such as 10.0.0.0/8") from None
     if "%" in text:
-        raise ValueError(f"'{text}' names a link; give a network without % such as fd00::/8")
-    # A member could get such an address, for example that of a cloud's metadata service, 169.254.169.254.
+        raise ValueError(f"'{text}' has a zone index; use a network without %, such as fd00::/8")
+    # A node could end up with such an address, for example that of a cloud's metadata service, 169.254.169.254.
     if any(net.overlaps(special) for special in (*NOT_HOSTS[net.version], ip_network("169.254.0.0/16"))):
-        raise ValueError(f"{net} cannot carry an overlay; give a private network such as 10.0.0.0/8 or fd00::/8")
+        raise ValueError(f"{net} cannot carry an overlay; use a private network such as 10.0.0.0/8 or fd00::/8")
     if net.max_prefixlen - net.prefixlen < 2:
-        raise ValueError(f"{net} has no room for two nodes; give a prefix of at most /{net.max_prefixlen - 2}")
+        raise ValueError(f"{net} has no room for two nodes; use a prefix of at most /{net.max_prefixlen - 2}")
     return net
 
 
@@ -116,9 +116,9 @@ def parse_overlay_addr(text: str) -> Address:
     try:
         address = ip_address(text)
     except ValueError:
-        raise ValueError(f"'{text}' is no IP address; give one inside the overlay net") from None
+        raise ValueError(f"'{text}' is not a valid IP address; use one inside the overlay net") from None
     if "%" in text:
-        raise ValueError(f"'{text}' names a link; give an address without %")
+        raise ValueError(f"'{text}' has a zone index; use an address without %")
     return address
 
 
@@ -126,51 +126,52 @@ def parse_interface(text: str) -> str:
     """Return `text` if the kernel accepts it as the name of a link."""
     legal = text.isascii() and text.isprintable() and not set(text) & set("/:% ") and text not in (".", "..")
     if not legal or not 1 <= len(text) <= MAX_INTERFACE:
-        raise ValueError(f"'{text}' is no interface name; give 1 to {MAX_INTERFACE} characters without / : % or space")
+        raise ValueError(
+            f"'{text}' is not a valid interface name; use 1 to {MAX_INTERFACE} characters without / : % or space"
+        )
     return text
 
 
 def parse_node_name(text: str) -> str:
     """Return `text` if it can be the name of a node, which is usually the host name."""
     if not text.isascii() or not text.isprintable() or " " in text or not 1 <= len(text) <= MAX_NAME:
-        raise ValueError(f"'{text}' cannot name a node; give the host 1 to {MAX_NAME} printable ASCII characters")
+        raise ValueError(f"'{text}' is not a valid node name; use 1 to {MAX_NAME} printable ASCII characters")
     return text
 
 
 def parse_path(text: str) -> str:
     """Return `text` if it is an absolute path."""
     if not text.startswith("/"):
-        raise ValueError(f"'{text}' is not absolute; give the whole path")
+        raise ValueError(f"'{text}' is not absolute; use the full path")
     return text
 
 
 def parse_hosts_suffix(text: str) -> str:
-    """Return a domain, without a dot before or after it."""
+    """Return the domain without a leading or trailing dot."""
     labels = text.removeprefix(".").removesuffix(".").split(".")
     if not all(re.fullmatch(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)", label) for label in labels) or len(text) > MAX_NAME:
-        raise ValueError(f"'{text}' is no domain; give letters, digits, dashes and dots such as mesh.example")
+        raise ValueError(f"'{text}' is not a valid domain; use letters, digits, dashes and dots, such as mesh.example")
     return ".".join(labels)
 
 
 def parse_log_level(text: str) -> str:
-    """Return one of LOG_LEVELS. The text may be in upper case, or an alias."""
+    """Return one of LOG_LEVELS. Case is ignored, and aliases are accepted."""
     level = text.lower()
     level = _LOG_LEVEL_ALIASES.get(level, level)
     if level not in LOG_LEVELS:
-        raise ValueError(f"'{text}' is no log level; give one of {', '.join(LOG_LEVELS)}")
+        raise ValueError(f"'{text}' is not a valid log level; use one of {', '.join(LOG_LEVELS)}")
     return level
 
 
 def parse_choice(text: str, choices: Sequence[str]) -> str:
-    """Return `text` if it is one of `choices`."""
     if text not in choices:
-        raise ValueError(f"'{text}' is unknown; give one of {', '.join(choices)}")
+        raise ValueError(f"'{text}' is unknown; use one of {', '.join(choices)}")
     return text
 
 
 def _parse_number(text: str, low: int, high: int) -> int:
     if not text.isascii() or not text.isdigit() or len(text) > 10 or not low <= int(text) <= high:
-        raise ValueError(f"'{text}' is out of range; give a number from {low} to {high}")
+        raise ValueError(f"'{text}' is out of range; use a number from {low} to {high}")
     return int(text)
 
 
@@ -192,7 +193,7 @@ class MetricsEndpoint(NamedTuple):
 
 
 class Route(NamedTuple):
-    """A network behind this node. The agent asks the host at `address` whether the network is there; None: no host."""
+    """A subnet that this node advertises. `address` and `port` are the target of its health check, if it has one."""
 
     network: Network
     address: Address | None = None
@@ -200,11 +201,11 @@ class Route(NamedTuple):
 
 
 def parse_cluster_key(text: str) -> bytes:
-    """Return the key from its base64 text."""
+    """Decode a key from base64."""
     try:
         key = base64.b64decode(text.strip(), validate=True)
     except (binascii.Error, ValueError):
-        raise ValueError("the cluster key is no base64; give 32 bytes encoded as base64") from None
+        raise ValueError("the cluster key is not valid base64; expected 32 bytes encoded as base64") from None
     if len(key) != CLUSTER_KEY_SIZE:
         # The Go wesher prints the same text, and scripts may look for it.
         raise ValueError(f"unsupported cluster key length; expected {CLUSTER_KEY_SIZE}, got {len(key)}")
@@ -220,18 +221,18 @@ def _parse_contact(text: str) -> Contact:
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not host or not bracket or (rest and not rest.startswith(":")):
-            raise ValueError(f"'{text}' is no address to join; give [ADDRESS]:PORT")
+            raise ValueError(f"'{text}' is not a valid address; use [ADDRESS]:PORT")
         return Contact(host, parse_port(rest[1:]) if rest else 0)
     if text.count(":") == 1:
         host, _, port = text.partition(":")
         if not host:
-            raise ValueError(f"'{text}' names no host to join; give HOST:PORT")
+            raise ValueError(f"'{text}' has no host; use HOST:PORT")
         return Contact(host, parse_port(port))
     return Contact(text, 0)
 
 
 def is_dns_name(text: str) -> bool:
-    """Return whether `text` is a host name with a domain, which can mean the same host everywhere. The last label must
+    """Return whether `text` is a host name with a domain, and so can mean the same host everywhere. The last label must
     begin with a letter, or a mistyped address would pass."""
     return len(text) <= 253 and re.fullmatch(r"([A-Za-z0-9_-]{1,63}\.)+[A-Za-z][A-Za-z0-9-]{0,62}", text) is not None
 
@@ -244,7 +245,7 @@ def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
             return MetricsEndpoint(None if host == "overlay" else ip_address(host), port)
     except ValueError:
         pass
-    raise ValueError(f"'{text}' is no address with a port; give one such as overlay:17946 or 127.0.0.1:17946")
+    raise ValueError(f"'{text}' is not a valid address and port; use the form overlay:17946 or 127.0.0.1:17946")
 
 
 def parse_bind_addr(text: str) -> IPv4Address | IPv6Address:
@@ -252,40 +253,42 @@ def parse_bind_addr(text: str) -> IPv4Address | IPv6Address:
     try:
         return ip_address(text)
     except ValueError:
-        raise ValueError(f"'{text}' is no IP address; give one of this host's") from None
+        raise ValueError(f"'{text}' is not a valid IP address; use one of this host's addresses") from None
 
 
 def parse_advertise_addr(text: str) -> IPv4Address | IPv6Address:
-    """Return an IP address. Raises ValueError if other members can never reach it, such as a loopback address."""
+    """Return an IP address, refusing those that no other node could ever reach, such as loopback addresses."""
     try:
         address = ip_address(text)
     except ValueError:
-        raise ValueError(f"'{text}' is no IP address; give the one at which others reach this node") from None
+        raise ValueError(
+            f"'{text}' is not a valid IP address; use the one at which other nodes reach this node"
+        ) from None
     if not is_foreign_unicast(address):
-        raise ValueError(f"{address} is no address at which others reach this node; give another one")
+        raise ValueError(f"other nodes cannot reach this node at {address}; use another address")
     return address
 
 
 def parse_seconds(text: str) -> float:
-    """Return seconds. The text is a number of seconds, or a number and one of the units s, m, h and d."""
+    """Parse a number of seconds, or a number followed by s, m, h or d."""
     units = {"s": 1, "m": 60, "h": 3600, "d": 86400}
     number, unit = (text[:-1], units[text[-1]]) if text[-1:] in units else (text, 1)
     if not number.isascii() or not number.isdigit() or len(number) > 9:
-        raise ValueError(f"'{text}' is no time; give seconds, or a number and one of s, m, h, d")
+        raise ValueError(f"'{text}' is not a valid duration; use seconds, or a number followed by s, m, h or d")
     return float(int(number) * unit)
 
 
 def parse_directory(text: str) -> str:
-    """Return an absolute path, without a slash at its end."""
+    """Return an absolute path without a trailing slash."""
     return parse_path(text).rstrip("/") or "/"
 
 
 def parse_owners(text: str) -> tuple[bytes, ...]:
-    """Return the public keys of owners, 32 bytes each, from the second words of their ssh-ed25519 public key files.
-    They are sorted, because their order means nothing."""
+    """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. They are
+    sorted, because their order doesn't matter."""
     owners = tuple(sorted(_parse_owner(word.strip()) for word in text.split(",")))
     if len(set(owners)) != len(owners) or len(owners) > MAX_OWNERS:
-        raise ValueError(f"there are {len(owners)} owners; give 1 to {MAX_OWNERS} different ones")
+        raise ValueError(f"{len(owners)} owners are listed; list 1 to {MAX_OWNERS}, each only once")
     return owners
 
 
@@ -295,12 +298,14 @@ def _parse_owner(text: str) -> bytes:
     except ValueError:
         key = b""
     if len(key) != len(_ED25519_KEY_HEADER) + 32 or not key.startswith(_ED25519_KEY_HEADER):
-        raise ValueError(f"'{text}' is no owner; give the second word of an ssh-ed25519 public key file, AAAAC3Nz…")
+        raise ValueError(
+            f"'{text}' is not a valid owner key; use the second word of an ssh-ed25519 public key file, AAAAC3Nz…"
+        )
     return key[len(_ED25519_KEY_HEADER) :]
 
 
 def describe_value(value: object) -> str:
-    """Return the value of a pinned option as a user would write it; an empty text if it is not set."""
+    """Return the value of a pinned option as a user would write it, or "" if it is not set."""
     if isinstance(value, tuple):
         return ",".join(map(_describe_part, value))
     return "" if value is None or value is False else str(value)
@@ -321,148 +326,146 @@ def _describe_owner(key: bytes) -> str:
 
 
 def parse_unsigned(text: str) -> tuple[str, ...]:
-    """Return the names of nodes. An empty name stands for all nodes."""
+    """Return node names. `all` becomes the empty name, which stands for every node."""
     names = tuple(dict.fromkeys(parse_node_name(name.strip()) for name in text.split(",")))
     if len(names) > MAX_UNSIGNED:
-        raise ValueError(f"there are {len(names)} names; give up to {MAX_UNSIGNED}, or all")
+        raise ValueError(f"{len(names)} names are too many; list at most {MAX_UNSIGNED}, or use all")
     return ("",) if names == ("all",) else names
 
 
 def parse_routes(text: str) -> tuple[Route, ...]:
-    """Return the networks behind this node, such as `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`."""
+    """Parse subnets with optional health checks: `192.168.7.0/24=192.168.7.1,fd00:7::/64=[fd00:7::1]:443`."""
     routes = tuple(_parse_route(part.strip()) for part in text.split(","))
     if len(routes) > MAX_ADVERTISED_SUBNETS:
-        raise ValueError(f"there are {len(routes)} networks; give up to {MAX_ADVERTISED_SUBNETS}")
+        raise ValueError(f"{len(routes)} subnets are too many; list at most {MAX_ADVERTISED_SUBNETS}")
     _refuse_overlaps([route.network for route in routes])
     return routes
 
 
 def _parse_route(text: str) -> Route:
-    network, equals, asked = text.partition("=")
+    network, equals, target = text.partition("=")
     route = Route(parse_subnet(network))
     if not equals:
         return route
     try:
-        host, port = _parse_contact(asked)
+        host, port = _parse_contact(target)
         address = ip_address(host)
     except ValueError:
-        raise ValueError(f"'{asked}' is no address; give that of a host in {route.network}") from None
+        raise ValueError(f"'{target}' is not a valid address; use that of a host in {route.network}") from None
     if address not in route.network:
-        raise ValueError(f"{address} is not in {route.network}; give the address of a host there that is always on")
+        raise ValueError(f"{address} is not in {route.network}; use the address of an always-on host in that subnet")
     return Route(route.network, address, port or DISCARD_PORT)
 
 
 def parse_accepted_routes(text: str) -> tuple[AcceptedSubnet, ...]:
-    """Return the accepted networks, and the names of the members that may lead to each, such as
-    `192.168.7.0/24=gw1+gw2`. No names: each member may lead there."""
+    """Parse subnets with their allowed gateways: `192.168.7.0/24=gw1+gw2`. Without names, any node may be the
+    gateway."""
     accepted = []
     for part in text.split(","):
         network, equals, names = part.strip().partition("=")
         gateways = tuple(map(_parse_name_pattern, names.split("+"))) if equals else ()
         if len(gateways) > MAX_GATEWAYS:
-            raise ValueError(f"{network} has {len(gateways)} gateways; give up to {MAX_GATEWAYS}")
+            raise ValueError(f"{network} has {len(gateways)} gateways; list at most {MAX_GATEWAYS}")
         accepted.append(AcceptedSubnet(parse_subnet(network), gateways))
     if len(accepted) > MAX_ACCEPTED_ROUTES:
-        raise ValueError(f"there are {len(accepted)} networks; give up to {MAX_ACCEPTED_ROUTES}")
+        raise ValueError(f"{len(accepted)} subnets are too many; list at most {MAX_ACCEPTED_ROUTES}")
     _refuse_overlaps([one.network for one in accepted])
     return tuple(accepted)
 
 
 def parse_subnet(text: str) -> Network:
-    """Return a network in which hosts can have addresses."""
+    """Return a network in which hosts can have addresses. Unlike in the overlay net, host bits are an error."""
     try:
         network = ip_network(text)
     except ValueError:
-        raise ValueError(f"'{text}' is no network; give one such as 192.168.7.0/24") from None
+        raise ValueError(f"'{text}' is not a valid subnet; use CIDR notation, such as 192.168.7.0/24") from None
     if "%" in text or any(network.overlaps(special) for special in NOT_HOSTS[network.version]):
-        raise ValueError(f"{network} cannot be behind a member; give a network such as 192.168.7.0/24")
+        raise ValueError(f"{network} cannot be a subnet route; use a subnet such as 192.168.7.0/24")
     return network
 
 
 def _refuse_overlaps(networks: Sequence[Network]) -> None:
     for first, second in combinations(networks, 2):
         if first.version == second.version and first.overlaps(second):
-            raise ValueError(f"{first} and {second} overlap; give only one of them")
+            raise ValueError(f"{first} and {second} overlap; list only one of them")
 
 
 def _parse_name_pattern(text: str) -> str:
-    """Return the name of a member, in which `*` stands for any characters, or for none (`matches_name`)."""
+    """Return a node name in which `*` matches any run of characters, even an empty one (`matches_name`)."""
     if text.count("*") > MAX_WILDCARDS:
-        raise ValueError(f"'{text}' has more than {MAX_WILDCARDS} *; give a simpler pattern")
+        raise ValueError(f"'{text}' has more than {MAX_WILDCARDS} *; use a simpler pattern")
     return parse_node_name(text)
 
 
 def parse_peer_patterns(text: str) -> tuple[str, ...]:
-    """Return the names of members."""
     patterns = tuple(dict.fromkeys(_parse_name_pattern(name.strip()) for name in text.split(",")))
     if len(patterns) > MAX_PEER_PATTERNS:
-        raise ValueError(f"there are {len(patterns)} names; give up to {MAX_PEER_PATTERNS}")
+        raise ValueError(f"{len(patterns)} names are too many; list at most {MAX_PEER_PATTERNS}")
     return patterns
 
 
 # The formatter would write each argument on its own line.
 # fmt: off
 NODE_NAME_OPTION: Final = Option("node-name", "NAME", "", parse_node_name, OptionGroup.NAMES,
-    "Use this name for the node in the mesh. Default: the host name.")
+    "The node's name in the mesh. Default: the host name.")
 
 OWNER_OPTION: Final = Option("owner", "KEY,...", "", parse_owners, OptionGroup.OWNER,
-    "Accept only members that one of these owners has signed. Each is the second word of an ssh-ed25519 public key "
-    f"file. There can be up to {MAX_OWNERS}. It must be the same on every node.")
+    f"Accept only nodes that one of these owners has approved. List up to {MAX_OWNERS}, each as the second word of an "
+    "ssh-ed25519 public key file. Must be the same on every node.")
 
 PINNED_OPTIONS: Final = (
     Option("overlay-net", "ADDR/MASK", "10.0.0.0/8", parse_overlay_net, OptionGroup.FIRST_START,
-        "Give the members addresses from this network, which nothing else may use. It must be the same on every node."),
+        "The network from which nodes get their overlay addresses. Must be the same on every node, and used by nothing "
+        "else."),
     Option("static-addresses", None, "", str, OptionGroup.NAMES,
-        "Accept members whose overlay address does not follow from their name. If one node has --address, every node "
-        "needs this option."),
+        "Accept nodes whose overlay address is not derived from their name. If any node sets --address, every node "
+        "needs this."),
     Option("address", "ADDR", "", parse_overlay_addr, OptionGroup.NAMES,
-        "Use this overlay address, not one that follows from the node's name. Every node then needs "
+        "Use this overlay address instead of deriving one from the node's name. Every node then needs "
         "--static-addresses."),
     Option("interface", "DEV", "wgoverlay", parse_interface, OptionGroup.WIREGUARD,
-        "The daemon's WireGuard interface has this name. Each daemon on a host has its own interface."),
+        "The name of the WireGuard interface. Each daemon on a host needs its own."),
     Option("wireguard-port", "PORT", "51820", parse_port, OptionGroup.WIREGUARD,
-        "Use this UDP port for the tunnels. It must be the same on every node."),
+        "The UDP port for the tunnels. Must be the same on every node."),
     Option("mtu", "BYTES", "1420", lambda text: _parse_number(text, 576, 65535), OptionGroup.WIREGUARD,
-        "Set the MTU of the tunnels, in bytes. It must be 80 smaller than the MTU of the network between the members."),
+        "The MTU of the tunnels. Must be 80 bytes less than the MTU of the network between the nodes."),
     Option("max-peers", "N", "1000", lambda text: _parse_number(text, 1, MAX_PEERS_LIMIT), OptionGroup.WIREGUARD,
-        f"Make tunnels to at most this many members. The highest value is {MAX_PEERS_LIMIT}."),
+        f"The maximum number of WireGuard peers, up to {MAX_PEERS_LIMIT}."),
     Option("keepalive", "SECONDS", "0", lambda text: _parse_number(text, 0, 65535), OptionGroup.WIREGUARD,
-        "Send a packet to each peer at this interval, in seconds. 0 means never. A node behind a router keeps its "
-        "tunnels open without this option."),
+        "Send each peer a keepalive at this interval, or never if 0. A node behind NAT keeps its tunnels open without "
+        "this."),
     Option("hosts-file", "PATH", "/etc/hosts", parse_path, OptionGroup.NAMES,
-        "Write the names of the members to this file."),
+        "Write the nodes' names to this file."),
     Option("hosts-suffix", "DOMAIN", "", parse_hosts_suffix, OptionGroup.NAMES,
-        "Add this domain to the names in the hosts file, such as node1.DOMAIN. Names of other domains are not "
-        "written."),
+        "Append this domain to the names in the hosts file, as in node1.DOMAIN. Names in other domains are skipped."),
     Option("no-etc-hosts", None, "", str, OptionGroup.NAMES,
-        "Do not write the names of the members to the hosts file."),
-    Option("accept-routes", "NET,...", "", parse_accepted_routes, OptionGroup.NETWORKS,
-        "Reach these networks through the members that lead there. A member with --routes must name exactly the same "
-        "network."),
+        "Do not write the nodes' names to the hosts file."),
+    Option("accept-routes", "NET,...", "", parse_accepted_routes, OptionGroup.SUBNETS,
+        "Route these subnets through the nodes that advertise them. Each must exactly match a subnet in a gateway's "
+        "--routes."),
     OWNER_OPTION,
     Option("peers", "NAME,...", "", parse_peer_patterns, OptionGroup.OWNER,
-        "With --owner, make tunnels only to the members with these names. `*` stands for any characters, as in "
-        "`db1,web*`."),
+        "With --owner, set up tunnels only to the nodes with these names. `*` is a wildcard, as in `db1,web*`."),
     Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
-        "With --owner, also accept the members with these names if nobody has signed them, such as Go nodes. With "
-        "`all`, accept every member."),
+        "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
+        "node."),
 )
-"""The helper gets these options at its own start, so the agent cannot change them."""
+"""The helper reads these at its own start, so the agent cannot change them."""
 
 KEY_DIR_OPTION: Final = Option("key-dir", "DIR", "/var/lib/wesher-priv", parse_directory, OptionGroup.PROCESSES,
-    "Keep the list of blocked addresses and, with --owner, the node's private WireGuard key in this directory. Only "
-    "the helper's user may read it.")
+    "The directory for the list of blocked addresses and, with --owner, the node's private WireGuard key. Only the "
+    "helper's user may read it.")
 
 DEFAULT_USERS: Final = "wesher:wesher-priv"
 
 WIREGUARD_KINDS: Final = ("auto", "kernel", "userspace")
 WIREGUARD_OPTION: Final = Option("wireguard", "KIND", "auto",
     lambda text: parse_choice(text, WIREGUARD_KINDS), OptionGroup.WIREGUARD,
-    "Choose the WireGuard: that of the kernel, or the program wireguard-go (userspace). With auto, wireguard-go is "
-    "used only if the kernel has no WireGuard.", choices=WIREGUARD_KINDS)
+    "Use the kernel's WireGuard (kernel) or wireguard-go (userspace). auto falls back to wireguard-go if the kernel "
+    "has none.", choices=WIREGUARD_KINDS)
 
 USERS_OPTION: Final = Option("user", "AGENT[:HELPER]", DEFAULT_USERS, str, OptionGroup.PROCESSES,
-    "Run the agent and the helper as these users, given by name or number.")
+    "Run the agent and the helper as these users, by name or uid.")
 
 SANDBOX_STRICT: Final = "strict"
 SANDBOX_AVAILABLE: Final = "available"
@@ -470,14 +473,14 @@ SANDBOX_OFF: Final = "off"
 SANDBOX_MODES: Final = (SANDBOX_STRICT, SANDBOX_AVAILABLE, SANDBOX_OFF)
 SANDBOX_OPTION: Final = Option("sandbox", "MODE", SANDBOX_STRICT,
     lambda text: parse_choice(text, SANDBOX_MODES), OptionGroup.PROCESSES,
-    "Restrict the processes by seccomp and landlock, or not at all (off). If the kernel lacks one of the two, strict "
-    "refuses to start, and available continues without it.", choices=SANDBOX_MODES)
+    "Confine the processes with seccomp and landlock. If the kernel lacks either, strict refuses to start and "
+    "available runs without it. off uses neither.", choices=SANDBOX_MODES)
 
 LOG_OPTIONS: Final = (
     Option("log-level", "LEVEL", "info", parse_log_level, OptionGroup.FIRST_START,
         "Log messages of this level and above: debug, info, warn or error.", choices=LOG_LEVELS),
     Option("log-format", "FORM", "text", lambda text: parse_choice(text, LOG_FORMATS), OptionGroup.PROCESSES,
-        "Write each log line as plain text (text) or as a JSON object (json).", choices=LOG_FORMATS),
+        "Log as plain text (text) or as one JSON object per line (json).", choices=LOG_FORMATS),
 )
 
 HELPER_OPTIONS: Final = (
@@ -488,11 +491,11 @@ HELPER_OPTIONS: Final = (
     USERS_OPTION,
     SANDBOX_OPTION,
     Option("listen", "PATH", "", parse_path, OptionGroup.PROCESSES,
-        "Wait for the agent on this Unix socket. Default: the socket that the service manager passes."),
+        "Listen for the agent on this Unix socket. Default: the socket passed by the service manager."),
     Option("agent-uid", "UID", "", lambda text: _parse_number(text, 0, 0xFFFFFFFE), OptionGroup.PROCESSES,
-        "Accept only an agent with this user id. Default: the id of the user AGENT in --user."),
+        "Accept only an agent with this uid. Default: that of AGENT in --user."),
     Option("linger", "SECONDS", "300", lambda text: _parse_number(text, 0, 86400), OptionGroup.TIMING,
-        "If the agent ends without leaving the mesh, keep the tunnels for this time, in seconds."),
+        "How long to keep the tunnels up if the agent exits without leaving the mesh."),
 )
 """The options of `wesher-privhelper`, without LOG_OPTIONS."""
 
@@ -500,52 +503,49 @@ META_FORMATS: Final = ("auto", "0.2", "0.3")
 
 AGENT_OPTIONS: Final = (
     Option("join", "HOST,...", "", parse_join, OptionGroup.FIRST_START,
-        "Join the mesh through these members, given by name or address. Default: the members of the last run, or a "
-        "new mesh on the first start."),
+        "Join the mesh through these nodes, by name or address. Default: the nodes known from the last run, or a new "
+        "mesh on the first start."),
     Option("cluster-key-file", "FILE", "", str, OptionGroup.FIRST_START,
-        "Read the cluster key from FILE, as base64. Default: the saved key, or a new key on the first start."),
+        "Read the base64 cluster key from FILE. Default: the saved key, or a new key on the first start."),
     Option("cluster-key", "KEY", "", parse_cluster_key, OptionGroup.FIRST_START,
-        "Use this cluster key: 32 bytes as base64. Prefer --cluster-key-file, because others can see a command line."),
+        "The cluster key, 32 bytes in base64. Prefer --cluster-key-file, because other users can see a command line."),
     Option("cluster-port", "PORT", "7946", parse_port, OptionGroup.GOSSIP,
-        "Use this port for gossip, TCP and UDP. It must be the same on every node."),
+        "The TCP and UDP port for gossip. Must be the same on every node."),
     Option("bind-addr", "ADDR", "", parse_bind_addr, OptionGroup.GOSSIP,
-        "Listen for gossip only on this IP address of the host, and announce it. Default: listen on all addresses."),
+        "Listen for gossip only on this IP address, and advertise it. Default: listen on all addresses."),
     Option("bind-iface", "DEV", "", parse_interface, OptionGroup.GOSSIP,
-        "Listen for gossip only on the first address of this interface. Give either this option or --bind-addr."),
+        "Listen for gossip only on the first address of this interface. Cannot be combined with --bind-addr."),
     Option("ip-as-name", None, "", str, OptionGroup.NAMES, "Use the bind address as the node's name.", hidden=True),
     Option("advertise-addr", "ADDR", "", parse_advertise_addr, OptionGroup.GOSSIP,
-        "Announce this address to the members, and keep it. Default: the address at which the members reach this "
-        "node."),
+        "Always advertise this address to other nodes. Default: detect the address at which they reach this node."),
     Option("no-relay", None, "", str, OptionGroup.GOSSIP,
-        "Do not forward traffic between members that cannot reach each other."),
-    Option("routes", "NET[=ADDR],...", "", parse_routes, OptionGroup.NETWORKS,
-        "Lead the members to these networks behind this node. ADDR is a host there that is always on. While it does "
-        "not answer, members use another gateway."),
+        "Do not relay traffic between nodes that cannot reach each other."),
+    Option("routes", "NET[=ADDR],...", "", parse_routes, OptionGroup.SUBNETS,
+        "Advertise routes to these subnets. ADDR is an always-on host in the subnet: if the health check to it fails, "
+        "other nodes switch to another gateway."),
     Option("profile", "NAME", "mesh", lambda text: parse_choice(text, PROFILES), OptionGroup.TIMING,
-        "Choose how fast gossip detects failures: mesh is the fastest, then lan, then wan. The Go wesher uses wan.",
+        "How quickly gossip detects failures: mesh is the fastest, then lan, then wan. The Go wesher uses wan.",
         choices=(*PROFILES,)),
     Option("meta-format", "FORM", "auto", lambda text: parse_choice(text, META_FORMATS), OptionGroup.GOSSIP,
-        "Announce the node in the format of the Go wesher 0.2 or 0.3. With auto, the node uses the format that most "
-        "Go members need.", choices=META_FORMATS),
+        "Advertise this node in the metadata format of the Go wesher 0.2 or 0.3. auto picks the one that most Go nodes "
+        "in the mesh need.", choices=META_FORMATS),
     Option("retain-failed", "TIME", "300", parse_seconds, OptionGroup.TIMING,
-        "Keep the tunnel to a failed member for this many seconds, or for a time such as 5m. With 0, the tunnel is "
-        "removed at once."),
+        "How long to keep the tunnel to a failed node, in seconds or as a duration such as 5m. 0 removes it at once."),
     Option("forget-after", "TIME", "72h", parse_seconds, OptionGroup.TIMING,
-        "Look for a missing member for this many seconds, or for a time such as 3d, and then forget it. A node that "
-        "is alone forgets no member."),
+        "How long to keep looking for a missing node before forgetting it, in seconds or as a duration such as 3d. A "
+        "node that is alone forgets nobody."),
     Option("metrics", "ADDR:PORT", "", parse_metrics_endpoint, OptionGroup.PROCESSES,
-        "Serve metrics for Prometheus at this address and TCP port. With overlay:17946, only members and this host "
-        "reach them. They are neither encrypted nor protected by a password."),
+        "Serve Prometheus metrics on this address and TCP port, without encryption or authentication. With "
+        "overlay:17946, only this host and other nodes can reach them."),
     Option("helper-socket", "PATH", "", parse_path, OptionGroup.PROCESSES,
-        "Use the wesher-privhelper that listens on this socket. Default: wesher starts a helper itself, which needs "
-        "root."),
+        "Use the wesher-privhelper that listens on this socket. Default: start a helper, which needs root."),
     *LOG_OPTIONS,
     Option("state-dir", "DIR", "/var/lib/wesher", parse_directory, OptionGroup.PROCESSES,
-        "Keep the state file in this directory. It has the cluster key and the known members."),
+        "The directory for the state file, which holds the cluster key and the known nodes."),
     Option("init", None, "", str, OptionGroup.PROCESSES,
-        "Ignore the saved cluster key and members, and begin a new mesh. The former state file is kept."),
+        "Ignore the saved cluster key and nodes, and start a new mesh. The old state file is kept as a backup."),
     Option("runtime-dir", "DIR", "/run/wesher", parse_directory, OptionGroup.PROCESSES,
-        "The daemon's control socket is in this directory. Commands such as `wesher status` connect to it."),
+        "The directory for the daemon's control socket, which commands such as `wesher status` connect to."),
     KEY_DIR_OPTION,
     USERS_OPTION,
     WIREGUARD_OPTION,
@@ -554,43 +554,40 @@ AGENT_OPTIONS: Final = (
 # fmt: on
 
 DAEMON_OPTIONS: Final = (*AGENT_OPTIONS, *PINNED_OPTIONS)
-"""All options of the daemon."""
 
 OPTIONS_BY_NAME: Final = {option.name: option for option in DAEMON_OPTIONS}
 
 
 def find_unknown_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the names of variables that begin with `WESHER_` but belong to no option. Both programs may share one
-    environment file, so each accepts the variables of the other."""
+    """Return the `WESHER_` variables that belong to no option. The two programs may share an environment file, so each
+    accepts the other's variables."""
     variables = {option.env_var for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
     return sorted(name for name in environment if name.startswith("WESHER_") and name not in variables)
 
 
 def unquote_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that begin with `WESHER_`, without quotes around their values.
+    """Return the `WESHER_` variables with the quotes around their values removed.
 
-    systemd and shells remove these quotes when they read a file of variables. `docker run --env-file` keeps them.
-    Raises ValueError if quotes do not match. The error does not show the value, because it may be the cluster key.
+    systemd and shells strip such quotes from an environment file, but `docker run --env-file` keeps them. Mismatched
+    quotes raise a ValueError that omits the value, since it may be the cluster key.
     """
     found = {name: value for name, value in environment.items() if name.startswith("WESHER_")}
     for name, value in found.items():
         ends = {value[:1], value[-1:]}
         if ends & {'"', "'"}:
             if len(ends) > 1 or len(value) < 2 or value[0] in value[1:-1]:
-                raise ValueError(f"{name} has quotes that do not match; give its value without quotes")
+                raise ValueError(f"{name} has mismatched quotes; set its value without quotes")
             found[name] = value[1:-1]
     return found
 
 
 def check_subnets(option_name: str, networks: Sequence[Network], overlay_net: Network) -> None:
-    """Raise ValueError if a tunnel cannot lead to one of `networks`, which were given with the option."""
+    """Raise ValueError if one of `networks`, the value of --`option_name`, cannot be routed through the overlay."""
     for network in networks:
         if network.version != overlay_net.version:
             raise ValueError(
-                f"--{option_name}: {network} has another IP version than the overlay net {overlay_net}; give a network "
-                "of the same version"
+                f"--{option_name}: {network} and the overlay net {overlay_net} differ in IP version; use a subnet of "
+                "the same version"
             )
         if network.prefixlen <= overlay_net.prefixlen and network.overlaps(overlay_net):
-            raise ValueError(
-                f"--{option_name}: {network} contains the overlay net {overlay_net}; give a smaller network"
-            )
+            raise ValueError(f"--{option_name}: {network} contains the overlay net {overlay_net}; use a smaller subnet")

@@ -240,7 +240,7 @@ def test_the_node_key_outlives_the_container_on_its_volume(
         start_helper(machine, form, f"--env=WESHER_OWNER={Owner().option}", *options)
         until(lambda: public_key(machine.node) != "(none)", 10, "the link has its key")
         keys.append(public_key(machine.node))
-        made.append("made the node key /var/lib/wesher-priv/keys/wgoverlay.key;" in machine.get_output("helper"))
+        made.append("created the node key /var/lib/wesher-priv/keys/wgoverlay.key;" in machine.get_output("helper"))
         machine.podman("rm", "--force", "--time=20", "helper")
     assert keys[0] == keys[1]
     assert len(set(keys)) == 3
@@ -551,7 +551,7 @@ def test_the_error_of_a_container_names_its_missing_option(machines: Callable[[i
     machine.start(
         "helper", "localhost/wesher-helper", "--cap-add=NET_ADMIN", "--volume=line:/run/wesher-priv", WIREGUARD
     )
-    words = "/etc/hosts cannot be opened (Read-only file system), so no names of members are written"
+    words = "/etc/hosts cannot be opened (Read-only file system), so node names will not be written"
     until(lambda: words in machine.get_output("helper"), 10, "the log names the missing hosts file")
 
 
@@ -570,7 +570,7 @@ def test_a_check_in_a_container_names_everything_that_is_missing(machines: Calla
     agent = findings("localhost/wesher-agent", "--env=WESHER_CLUSTER_KEY_FILE=/run/secrets/cluster-key")
     assert agent["helper socket"].startswith("no helper answers on /run/wesher-priv/wgoverlay.sock: ")
     assert agent["cluster key"].startswith("cluster key file /run/secrets/cluster-key cannot be read: ")
-    assert agent["runtime directory"] == "control socket in /run/wesher cannot be made: Read-only file system"
+    assert agent["runtime directory"] == "cannot create the control socket in /run/wesher: Read-only file system"
     helper = findings("localhost/wesher-helper")
     assert "CAP_NET_ADMIN" in helper["privilege"]
     assert helper["hosts file"].startswith("/etc/hosts cannot be opened (Read-only file system), so ")

@@ -119,7 +119,7 @@ def test_a_command_that_finds_no_daemon_names_the_stopped_service(machine: Machi
     """An instance is named after somebody has enabled it, because systemd would start `wesher@typo` too."""
     done = machine.run("wesher", "status")
     assert (done.status, done.out) == (3, "")
-    assert "wgoverlay.sock: the service wesher is inactive; to join a mesh, run: sudo wesher join; " in done.err
+    assert "wgoverlay.sock: wesher.service is inactive; to join a mesh, run: sudo wesher join; " in done.err
     lab = ("wesher", "status", "--interface", "lab")
     assert machine.run(*lab).err.endswith("lab.sock; start it with: wesher --interface lab\n")
     machine.run_ok("systemctl", "enable", "wesher@lab")
@@ -137,7 +137,7 @@ def test_the_service_announces_the_address_at_which_others_reach_it(machine: Mac
     """The host also has docker's bridge. `check --unit` names the same address before the start."""
     connect(machine)
     machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
-    assert "192.168.77.1 is announced" in machine.run_ok("wesher", "check", "--unit", "wesher")
+    assert "192.168.77.1 is advertised" in machine.run_ok("wesher", "check", "--unit", "wesher")
     machine.run_ok("systemctl", "enable", "--now", "wesher")
     start_peer(machine)
     assert "192.168.77.1:7946" == status(machine)["node"]["gossip_addr"]

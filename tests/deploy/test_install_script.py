@@ -188,7 +188,7 @@ def test_a_check_of_a_unit_reports_problems_between_systemd_and_the_program(mach
     machine.run_ok("sh", "-ec", "mount --bind /etc/hosts /etc/hosts; mount -o remount,bind,ro /etc/hosts")
     done = machine.run("wesher", "check", "--unit", "wesher")
     assert done.status == 1
-    assert "/etc/hosts cannot be opened (Read-only file system), and systemd hands it to the helper" in done.out
+    assert "/etc/hosts cannot be opened (Read-only file system), so systemd cannot pass it to the helper" in done.out
 
 
 def test_a_check_of_a_unit_uses_the_settings_that_systemd_has_loaded(machine: Machine) -> None:
@@ -196,7 +196,7 @@ def test_a_check_of_a_unit_uses_the_settings_that_systemd_has_loaded(machine: Ma
 
     def announced_and_outdated() -> tuple[str, bool]:
         output = machine.run("wesher", "check", "--unit", "wesher").out
-        announced = output.partition(" is announced")[0].split()[-1]
+        announced = output.partition(" is advertised")[0].split()[-1]
         return announced, "wesher.service has changed since systemd loaded it" in output
 
     drop_in = "/etc/systemd/system/wesher.service.d/address.conf"
@@ -215,7 +215,7 @@ def test_a_check_of_an_instance_reads_the_files_of_the_instance(machine: Machine
     machine.write("/etc/default/wesher-lab", "WESHER_ADVERTISE_ADDR=192.0.2.1\n")
     machine.write("/etc/credstore/wesher-lab.cluster-key", GO_KEY, "600")
     output = machine.run("wesher", "check", "--unit", "wesher@lab").out
-    assert "192.0.2.1 is announced" in output
+    assert "192.0.2.1 is advertised" in output
     assert "given in /etc/credstore/wesher-lab.cluster-key" in output
 
 

@@ -205,17 +205,20 @@ def test_a_node_without_static_addresses_refuses_a_member_with_a_given_address(m
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        (("--address", "10.0.0.5"), "--address 10.0.0.5 follows from no name"),
-        (("--static-addresses", "--address", "192.0.2.1"), "lies outside the overlay net 10.0.0.0/8; give one inside"),
-        (("--static-addresses", "--address", "10.0.0.0"), "is the first or last of 10.0.0.0/8"),
-        (("--static-addresses", "--address", "10.0.0.5/8"), "is no IP address; give one inside the overlay net"),
+        (("--address", "10.0.0.5"), "--address 10.0.0.5 is not derived from the node's name"),
+        (("--static-addresses", "--address", "192.0.2.1"), "is outside the overlay net 10.0.0.0/8; choose one inside"),
+        (("--static-addresses", "--address", "10.0.0.0"), "is the first or last address of 10.0.0.0/8"),
+        (
+            ("--static-addresses", "--address", "10.0.0.5/8"),
+            "is not a valid IP address; use one inside the overlay net",
+        ),
         (
             ("--static-addresses", "--overlay-net", "192.168.0.0/16", "--address", "192.168.77.200"),
             "lies in this host's network 192.168.77.0/24; choose a different --address",
         ),
         (
             ("--static-addresses", "--address", "10.0.0.5", "--helper-socket", "/run/x.sock"),
-            "--address cannot be used with --helper-socket; give it to wesher-privhelper",
+            "--address cannot be used with --helper-socket; pass it to wesher-privhelper",
         ),
     ],
 )

@@ -51,7 +51,7 @@ def test_a_check_of_a_good_host_has_only_good_lines(node: Node) -> None:
     assert (checked.code, checked.of("warning"), checked.of("error")) == (0, {}, {})
     good = checked.of("ok")
     assert good["users"] == f"the agent is uid {AGENT_UID}, the helper {HELPER_UID}"
-    assert good["address"].startswith(f"0.0.0.0 is bound, {node.address} is announced (")
+    assert good["address"].startswith(f"0.0.0.0 is bound, {node.address} is advertised (")
     assert good["wireguard"].startswith("wireguard-go 0.")
     lines = node.wesher("check", "--user", USERS, "--cluster-key-file", KEY_FILE).stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["ok"] * len(good)
@@ -232,7 +232,9 @@ def test_a_check_reports_a_running_daemon_and_does_not_disturb_it(node: Node) ->
 
     assert (checked.code, checked.of("warning"), checked.of("error")) == (0, {}, {})
     good = checked.of("ok")
-    assert good["daemon"].startswith(f"wesher runs on interface {INTERFACE} (/run/wesher/{INTERFACE}.sock answers); ")
+    assert good["daemon"].startswith(
+        f"wesher is running on interface {INTERFACE} (/run/wesher/{INTERFACE}.sock answers); "
+    )
     assert good["gossip port"] == good["wireguard port"] == "in use, probably by the running wesher"
     another = check(node, *options, "--interface", "wg7")
     assert set(another.of("error")) == {"gossip port", "wireguard port"}
@@ -278,7 +280,7 @@ def test_a_check_tries_the_contacts_and_does_not_disturb_them(lab: Lab) -> None:
     answers, silent, unknown, own = checked.findings["join"]
     assert answers == (
         "ok",
-        f"{first.address} answers at {first.address}:7946 by TCP and UDP, and its own requests arrive here",
+        f"{first.address} answers at {first.address}:7946 by TCP and UDP, and can reach this node in return",
     )
     assert silent[0] == "warning"
     assert silent[1].startswith(f"{third.address}: nothing is listening on {third.address}:7946, or ")

@@ -41,7 +41,7 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:
     rules(first, "")
     checked = check_join(second, first)
     assert checked.of("warning") == {}
-    assert checked.of("ok")["join"].endswith("TCP and UDP, and its own requests arrive here")
+    assert checked.of("ok")["join"].endswith("TCP and UDP, and can reach this node in return")
     assert status(first)["cluster"]["size"] == 1
 
 
@@ -62,7 +62,7 @@ def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab) -> 
     second.run("sh", "-ec", commands.replace("sudo ", ""))  # the test is root
     checked = check_join(second, first)
     assert checked.of("warning") == {}
-    assert checked.of("ok")["join"].endswith("by TCP and UDP, and its own requests arrive here")
+    assert checked.of("ok")["join"].endswith("by TCP and UDP, and can reach this node in return")
 
 
 @pytest.mark.parametrize(("version", "fitting"), [(4, 1340), (6, 1320)])

@@ -12,7 +12,7 @@ from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_publi
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
-HIDDEN = "members cannot open connections to this machine, so it takes part through its tunnels"
+HIDDEN = "this node is behind NAT or a firewall, so it gossips through its tunnels"
 
 
 @pytest.fixture
@@ -48,9 +48,9 @@ def test_a_server_in_a_cloud_learns_its_public_address(pair: tuple[Lab, Node, No
     assert (checked.code, checked.of("warning")) == (0, {})
     assert (
         checked.of("ok")["address"]
-        == f"0.0.0.0 is bound, {machine.address} is announced (members reach this machine there)"
+        == f"0.0.0.0 is bound, {machine.address} is advertised (other nodes reach this one there)"
     )
-    assert checked.of("ok")["join"].endswith("by TCP and UDP, and its own requests arrive here")
+    assert checked.of("ok")["join"].endswith("by TCP and UDP, and can reach this node in return")
     assert cloud.local_address(machine) != machine.address
 
 
@@ -73,4 +73,4 @@ def test_a_fixed_address_must_be_reached(pair: tuple[Lab, Node, Node]) -> None:
     mesh_of_one(server)
     checked = check_join(machine, server, "--bind-addr", machine.address)
     assert "its own requests do not arrive here" in checked.of("warning")["join"]
-    assert f"{machine.address} is announced" in checked.of("ok")["address"]
+    assert f"{machine.address} is advertised" in checked.of("ok")["address"]

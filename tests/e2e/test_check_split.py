@@ -108,8 +108,8 @@ def test_one_check_can_cover_helper_and_agent(node: Node) -> None:
     good = checked.of("ok")
     assert good["users"] == f"the agent is uid {AGENT_UID}, the helper {HELPER_UID}"
     assert good["cluster key"] == f"given in {KEY_FILE}"
-    assert good["helper socket"] == f"{helper_socket()} will be made by the helper"
-    assert good["wireguard"] == f"wireguard-go, which runs for interface {INTERFACE}"
+    assert good["helper socket"] == f"{helper_socket()} will be created by the helper"
+    assert good["wireguard"] == f"wireguard-go, already running on interface {INTERFACE}"
     assert good["hosts file"] == "/etc/hosts can be written"
     assert " in 10.9.0.0/16" in good["overlay"]
     assert checked.of("warning")["join"].startswith("nobody.invalid: the name cannot be resolved")
@@ -119,7 +119,7 @@ def test_a_host_without_systemd_has_no_service_to_check(node: Node) -> None:
     """`wesher check --unit` reports that in one line."""
     checked = node.wesher("check", "--unit", "wesher", check=False)
     assert (checked.returncode, checked.stdout, checked.stderr.count("\n")) == (2, "", 1)
-    assert checked.stderr.startswith("wesher: error: systemd cannot be asked about the service (")
+    assert checked.stderr.startswith("wesher: error: cannot query systemd about the service (")
 
 
 @pytest.mark.parametrize("spoiled", ["/var/lib/wesher", "/var/lib/wesher/wgoverlay.json"])

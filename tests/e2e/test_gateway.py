@@ -622,8 +622,8 @@ def test_a_member_does_not_reach_the_first_address_of_another_ipv6_network(route
 @pytest.mark.parametrize(
     ("variables", "reason"),
     [
-        ({"routes": "172.20.7.1/24"}, "/etc/default/wesher are wrong: '172.20.7.1/24' is no network"),
-        ({"interface": "a b", "routes": OFFICE}, "/etc/default/wesher are wrong: 'a b' is no interface name"),
+        ({"routes": "172.20.7.1/24"}, "/etc/default/wesher are wrong: '172.20.7.1/24' is not a valid subnet"),
+        ({"interface": "a b", "routes": OFFICE}, "/etc/default/wesher are wrong: 'a b' is not a valid interface name"),
     ],
 )
 def test_a_wrong_setting_is_refused_with_its_place(router: Router, variables: dict[str, str], reason: str) -> None:
@@ -680,7 +680,7 @@ def test_the_check_of_a_gateway_names_what_is_missing(lab: Lab) -> None:
         return "".join(line for line in lines if " forwarding " in line)
 
     assert "`wesher gateway` has failed or has not run" in gateway.wesher("status", "--check", check=False).stdout
-    assert "members' packets to 172.20.7.0/24 are not forwarded" in check()
+    assert "packets from the mesh to 172.20.7.0/24 are not forwarded" in check()
     gateway.run("sh", "-euc", check().partition("; run: sudo ")[2].replace("wesher", wesher_command(), 1))
     assert check() == ""
     until(lambda: not status(gateway)["problems"], 10, "the running agent reads the first verdict")

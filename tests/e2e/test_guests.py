@@ -120,7 +120,7 @@ def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:
         assert server.wesher(*add, "--", name, check=False).returncode in (1, 2)
     for options, reason in {
         ("--reach", "fd00::/8"): "guests with an address from 172.31.87.0/24 cannot reach fd00::/8; pass IPv4 networks",
-        ("--reach", "0.0.0.0/0"): "0.0.0.0/0 cannot be behind a member",
+        ("--reach", "0.0.0.0/0"): "0.0.0.0/0 cannot be a subnet route",
         ("--net", "192.168.5.0/24"): "the guests already have addresses from 172.31.87.0/24; leave out --net",
         ("--endpoint", "https://vpn.example.org"): "is not a valid endpoint; use HOST or HOST:PORT",
         ("--net", "192.168.9.1/32"): "pass one network with room for several guests",

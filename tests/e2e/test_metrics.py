@@ -90,7 +90,9 @@ def test_the_port_serves_the_metrics_and_nothing_else(node: Node, layout: Layout
 def test_a_taken_port_does_not_stop_the_node(node: Node, layout: Layout) -> None:
     """`wesher check` reports it, too, also as a warning."""
     occupy(node, "SOCK_STREAM", 17946, "AF_INET")
-    reason = "no metrics are served at 127.0.0.1:17946: Address already in use; give --metrics another address or port"
+    reason = (
+        "cannot serve metrics at 127.0.0.1:17946: Address already in use; choose another address or port for --metrics"
+    )
     found = json.loads(node.wesher("check", "--json", "--metrics", "127.0.0.1:17946", check=False).stdout)["findings"]
     assert {"level": "warning", "what": "metrics", "text": reason} in found
 

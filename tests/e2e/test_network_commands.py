@@ -42,12 +42,12 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     assert check_networks(
         second, "--routes", f"{NETWORK}=172.20.7.2,{OFFICE}=10.42.0.1", "--accept-routes", f"{NETWORK},192.168.77.0/24"
     ) == [
-        ("ok", f"{NETWORK} is behind this node"),
-        ("warning", f"{OFFICE}: no answer from 10.42.0.1, so members would use another gateway"),
-        ("ok", f"{NETWORK} is not accepted from members, because this node leads there itself"),
+        ("ok", f"{NETWORK} is advertised"),
+        ("warning", f"{OFFICE}: no answer from 10.42.0.1, so other nodes would use another gateway"),
+        ("ok", f"{NETWORK} is not accepted from other nodes, because this node advertises it itself"),
         (
             "warning",
-            "192.168.77.0/24: this host has its own way to 192.168.77.0/24, which it uses instead of a gateway",
+            "192.168.77.0/24: this host has its own route to 192.168.77.0/24, which it uses instead of a gateway",
         ),
     ]
 

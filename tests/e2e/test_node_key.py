@@ -162,7 +162,7 @@ def test_agent_and_helper_need_the_same_owner(
 # --- the file ---------------------------------------------------------------------------------------------------------
 
 BROKEN = {
-    "it is not the base64 of a private key": f"printf AAAA >{KEY}; chown {HELPER_UID} {KEY}",
+    "it is not a private key in base64": f"printf AAAA >{KEY}; chown {HELPER_UID} {KEY}",
     "it is a symbolic link": f"ln -s /etc/passwd {KEY}",
     "it belongs to uid 0, not 61002": f"wg genkey >{KEY}; chmod 600 {KEY}",
     "Is a directory": f"install -d -o {HELPER_UID} {KEY}",
@@ -178,7 +178,7 @@ def test_a_file_that_cannot_be_read_is_never_replaced(node: Node, reason: str, p
     node.run("sh", "-c", PREPARE)
     if program is HELPER:
         start_wireguard(node)
-    fix = "restore it, or move it away and have a new key approved" if "base64" in reason else "correct that"
+    fix = "restore it, or move it away and have a new key approved" if "base64" in reason else "fix that"
     expected = f"node key {KEY} cannot be read: {reason}; {fix}"
 
     assert refusal(node, *program, *OWNED) == (1, expected)
@@ -193,7 +193,7 @@ def test_a_full_disk_leaves_no_half_key(node: Node) -> None:
     node.run("sh", "-c", f"head -c 4096 /dev/zero >{DIRECTORY}/other.key", check=False)
     node.run("chown", "-R", f"{HELPER_UID}:{HELPER_UID}", DIRECTORY)
     node.run("sh", "-c", f"mv {KEY}.new {DIRECTORY}/other.key; touch {KEY}.new")
-    expected = f"node key {KEY} cannot be written: No space left on device; correct that, or give another --key-dir"
+    expected = f"node key {KEY} cannot be written: No space left on device; fix that, or choose another --key-dir"
     assert outcome(node, *ONE_COMMAND, *OWNED) == (1, expected)
     assert node.run("ls", DIRECTORY).stdout.split() == ["other.key"]
 
@@ -201,7 +201,7 @@ def test_a_full_disk_leaves_no_half_key(node: Node) -> None:
     daemon = start(node, *OWNED)
     until(lambda: status(node), 10, "up")
     assert node_key(node) == public_key(node)
-    assert f"made the node key {KEY}; an owner must approve it" in daemon.stderr_text()
+    assert f"created the node key {KEY}; an owner must approve it" in daemon.stderr_text()
 
 
 def test_a_start_that_is_killed_leaves_a_whole_key_or_none(node: Node) -> None:

@@ -457,7 +457,7 @@ def test_init_from_the_environment_acts_at_every_start_and_warns(node: Node) -> 
         daemon = node.start("--user", USERS, env={"WESHER_INIT": "true"})
         until(lambda: status(node), 10, "up")
         warning = (
-            "wesher: warning: WESHER_INIT is set, so every start makes a new cluster; unset it after the first start"
+            "wesher: warning: WESHER_INIT is set, so every start creates a new mesh; unset it after the first start"
         )
         assert daemon.stderr_text().splitlines()[0] == warning
         keys.append(node.wesher("key", "show").stdout.strip())

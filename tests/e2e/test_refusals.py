@@ -62,7 +62,7 @@ def machine() -> Iterator[Node]:
 
 ALL = ("launched", "agent", "helper")
 DAEMON = ("launched", "agent")
-NUMBER = "is out of range; give a number from"
+NUMBER = "is out of range; use a number from"
 
 
 @pytest.mark.guards("C-52")
@@ -70,7 +70,7 @@ NUMBER = "is out of range; give a number from"
     ("option", "value", "reason", "programs"),
     [
         ("cluster-port", "x", f"'x' {NUMBER} 1 to 65535", DAEMON),
-        ("overlay-net", "nonsense", "'nonsense' is no network; give one in CIDR form such as 10.0.0.0/8", ALL),
+        ("overlay-net", "nonsense", "'nonsense' is not a valid network; use CIDR notation, such as 10.0.0.0/8", ALL),
         ("linger", "long", f"'long' {NUMBER} 0 to 86400", ("helper",)),
     ],
 )
@@ -95,7 +95,7 @@ def test_a_wrong_value_is_refused_as_an_option_and_as_a_variable(
     [
         ("c2VjcmV0", "unsupported cluster key length; expected 32, got 6"),
         ("", "unsupported cluster key length; expected 32, got 0"),
-        ("!!", "the cluster key is no base64; give 32 bytes encoded as base64"),
+        ("!!", "the cluster key is not valid base64; expected 32 bytes encoded as base64"),
     ],
 )
 def test_a_wrong_cluster_key_is_refused_and_not_printed(machine: Node, program: str, key: str, reason: str) -> None:
@@ -125,7 +125,7 @@ def test_a_wrong_cluster_key_is_refused_and_not_printed(machine: Node, program: 
     [
         (
             ("--metrics", "127.0.0.1:7946"),
-            "--metrics and gossip both have port 7946; give --metrics another port",
+            "--metrics and gossip both use port 7946; choose another port for --metrics",
         ),
         (("--zzz", "1"), "No such option '--zzz'; see wesher agent --help"),
     ],
@@ -180,7 +180,7 @@ def test_a_number_that_is_no_user_id_is_refused(machine: Node, number: str) -> N
     """The kernel reads 4294967295 as "do not change the user". Then the process would stay root."""
     found = refusal(machine, "wesher", "--user", f"{number}:61002")
 
-    assert found == (1, f"--user: {number} is no user id; the highest is 4294967294")
+    assert found == (1, f"--user: {number} is not a valid uid; the highest is 4294967294")
 
 
 @pytest.mark.parametrize("users", ["root:61002", "61001:0", "61001:61001"])
@@ -195,8 +195,8 @@ def test_the_error_for_an_ordinary_user_names_the_missing_privilege(machine: Nod
     """It is one line, not a traceback."""
     assert refusal(machine, *as_user(61003), "wesher") == (
         1,
-        "wesher must be started as root, or with CAP_NET_ADMIN, to make a network interface; use sudo, or give "
-        "--helper-socket if wesher-privhelper runs",
+        "wesher must be started as root, or with CAP_NET_ADMIN, to create a network interface; use sudo, or pass "
+        "--helper-socket if wesher-privhelper is running",
     )
     assert refusal(machine, *AGENT, "--user", USERS) == (
         2,
@@ -266,7 +266,7 @@ def test_a_taken_wireguard_port_is_refused(prepared: Node, family: str) -> None:
 @pytest.mark.guards("C-37")
 def test_a_port_below_1024_is_refused_because_the_agent_is_not_root(machine: Node) -> None:
     """The original runs as root, and can use such a port."""
-    line = "cannot bind port 80: the agent is not root; give a --cluster-port from 1024 up"
+    line = "cannot bind port 80: the agent is not root; set --cluster-port to 1024 or higher"
     assert refusal(machine, *LAUNCHED, "--cluster-port", "80") == (1, line)
     denied = str(Fault.CLUSTER_PORT_DENIED(address="0.0.0.0", port=80, error="Permission denied"))
     assert refusal(machine, *AGENT, "--cluster-port", "80") == (1, denied)
@@ -284,7 +284,7 @@ def test_an_address_or_interface_that_does_not_exist_is_refused(machine: Node, c
             assert refused == (1, f"cannot bind {address} port 7946: {reason}")
     assert refusal(machine, *command, "--bind-iface", "nosuch0") == (
         1,
-        "interface nosuch0 does not exist, or has no address; give another --bind-iface",
+        "interface nosuch0 does not exist or has no address; choose another --bind-iface",
     )
 
 
@@ -299,7 +299,7 @@ def test_a_machine_without_a_usable_address_is_refused(prepared: Node) -> None:
     for command in (LAUNCHED, AGENT):
         assert refusal(prepared, *command) == (
             1,
-            "this host has no address at which others reach it; connect it to a network, or give one with --bind-addr "
+            "this host has no address that other nodes could reach; connect it to a network, or set --bind-addr "
             "or --bind-iface",
         )
 
@@ -457,8 +457,8 @@ def test_a_second_daemon_on_the_same_interface_is_refused(node: Node, layout: La
 
     assert refusal(node, *LAUNCHED, *another) == (
         1,
-        f"wesher runs already on interface {INTERFACE} (/run/wesher/{INTERFACE}.sock answers); "
-        "stop it, or give --interface",
+        f"wesher is already running on interface {INTERFACE} (/run/wesher/{INTERFACE}.sock answers); "
+        "stop it, or choose another --interface",
     )
     assert refusal(node, *LAUNCHED, *another, "--runtime-dir", "/run/other") == (
         1,
@@ -475,12 +475,12 @@ def test_a_second_agent_or_helper_is_refused(node: Node) -> None:
 
     assert refusal(node, *AGENT, "--cluster-port", "7947") == (
         1,
-        f"wesher runs already on interface {INTERFACE} (/run/wesher/{INTERFACE}.sock answers); "
-        "stop it, or give --interface",
+        f"wesher is already running on interface {INTERFACE} (/run/wesher/{INTERFACE}.sock answers); "
+        "stop it, or choose another --interface",
     )
     assert refusal(node, *HELPER) == (
         1,
-        f"another helper listens on {helper_socket()}; stop it, or give another --listen and --interface",
+        f"another helper listens on {helper_socket()}; stop it, or choose another --listen and --interface",
     )
     assert running == public_key(node) == status(node)["node"]["public_key"]
 
@@ -540,7 +540,7 @@ def test_a_directory_with_files_of_other_programs_is_not_given_to_the_agent(node
     code, line = refusal(node, *LAUNCHED, "--state-dir", "/etc")
 
     assert code == 1
-    assert line.startswith("directory /etc belongs to uid 0, and may have files of other programs")
+    assert line.startswith("directory /etc belongs to uid 0 and may hold other programs' files")
     assert (node.inside.root / "etc").stat().st_uid == owner
 
 

@@ -63,7 +63,7 @@ def test_a_start_without_access_to_landlock_is_refused_in_one_line(node: Node) -
     refused = node.start_program(*in_a_container())
     assert refused.wait(15) == 1
     (line,) = refused.stderr_text().splitlines()
-    assert line.startswith("wesher: error: this kernel has no landlock, or it is switched off here")
+    assert line.startswith("wesher: error: this kernel has no landlock, or it is disabled here")
     assert line.endswith("pass --sandbox available to run without it")
 
 

@@ -135,7 +135,7 @@ def test_a_state_file_of_version_0_2_6_with_hard_links_is_refused(node: Node) ->
     assert daemon.wait(15) == 1
     (line,) = daemon.stderr_text().splitlines()
     assert line == (
-        f"wesher: error: state file {OF_026} is not a regular file, or has hard links; replace it by a copy"
+        f"wesher: error: state file {OF_026} is not a regular file, or has hard links; replace it with a copy"
     )
     assert owner_and_mode(node, "/var/lib/precious") == (0, 0o600)
 

@@ -69,7 +69,7 @@ def test_a_node_runs_in_an_unprivileged_container_with_its_own_network(
     finally:
         with suppress(FileNotFoundError):
             tun.unlink()
-    assert "this container has no uid 61001, 61002; give lower numbers" in done.stderr
+    assert "this container has no uid 61001, 61002; use lower numbers" in done.stderr
     if network == "own":
         assert (done.returncode, "mesh of 1: 1 alive" in done.stdout) == (0, True), done.stderr
     else:

@@ -38,7 +38,8 @@ _LINE: Final = re.compile(rf"\d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d,\d\d\d ({'|'.join(
 _AT_START: Final = re.compile(
     r"[0-9-]+ [0-9:,]+ WARNING helper: networks of this host lie inside the overlay net [0-9a-f./: ,]*( \\u2026)?; "
     r"nodes with an address there are refused"
-    r"|wesher: warning: made the node key /var/lib/wesher-priv/\S+; an owner must approve it, see: sudo wesher status"
+    r"|wesher: warning: created the node key /var/lib/wesher-priv/\S+; an owner must approve it, "
+    r"see: sudo wesher status"
 )
 
 

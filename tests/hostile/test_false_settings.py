@@ -85,7 +85,7 @@ def test_a_token_never_has_a_net_that_the_administrator_has_not_set() -> None:
         until(lambda: "ready" in liar.stdout_text(), 10, "the attacker answers")
         done = node.wesher("invite", check=False)
         assert (done.returncode, done.stdout) == (1, "")
-        assert f"the daemon reports another --overlay-net than {NET}" in done.stderr
+        assert f"the daemon's --overlay-net differs from the value that this command found ({NET}" in done.stderr
 
 
 @pytest.mark.guards("F-107", "F-110")

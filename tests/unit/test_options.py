@@ -146,7 +146,7 @@ def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> No
 )  # fmt: skip
 def test_an_option_refuses_invalid_values(name: str, text: str) -> None:
     """The error says what to give."""
-    with pytest.raises(ValueError, match=r"; give .*\w") as raised:
+    with pytest.raises(ValueError, match=r"; (use|list) .*\w") as raised:
         OPTIONS[name].parse(text)
     assert raised.value.__cause__ is None
 
@@ -178,7 +178,7 @@ def test_a_host_name_that_cannot_name_a_node_is_an_error(
     monkeypatch.setattr(socket, "gethostname", lambda: "hôte")
     with pytest.raises(SystemExit, match="2"):
         parse_arguments([], {})
-    assert "cannot name a node" in capsys.readouterr().err.splitlines()[-1]
+    assert "is not a valid node name" in capsys.readouterr().err.splitlines()[-1]
 
 
 @pytest.mark.parametrize(
@@ -231,13 +231,17 @@ def test_an_ipv6_overlay_needs_an_mtu_of_at_least_1280(net: str, mtu: int, is_va
         ("10.0.0.0/24", "10.0.0.1", None),
         ("10.0.0.0/24", "10.0.0.254", None),
         ("fd00::/64", "fd00::1", None),
-        ("10.0.0.0/24", "10.0.0.0", "--address 10.0.0.0 is the first or last of 10.0.0.0/24, which much software"),
-        ("10.0.0.0/24", "10.0.0.255", "is the first or last of 10.0.0.0/24"),
-        ("fd00::/64", "fd00::", "is the first or last of fd00::/64"),
-        ("fd00::/64", "fd00::ffff:ffff:ffff:ffff", "is the first or last of fd00::/64"),
-        ("10.0.0.0/24", "10.0.1.0", "--address 10.0.1.0 lies outside the overlay net 10.0.0.0/24; give one inside it"),
-        ("10.0.0.0/24", "::10.0.0.1", "lies outside the overlay net"),
-        ("fd00::/64", "10.0.0.1", "lies outside the overlay net"),
+        (
+            "10.0.0.0/24",
+            "10.0.0.0",
+            "--address 10.0.0.0 is the first or last address of 10.0.0.0/24, which many programs",
+        ),
+        ("10.0.0.0/24", "10.0.0.255", "is the first or last address of 10.0.0.0/24"),
+        ("fd00::/64", "fd00::", "is the first or last address of fd00::/64"),
+        ("fd00::/64", "fd00::ffff:ffff:ffff:ffff", "is the first or last address of fd00::/64"),
+        ("10.0.0.0/24", "10.0.1.0", "--address 10.0.1.0 is outside the overlay net 10.0.0.0/24; choose one inside it"),
+        ("10.0.0.0/24", "::10.0.0.1", "is outside the overlay net"),
+        ("fd00::/64", "10.0.0.1", "is outside the overlay net"),
     ],
 )
 def test_a_given_address_must_be_inside_the_overlay_net(
@@ -258,7 +262,7 @@ def test_a_given_address_needs_static_addresses(capsys: pytest.CaptureFixture[st
     the address of its name."""
     with pytest.raises(SystemExit, match="2"):
         parse_arguments(["--address=10.0.0.5"], {})
-    assert "give every node --static-addresses, or no --address" in capsys.readouterr().err.splitlines()[-1]
+    assert "set --static-addresses on every node, or remove --address" in capsys.readouterr().err.splitlines()[-1]
     found = parse_arguments(["--static-addresses"], {}).pinned
     assert (found.static_addresses, found.address) == (True, None)
 

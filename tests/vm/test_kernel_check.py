@@ -57,7 +57,11 @@ def test_a_check_finds_the_kernels_wireguard_and_foreign_links(node: Node) -> No
     """The kernel may have WireGuard as a module that is not loaded. A link with a foreign key is a problem."""
     node.run("modprobe", "-r", "wireguard", check=False)  # this fails if a link of an earlier test still exists
     code, found = check(node)
-    assert (code, found["wireguard"], found["interface"]) == (0, ("ok", "the kernel's"), ("ok", f"{INTERFACE} is free"))
+    assert (code, found["wireguard"], found["interface"]) == (
+        0,
+        ("ok", "in the kernel"),
+        ("ok", f"{INTERFACE} is free"),
+    )
 
     text = add_foreign_link(node)
     code, found = check(node)
@@ -72,7 +76,7 @@ def test_a_check_accepts_the_link_of_an_earlier_run_and_warns_a_user_about_a_for
     node.run("ip", "link", "set", INTERFACE, "up", "alias", "wesher")
     code, found = check(node)
     assert code == 0
-    assert found["interface"] == ("ok", f"{INTERFACE} is left from an earlier run, and will be replaced")
+    assert found["interface"] == ("ok", f"{INTERFACE} is left over from an earlier run, and will be replaced")
     assert found["wireguard port"] == ("ok", "51820 is in use by the interface that will be replaced")
 
     node.run("ip", "link", "del", INTERFACE)
@@ -80,7 +84,7 @@ def test_a_check_accepts_the_link_of_an_earlier_run_and_warns_a_user_about_a_for
     code, found = check(node, *as_user(61003))
     assert (code, found["interface"][0]) == (0, "warning")
     assert found["interface"][1].startswith(
-        f"interface {INTERFACE} exists already; use sudo to see whether it is wesher's (checked as uid 61003; "
+        f"interface {INTERFACE} already exists; use sudo to see whether it is wesher's (checked as uid 61003; "
     )
 
 
@@ -90,7 +94,7 @@ def test_a_check_accepts_the_link_of_a_running_daemon(node: Node) -> None:
     start(node)
     until(lambda: status(node), 20, "up")
     code, found = check(node)
-    assert (code, found["interface"]) == (0, ("ok", f"{INTERFACE} is not checked, because wesher runs"))
+    assert (code, found["interface"]) == (0, ("ok", f"{INTERFACE} is not checked, because wesher is running"))
     assert found["wireguard port"] == ("ok", "in use, probably by the running wesher")
     code, found = check(node, *as_user(61003))
     assert (code, found["interface"][0], found["wireguard port"][0]) == (0, "warning", "warning")
@@ -102,7 +106,11 @@ def test_a_check_for_a_separate_helper_accepts_only_a_helpers_link(node: Node) -
     problem."""
     listen = ("--listen", "/run/helper.sock")
     code, found = check_with(node, *listen)
-    assert (code, found["wireguard"], found["interface"]) == (0, ("ok", "the kernel's"), ("ok", f"{INTERFACE} is free"))
+    assert (code, found["wireguard"], found["interface"]) == (
+        0,
+        ("ok", "in the kernel"),
+        ("ok", f"{INTERFACE} is free"),
+    )
     assert found["ports"][0] == "ok"
 
     node.run("ip", "link", "add", INTERFACE, "type", "wireguard")
@@ -112,7 +120,7 @@ def test_a_check_for_a_separate_helper_accepts_only_a_helpers_link(node: Node) -
     assert code == 0
     assert found["interface"] == (
         "ok",
-        f"{INTERFACE} belongs to a helper, and will be used again",
+        f"{INTERFACE} belongs to a helper, and will be reused",
     )
     assert found["wireguard port"] == ("ok", f"in use, probably by the helper of interface {INTERFACE}")
 

@@ -448,7 +448,9 @@ def test_the_check_of_a_unit_reports_each_problem_and_its_solution(peer: Node) -
     uid = run("id", "-u", "wesher").strip()
     assert missing["state directory"].endswith(f"belongs to uid 0; move it away, or run: chown {uid} {state}")
     assert missing["hosts file"].startswith("/etc/hosts cannot be opened (Read-only file system), so ")
-    assert "(Read-only file system), and systemd hands it to the helper, which would never start; " in missing["unit"]
+    assert (
+        "(Read-only file system), so systemd cannot pass it to the helper, which would never start; " in missing["unit"]
+    )
     assert found() == {}
     run("systemctl", "start", SOCKET, AGENT)
     await_mesh(peer)

@@ -12,7 +12,7 @@ from wesher.launcher.start_options import StartOptions
 
 
 class Check(NamedTuple):
-    """The check of one thing that a start depends on. It runs only if one of `components` is started."""
+    """A row of the table. It runs only if one of `components` would be started."""
 
     name: str
     components: Component
@@ -31,18 +31,18 @@ CHECKS: Final = (
     Check("metrics", Component.LAUNCHER | Component.AGENT, network.check_metrics),
     Check("helper socket", Component.AGENT, machine.check_helper_socket),
     Check("wireguard", Component.LAUNCHER | Component.HELPER, network.check_backend),
-    Check("wireguard port", Component.LAUNCHER | Component.HELPER, network.check_port),
+    Check("wireguard port", Component.LAUNCHER | Component.HELPER, network.check_wireguard_port),
     Check("interface", Component.LAUNCHER | Component.HELPER, network.check_interface),
     Check("overlay", Component.LAUNCHER | Component.HELPER, network.check_overlay),
     Check("networks", Component.LAUNCHER | Component.AGENT, network.check_routes),
-    Check("networks", Component.LAUNCHER | Component.HELPER, network.check_accepted_networks),
+    Check("networks", Component.LAUNCHER | Component.HELPER, network.check_accepted_subnets),
     Check("hosts file", Component.LAUNCHER | Component.HELPER, machine.check_hosts_file),
     Check("node key", Component.LAUNCHER | Component.HELPER, machine.check_node_key),
     Check("state directory", Component.LAUNCHER | Component.AGENT, machine.check_state_directory),
     Check("runtime directory", Component.LAUNCHER | Component.AGENT, machine.check_runtime_directory),
     Check("state file", Component.LAUNCHER | Component.AGENT, machine.check_state_file),
     Check("cluster key", Component.LAUNCHER | Component.AGENT, machine.check_cluster_key),
-    Check("ports", Component.ANY, network.check_ports),
+    Check("ports", Component.ANY, network.check_firewall),
     Check("forwarding", Component.LAUNCHER | Component.AGENT, network.check_forwarding),
     Check("join", Component.LAUNCHER | Component.AGENT, network.check_join),
     Check("path mtu", Component.LAUNCHER | Component.AGENT, network.check_path_mtu),
@@ -50,8 +50,7 @@ CHECKS: Final = (
 
 
 def run_checks(options: StartOptions) -> list[Finding]:
-    """Run the checks that this start needs, and return their findings. The arguments are those of `make_plan` in
-    launcher/plan.py. Raises OptionConflict."""
+    """Run the checks that apply to this start, and return their findings. Raises OptionConflict."""
     start = plan_start(options)
     rows = [row for row in CHECKS if row.components & start.components]
     return [

@@ -1,11 +1,4 @@
-"""The checks of environment, privileges, users, program, sandbox, a running daemon, and the helper's socket.
-If a check raises an error, `run_check` makes it a finding.
-
-The checks of directories, state file, node key and cluster key. If a check raises an error, `run_check`
-makes it a finding.
-
-The checks of the hosts file: whether it can be written, and which names cannot be in it.
-"""
+"""The checks of this host: privileges, users, the sandbox, directories, keys, the hosts file and the systemd unit."""
 
 from __future__ import annotations
 
@@ -46,13 +39,11 @@ from wesher.text import abbreviate_list, escape_name
 
 
 def check_environment(start: PlannedStart) -> CheckOutput:
-    """Warn about environment variables that are unknown, or that have an unexpected effect."""
     for remark in start.environment_warnings:
         yield warning(remark)
 
 
 def check_privileges(start: PlannedStart) -> CheckOutput:
-    """Check whether this user may start wesher."""
     uid = os.geteuid()
     has_helper = Component.HELPER in start.components
     if start.is_root_assumed:
@@ -63,24 +54,23 @@ def check_privileges(start: PlannedStart) -> CheckOutput:
     elif has_helper and not has_capability(NET_ADMIN):
         yield error(str(Fault.NEEDS_NET_ADMIN()))
     elif uid == 0:
-        yield ok("root; wesher gives up this privilege at the start")
+        yield ok("root; wesher drops this privilege after starting")
     else:
-        yield ok(f"CAP_NET_ADMIN as uid {uid}{'' if has_helper else '; both processes will have this uid'}")
+        yield ok(f"CAP_NET_ADMIN as uid {uid}{'' if has_helper else '; both processes will run as this user'}")
 
 
 def check_daemon(start: PlannedStart) -> CheckOutput:
-    """Check whether a daemon already runs on this interface."""
+    """Report whether a daemon is already running on this interface."""
     path, interface = start.options.control_socket, start.config.interface
     if start.is_running:
-        yield ok(f"wesher runs on interface {interface} ({path} answers); stop it before another start")
+        yield ok(f"wesher is running on interface {interface} ({path} answers); stop it before starting another")
     elif start.is_running is None:
-        yield warning(f"{path} may not be used by uid {os.geteuid()}, so wesher may be running; use sudo to be sure")
+        yield warning(f"uid {os.geteuid()} cannot access {path}, so wesher may be running; use sudo to be sure")
     else:
-        yield ok(f"wesher does not run on interface {interface}")
+        yield ok(f"wesher is not running on interface {interface}")
 
 
 def check_users(start: PlannedStart) -> CheckOutput:
-    """Report the users of agent and helper."""
     if isinstance(start.users, START_FAILURES):
         raise start.users
     agent, helper = start.users
@@ -91,7 +81,7 @@ def check_users(start: PlannedStart) -> CheckOutput:
 
 
 def check_program(start: PlannedStart) -> CheckOutput:
-    """Check that both users can reach the Python interpreter that runs them."""
+    """Check that both users can run this installation of wesher."""
     if isinstance(start.users, START_FAILURES):
         return
     agent, helper = start.users
@@ -111,62 +101,62 @@ def check_sandbox(start: PlannedStart) -> CheckOutput:
         yield error(str(refused))
         return
     missing = list_missing_features()
-    yield ok(f"{mode}, without {', '.join(missing)}" if missing else f"{mode}, and this kernel has every part of it")
+    yield ok(f"{mode}, without {', '.join(missing)}" if missing else f"{mode}, fully supported by this kernel")
 
 
 def check_helper_socket(start: PlannedStart) -> CheckOutput:
-    """Check the helper's socket without a connection, because a waiting helper would take it for its agent."""
+    """Check the helper's socket without connecting, because a waiting helper would take us for its agent."""
     path = start.options.helper_socket
     if path is None or isinstance(start.users, START_FAILURES):
         return
     agent = start.users[0]
     if path == start.options.listen and not os.path.exists(path):
-        yield ok(f"{path} will be made by the helper")
+        yield ok(f"{path} will be created by the helper")
         return
     try:
         info = os.stat(path)
     except OSError as missing:
         yield error(f"no helper answers on {path}: {missing.strerror}; start wesher-privhelper, or correct the path")
         return
-    closed = [part for part in list_path_prefixes(path)[:-1] if not has_permission(os.stat(part), agent, stat.S_IXOTH)]
+    denied = [part for part in list_path_prefixes(path)[:-1] if not has_permission(os.stat(part), agent, stat.S_IXOTH)]
     if not stat.S_ISSOCK(info.st_mode):
-        yield error(f"{path} is not a socket; give the path of wesher-privhelper --listen")
-    elif closed:
-        yield error(f"uid {agent.uid} cannot reach {path}: no permission for {closed[0]}; give another --listen")
+        yield error(f"{path} is not a socket; use the path of wesher-privhelper --listen")
+    elif denied:
+        yield error(f"uid {agent.uid} cannot reach {path}: no permission for {denied[0]}; choose another --listen")
     elif not has_permission(info, agent, stat.S_IWOTH):
         yield error(
             f"uid {agent.uid} may not connect to {path}, which belongs to uid {info.st_uid} (mode "
-            f"{stat.S_IMODE(info.st_mode):o}); give wesher-privhelper --agent-uid {agent.uid}"
+            f"{stat.S_IMODE(info.st_mode):o}); start wesher-privhelper with --agent-uid {agent.uid}"
         )
     else:
         yield ok(f"uid {agent.uid} may connect to {path}; whether a helper answers is not tested")
 
 
 def check_state_directory(start: PlannedStart) -> CheckOutput:
-    """Check that the agent can use the state directory, or that it can be made."""
+    """Check that the agent can use the state directory, or that it can be created."""
     if isinstance(start.users, START_FAILURES):
         return
     path = start.options.state_dir
-    is_there = hand_over_state(path, start.config.state_file, start.users[0], dry_run=True)
-    yield ok(f"{path} can be used" if is_there else f"{path} will be made")
+    exists = hand_over_state(path, start.config.state_file, start.users[0], dry_run=True)
+    yield ok(f"{path} can be used" if exists else f"{path} will be created")
 
 
 def check_runtime_directory(start: PlannedStart) -> CheckOutput:
-    """Check that the agent can use the runtime directory, or that it can be made."""
+    """Check that the agent can use the runtime directory, or that it can be created."""
     if isinstance(start.users, START_FAILURES):
         return
     path = start.options.runtime_dir
-    is_there = hand_over_runtime(path, start.users[0], dry_run=True)
+    exists = hand_over_runtime(path, start.users[0], dry_run=True)
     if _is_directory(start.options.control_socket):
-        yield error(f"control socket in {path} cannot be made: {os.strerror(errno.EISDIR)}")
-    elif is_there and os.statvfs(path).f_flag & os.ST_RDONLY:
-        yield error(f"control socket in {path} cannot be made: {os.strerror(errno.EROFS)}")
+        yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EISDIR)}")
+    elif exists and os.statvfs(path).f_flag & os.ST_RDONLY:
+        yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EROFS)}")
     else:
-        yield ok(f"{path} can be used" if is_there else f"{path} will be made")
+        yield ok(f"{path} can be used" if exists else f"{path} will be created")
 
 
 def check_node_key(start: PlannedStart) -> CheckOutput:
-    """Check that the helper can use the node key, or that it can be made. Only a mesh with an owner has one."""
+    """Check that the helper can use the node key, or that it can be created. Only a mesh with an owner has one."""
     if isinstance(start.users, START_FAILURES) or not start.pinned.owners:
         return
     directory, helper = start.options.key_dir, start.users[1]
@@ -174,28 +164,28 @@ def check_node_key(start: PlannedStart) -> CheckOutput:
     if hand_over_keys(directory, helper, dry_run=True) and read_node_key(path, helper) is not None:
         yield ok(f"{path} can be used")
     else:
-        yield ok(f"{path} will be made, and an owner must approve it")
+        yield ok(f"{path} will be created, and an owner must approve it")
 
 
 def check_state_file(start: PlannedStart) -> CheckOutput:
-    """Report whether the state file can be used, and from which node it is."""
+    """Report whether the state file can be used, and which node it came from."""
     if isinstance(start.saved_state, START_FAILURES):
         raise start.saved_state
     path, saved = start.config.state_file, start.saved_state
-    size = _size(path)
+    size = _read_size(path)
     if size is not None and size > MAX_STATE_FILE_BYTES:
         level = error if start.config.init else warning
         yield level(f"{path} is larger than 16 MiB, so wesher will not write a new one; move it away")
     elif start.config.init:
         copy_note = f"; wesher will keep a copy of {path}" if size is not None else ""
-        yield ok(f"a new cluster, because --init is given{copy_note}")
+        yield ok(f"a new mesh, because --init is set{copy_note}")
     elif saved.remark is not None:
         copy_note = "; wesher will keep a copy of the file" if size is not None else ""
         yield warning(f"{path}: {saved.remark}{copy_note}")
     elif size is None:
         yield ok(f"{path} does not exist yet")
     if saved.nodes or saved.cluster_key is not None:
-        yield ok(f"{path}: {_contents(saved)}")
+        yield ok(f"{path}: {_describe_state(saved)}")
     if (
         saved.local_node is not None
         and saved.local_node.node_name != start.pinned.node_name
@@ -208,33 +198,33 @@ def check_state_file(start: PlannedStart) -> CheckOutput:
     yield from _check_writable(start)
 
 
-def _size(path: str) -> int | None:
-    """Return the size in bytes of the file at `path`, whatever its type. Return None if there is none."""
+def _read_size(path: str) -> int | None:
+    """Return the size in bytes of whatever is at `path`, or None if nothing is."""
     try:
         return os.lstat(path).st_size
     except OSError:
         return None
 
 
-def _contents(saved: SavedState) -> str:
+def _describe_state(saved: SavedState) -> str:
     key = "the cluster key" if saved.cluster_key is not None else "no cluster key"
     owner = "" if saved.local_node is None else f" of {escape_name(saved.local_node.node_name)}"
     names = f" ({abbreviate_list([escape_name(node.name) for node in saved.nodes])})" if saved.nodes else ""
-    return f"the state{owner}: {key}, {len(saved.nodes)} members{names}"
+    return f"the state{owner}: {key}, {len(saved.nodes)} nodes{names}"
 
 
 def _check_writable(start: PlannedStart) -> CheckOutput:
     directory, new_file = start.options.state_dir, f"{start.config.state_file}.new"
     if os.path.isdir(directory) and os.statvfs(directory).f_flag & os.ST_RDONLY:
-        reason, remedy = f"{directory} is read-only", "make it writable"
+        reason, fix = f"{directory} is read-only", "make it writable"
     elif _is_directory(new_file):
-        reason, remedy = f"{new_file} is a directory", "remove it"
+        reason, fix = f"{new_file} is a directory", "remove it"
     else:
         return
     if start.given_key is None and start.saved_keys is None:
-        yield error(f"{reason}, so a new cluster key would be lost; {remedy}, or give a key")
+        yield error(f"{reason}, so a new cluster key would be lost; {fix}, or supply a key")
     else:
-        yield warning(f"{reason}, so members will not be saved; {remedy}")
+        yield warning(f"{reason}, so known nodes will not be saved; {fix}")
 
 
 def _is_directory(path: str) -> bool:
@@ -258,26 +248,25 @@ def check_cluster_key(start: PlannedStart) -> CheckOutput:
     elif isinstance(start.saved_state, START_FAILURES):
         return
     elif start.config.join:
-        yield warning("no key is given or saved, but joining needs the key of the mesh; give --cluster-key-file")
+        yield warning("no key is set or saved, but joining needs the mesh's key; pass --cluster-key-file")
     else:
-        yield ok("no key is given or saved, so wesher will make a new one")
+        yield ok("no key is set or saved, so wesher will generate one")
 
 
 def _compare_with_saved_keys(keys: ClusterKeys, key: bytes) -> CheckOutput:
-    """Report if a start would ignore the given `key`, or would replace the saved `keys` by it."""
+    """Report if a start would ignore the configured `key`, or replace the saved `keys` with it."""
     _, remark = apply_configured_key(keys, key)
     if remark is not None:
-        yield ok(f"the given key {remark}; give the newer one (wesher key show{get_interface_option()})")
+        yield ok(f"the given key {remark}; update your configuration (wesher key show{get_interface_option()})")
     elif key not in keys.raw_keys:
         yield warning(
-            "the state file has another key, and wesher will keep a copy of it; members with that key will not be "
-            "joined"
+            "the state file has a different key, which wesher will back up; this node will not join nodes that use "
+            "that key"
         )
 
 
 def _describe_key_source(options: StartOptions) -> str:
-    """Return where the key was given. The path of a file in memory means an option or a variable, because
-    cli/main.py moves their keys to such a file."""
+    """A memfd means that the key was set as an option or variable, because cli/main.py moves such a key there."""
     path = find_key_file(options)
     if path is None or path.startswith("/proc/self/fd/"):
         return "as an option or variable"
@@ -285,10 +274,10 @@ def _describe_key_source(options: StartOptions) -> str:
 
 
 def check_hosts_file(start: PlannedStart) -> CheckOutput:
-    """Check the hosts file, this node's name, and the names of saved members."""
+    """Check the hosts file, and whether the names of this node and the saved nodes can be written to it."""
     pinned = start.pinned
     if not pinned.etc_hosts:
-        yield ok("not managed, because --no-etc-hosts is given")
+        yield ok("not managed, because --no-etc-hosts is set")
         return
     try:
         fd = open_hosts_file(pinned.hosts_file)
@@ -300,7 +289,7 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
     finally:
         os.close(fd)
     if len(content) > MAX_FILE:
-        yield warning(f"{pinned.hosts_file} is larger than {MAX_FILE} bytes, so no names of members are written")
+        yield warning(f"{pinned.hosts_file} is larger than {MAX_FILE} bytes, so node names will not be written")
         return
     yield ok(f"{pinned.hosts_file} can be written")
     yield from _check_own_name(pinned, ip_as_name=start.options.ip_as_name)
@@ -308,23 +297,21 @@ def check_hosts_file(start: PlannedStart) -> CheckOutput:
 
 
 def _check_own_name(pinned: Pinned, *, ip_as_name: bool) -> CheckOutput:
-    """Warn if members with the same --hosts-suffix cannot write this node's name to their hosts files. With
-    `ip_as_name`, do not warn, because the user wants an address as the name."""
-    refusal = _find_refusal(pinned.node_name, pinned, "", ())
+    """Warn if nodes with the same --hosts-suffix would refuse this node's name, unless --ip-as-name asked for it."""
+    refusal = _explain_refusal(pinned.node_name, pinned, "", ())
     if refusal and not ip_as_name:
-        yield warning(f"other members will not write the name of this node, {refusal}; rename this host")
+        yield warning(f"other nodes will not write this node's name, {refusal}; rename this host")
 
 
 def _check_saved_names(pinned: Pinned, names: Sequence[str], taken: Collection[str]) -> CheckOutput:
-    """Warn about members in the state file whose names cannot be written to the hosts file."""
     others = (name for name in names if name != pinned.node_name)
-    refused = [text for name in others if (text := _find_refusal(name, pinned, pinned.node_name, taken))]
+    refused = [text for name in others if (text := _explain_refusal(name, pinned, pinned.node_name, taken))]
     if refused:
-        yield warning(f"names of saved members that will not be written: {abbreviate_list(refused)}")
+        yield warning(f"names of saved nodes that will not be written: {abbreviate_list(refused)}")
 
 
-def _find_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[str]) -> str:
-    """Return `name` and the reason why it cannot be in the hosts file. The text is empty if it can."""
+def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[str]) -> str:
+    """Return `name` and why it can't go into the hosts file, or "" if it can."""
     line = hosts_name(name, pinned)
     verdict = HostsVerdict.OTHER_DOMAIN if line is None else name_verdict(line, own_name, taken)
     accepted = verdict is HostsVerdict.ACCEPTED
@@ -332,7 +319,7 @@ def _find_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[st
 
 
 def check_service(service: Service, hosts_file: str) -> CheckOutput:
-    """Check what systemd does before the program can report errors."""
+    """Check the steps that systemd takes before wesher runs and could report an error itself."""
     for settings in filter(None, (service.settings, service.helper)):
         if settings["NeedDaemonReload"]:
             yield warning(
@@ -344,14 +331,14 @@ def check_service(service: Service, hosts_file: str) -> CheckOutput:
         reason = _find_open_error(hosts_file)
         if reason is not None:
             yield error(
-                f"{hosts_file} cannot be opened ({reason}), and systemd hands it to the helper, which would never "
-                "start; make it writable, or take the drop-in no-hosts-file.conf"
+                f"{hosts_file} cannot be opened ({reason}), so systemd cannot pass it to the helper, which would never "
+                "start; make it writable, or use the drop-in no-hosts-file.conf"
             )
 
 
 def _find_open_error(path: str) -> str | None:
-    """Return why systemd cannot open `path` for reading and writing. Return None if it can, if it would make the
-    missing file, or if perhaps only this user lacks a permission."""
+    """Return why systemd couldn't open `path` for reading and writing. Return None if it could, if it would create the
+    missing file, or if perhaps only this user lacks permission."""
     try:
         os.close(os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOCTTY))
     except OSError as failure:

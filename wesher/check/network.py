@@ -1,13 +1,4 @@
-"""The checks of the network: the sockets of gossip and of the metrics, the members to join, and the path to them. If a
-check raises an error, `run_check` makes it a finding.
-
-The checks of what the helper would make: WireGuard, its port, its interface and its addresses. If a
-check raises an error, `run_check` makes it a finding.
-
-The checks of networks behind members: those behind this node, and those that it accepts.
-
-Whether this host forwards what members send to the networks behind it (`wesher gateway`).
-"""
+"""The checks of the network: gossip's sockets, the nodes to join, WireGuard, the overlay net and subnet routes."""
 
 from __future__ import annotations
 
@@ -38,27 +29,30 @@ from wesher.launcher.wireguard import wireguard_go
 from wesher.options import Route
 from wesher.text import abbreviate_list, escape_name
 
+_KERNEL_WIREGUARD_UNKNOWN: Final = "cannot tell whether the kernel has WireGuard, because its modules are hidden here"
+
+_HEALTH_CHECK_TIMEOUT_S: Final = 2.0  # long enough for one retransmission
+
 
 def check_bind_address(start: PlannedStart) -> CheckOutput:
-    """Report which address is bound, which one is announced, and why."""
+    """Report which address is bound, which one is advertised, and why."""
     if isinstance(start.bind_address, START_FAILURES):
         raise start.bind_address
-    (announced, why), report = start.advertised_addr, start.address_report
-    assert announced is not None  # noqa: S101 - something is bound
+    (advertised, why), report = start.advertised_addr, start.address_report
+    assert advertised is not None  # noqa: S101 - something is bound
     if report is not None and not report.is_reached:
-        yield ok("members cannot open connections to this machine, so it takes part through its tunnels")
+        yield ok("this node is behind NAT or a firewall, so it gossips through its tunnels")
         return
-    if report is None and start.is_running and not start.is_address_fixed:  # members may have sent it another address
-        yield ok(f"{start.bind_address.bind} is bound; `sudo wesher status` begins with the announced address")
+    if report is None and start.is_running and not start.is_address_fixed:  # it may have learned another address
+        yield ok(f"{start.bind_address.bind} is bound; `sudo wesher status` shows the advertised address")
         return
-    address = announced.ip
+    address = advertised.ip
     if report is not None and not is_of_this_host(report.source):
-        address, why = report.source, "members reach this machine there"
-    yield ok(f"{start.bind_address.bind} is bound, {address} is announced ({why})")
+        address, why = report.source, "other nodes reach this one there"
+    yield ok(f"{start.bind_address.bind} is bound, {address} is advertised ({why})")
 
 
 def check_gossip_port(start: PlannedStart) -> CheckOutput:
-    """Check that the gossip port is free."""
     if isinstance(start.bind_address, START_FAILURES):
         return
     check_cluster_port(start.bind_address.bind, start.config.cluster_port)
@@ -66,7 +60,7 @@ def check_gossip_port(start: PlannedStart) -> CheckOutput:
 
 
 def check_metrics(start: PlannedStart) -> CheckOutput:
-    """Check that the address and port of --metrics can be bound. If not, a start only warns."""
+    """Check that the address and port of --metrics can be bound. A start only warns if they can't."""
     endpoint = start.options.metrics
     if endpoint is None:
         return
@@ -80,15 +74,15 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
 
 
 def check_join(start: PlannedStart) -> CheckOutput:
-    """Check that the members to join answer."""
+    """Check that the nodes in --join answer."""
     if not start.config.join:
         known = start.known_state.nodes
-        members = "1 saved member" if len(known) == 1 else f"{len(known)} saved members"
-        yield ok(f"no --join: this node {f'tries {members}' if known else 'waits until others join it'}")
+        saved = "1 saved node" if len(known) == 1 else f"{len(known)} saved nodes"
+        yield ok(f"no --join: this node {f'tries {saved}' if known else 'waits for others to join it'}")
         return
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
-        ports = contact.port or gossip, tunnels  # not from the result, because the user opens them
+        ports = contact.port or gossip, tunnels  # not from the untrusted result, because the user will open these
         yield from _describe_contact(
             escape_name(contact.host),
             result,
@@ -110,12 +104,12 @@ def _describe_contact(
     elif best.is_udp_answered is None:
         yield ok(f"{name} answers at {best.endpoint} by TCP; testing UDP needs the cluster key")
     else:
-        return_path = ", and its own requests arrive here" if best.is_own_port_reached else ""
+        return_path = ", and can reach this node in return" if best.is_own_port_reached else ""
         yield ok(f"{name} answers at {best.endpoint} by TCP and UDP{return_path}")
 
 
 def check_path_mtu(start: PlannedStart) -> CheckOutput:
-    """Check that the largest packets of the tunnels arrive whole at the members to join."""
+    """Check that the largest tunnel packets reach the nodes in --join in one piece."""
     mtu, narrow, reached = start.pinned.mtu, [], []
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
         best = result.best_result
@@ -131,11 +125,6 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
         yield ok(f"packets of {max(reached)} bytes arrive, the largest with --mtu {mtu}")
 
 
-_KERNEL_WIREGUARD_UNKNOWN: Final = (
-    "this check cannot see whether the kernel has WireGuard, because the kernel's modules are hidden here"
-)
-
-
 def check_backend(start: PlannedStart) -> CheckOutput:
     """Report which WireGuard would be used, the kernel's or wireguard-go."""
     if Component.HELPER in start.components:
@@ -144,7 +133,7 @@ def check_backend(start: PlannedStart) -> CheckOutput:
     kind = start.options.wireguard
     in_kernel = kind != "userspace" and predict_kernel_wireguard()
     if in_kernel:
-        yield ok("the kernel's")
+        yield ok("in the kernel")
         return
     if in_kernel is None:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
@@ -159,10 +148,10 @@ def _check_helper_backend(start: PlannedStart) -> CheckOutput:
         found = preflight.predict_helper_link_kind(start.options.wireguard)
     if found is None:
         yield warning(_KERNEL_WIREGUARD_UNKNOWN)
-    elif found == "tun":
-        yield ok(f"wireguard-go, which runs for interface {start.pinned.interface}")
+    elif found == links.TUN:
+        yield ok(f"wireguard-go, already running on interface {start.pinned.interface}")
     else:
-        yield ok("the kernel's")
+        yield ok("in the kernel")
 
 
 def _check_userspace(start: PlannedStart) -> CheckOutput:
@@ -172,13 +161,14 @@ def _check_userspace(start: PlannedStart) -> CheckOutput:
     yield ok(f"wireguard-go {wireguard_go.read_version(program)}, in userspace")
 
 
-def check_port(start: PlannedStart) -> CheckOutput:
-    """Check that WireGuard's port is free."""
+def check_wireguard_port(start: PlannedStart) -> CheckOutput:
     with closing(Preflight(start.pinned)) as preflight:
         try:
             preflight.check_port()
         except LaunchError:
-            if Component.HELPER in start.components and (preflight.is_helper_link() or _has_port(start.pinned)):
+            if Component.HELPER in start.components and (
+                preflight.is_helper_link() or _is_port_held_by_wireguard_go(start.pinned)
+            ):
                 yield ok(f"in use, probably by the helper of interface {start.pinned.interface}")
                 return
             with suppress(LaunchError):  # the check of the interface reports this
@@ -190,8 +180,8 @@ def check_port(start: PlannedStart) -> CheckOutput:
             yield ok(f"{start.pinned.wireguard_port} is free, UDP")
 
 
-def _has_port(pinned: Pinned) -> bool:
-    """Return whether the wireguard-go of the next helper has the port. It keeps the port of the last one."""
+def _is_port_held_by_wireguard_go(pinned: Pinned) -> bool:
+    """A separate wireguard-go keeps the port from one helper to the next."""
     try:
         with links.connect_uapi(pinned.interface) as uapi:
             return links.read_userspace_device(uapi, pinned)[0] == pinned.wireguard_port
@@ -205,23 +195,23 @@ def check_interface(start: PlannedStart) -> CheckOutput:
     if Component.HELPER in start.components and (description := _describe_helper_link(start)):
         yield ok(description)
     elif start.is_running:
-        yield ok(f"{name} is not checked, because wesher runs")
+        yield ok(f"{name} is not checked, because wesher is running")
     elif not _has_stale_link(start):
         yield ok(f"{name} is free")
     elif start.is_running is None:
         yield warning(f"{name} belongs to wesher, which may be running; use sudo to be sure")
     else:
-        yield ok(f"{name} is left from an earlier run, and will be replaced")
+        yield ok(f"{name} is left over from an earlier run, and will be replaced")
 
 
 def _describe_helper_link(start: PlannedStart) -> str:
-    """Return what a separate helper would do with an existing link. Empty if it would do the same as the launcher."""
+    """Return what a separate helper would do with an existing link, or "" if it would do the same as the launcher."""
     name = start.pinned.interface
     with closing(Preflight(start.pinned)) as preflight:
         if preflight.is_helper_link():
-            return f"{name} belongs to a helper, and will be used again"
+            return f"{name} belongs to a helper, and will be reused"
         try:
-            is_userspace = preflight.predict_helper_link_kind(start.options.wireguard) == "tun"
+            is_userspace = preflight.predict_helper_link_kind(start.options.wireguard) == links.TUN
         except LaunchError:
             return ""
     return f"{name} belongs to wireguard-go, and will be used" if is_userspace else ""
@@ -247,25 +237,22 @@ def check_overlay(start: PlannedStart) -> CheckOutput:
         yield warning(overlap)
 
 
-_ANSWER_TIMEOUT_S: Final = 2.0  # seconds; a packet that is lost once is sent again after one
-
-
 def check_routes(start: PlannedStart) -> CheckOutput:
-    """Check whether the host that the node asks in each network behind it answers."""
+    """Run the health check of each subnet in --routes."""
     for route in start.config.routes:
         if route.address is None:
-            yield ok(f"{route.network} is behind this node; no host there is asked")
-        elif _is_answered(route):
-            yield ok(f"{route.network} is behind this node; {route.address} answers")
+            yield ok(f"{route.network} is advertised without a health check")
+        elif _passes_health_check(route):
+            yield ok(f"{route.network} is advertised; {route.address} answers the health check")
         else:
             yield warning(
-                f"{route.network}: no answer from {route.address}, so members would use another gateway; start that "
-                "machine, or name another one in --routes"
+                f"{route.network}: no answer from {route.address}, so other nodes would use another gateway; start "
+                "that host, or name another one in --routes"
             )
 
 
-def check_accepted_networks(start: PlannedStart) -> CheckOutput:
-    """Check whether this host will send packets for each accepted network to a gateway."""
+def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
+    """Check that this host will route each accepted subnet to a gateway."""
     own = [route.network for route in start.config.routes]
     for accepted in start.pinned.accept_routes:
         network = accepted.network
@@ -273,11 +260,11 @@ def check_accepted_networks(start: PlannedStart) -> CheckOutput:
             local = preflight.find_local_networks(network)
         left_out = [name for name in accepted.gateways if not matches_name(start.pinned.peers, name)]
         if any(network.overlaps(one) for one in own):
-            yield ok(f"{network} is not accepted from members, because this node leads there itself")
+            yield ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
         elif local:
             yield warning(
-                f"{network}: this host has its own way to {abbreviate_list(local)}, which it uses instead of a "
-                "gateway; if that is another network, give one of the two other addresses"
+                f"{network}: this host has its own route to {abbreviate_list(local)}, which it uses instead of a "
+                "gateway; if that is a different network, renumber one of the two"
             )
         elif left_out:
             yield warning(
@@ -289,13 +276,13 @@ def check_accepted_networks(start: PlannedStart) -> CheckOutput:
 
 
 def _describe_gateways(names: Sequence[str]) -> str:
-    return abbreviate_list(names) if names else "each member that leads there"
+    return abbreviate_list(names) if names else "any node that advertises it"
 
 
-def _is_answered(route: Route) -> bool:
-    """Return whether the host answers. A refusal is an answer, too."""
+def _passes_health_check(route: Route) -> bool:
+    """A refused connection passes, since it shows that the host is up."""
     try:
-        socket.create_connection((str(route.address), route.port), _ANSWER_TIMEOUT_S).close()
+        socket.create_connection((str(route.address), route.port), _HEALTH_CHECK_TIMEOUT_S).close()
     except ConnectionRefusedError:
         return True
     except OSError:
@@ -303,14 +290,13 @@ def _is_answered(route: Route) -> bool:
     return True
 
 
-def join(networks: Sequence[Network]) -> str:
-    """Return the networks as a list with commas."""
+def _format_subnets(networks: Sequence[Network]) -> str:
     return ",".join(map(str, networks))
 
 
 def check_forwarding(start: PlannedStart) -> CheckOutput:
-    """Warn if members do not reach the networks of --routes. The service that forwards starts with the daemon, so
-    without a running daemon there is nothing to check."""
+    """Warn if other nodes can't reach the subnets of --routes. Forwarding is set up along with the daemon, so there is
+    nothing to check while that is stopped."""
     networks = [route.network for route in start.options.routes]
     if not networks or start.is_running is False:
         return
@@ -319,8 +305,10 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
     missing = [one for one in networks if not is_forwarding(one.version) or (is_root and not has_rule_for(one))]
     if missing:
         configured = [one for overlay in read_overlays() if overlay.interface == interface for one in overlay.subnets]
-        given = "" if {*missing} <= {*configured} else f" --interface {interface} --routes {join(networks)}"
-        yield warning(f"the members' packets to {join(missing)} are not forwarded; run: sudo wesher gateway{given}")
+        given = "" if {*missing} <= {*configured} else f" --interface {interface} --routes {_format_subnets(networks)}"
+        yield warning(
+            f"packets from the mesh to {_format_subnets(missing)} are not forwarded; run: sudo wesher gateway{given}"
+        )
         return
     if is_root:
         plan = Forwarding([Overlay(interface, start.pinned.overlay_net, networks)])
@@ -328,10 +316,10 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
         yield from map(warning, warnings)
 
 
-def check_ports(start: PlannedStart) -> CheckOutput:
-    """Name the ports that members use, and the commands for a firewall that drops their packets."""
+def check_firewall(start: PlannedStart) -> CheckOutput:
+    """List the ports that must be open, and the commands that open them in this host's firewall."""
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     yield ok(
-        f"TCP {gossip}, UDP {gossip} and UDP {tunnels} must be open on at least one member; if this host's firewall "
-        f"drops their packets, run: {suggest_commands(gossip, tunnels, start.is_ipv6_advertised)}"
+        f"TCP {gossip}, UDP {gossip} and UDP {tunnels} must be open on at least one node; if this host's firewall "
+        f"blocks them, run: {suggest_commands(gossip, tunnels, start.is_ipv6_advertised)}"
     )

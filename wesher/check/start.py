@@ -1,8 +1,7 @@
-"""A finding, which is one line in the output of `wesher check`.
+"""What every check is given and what it yields: the planned start, and findings.
 
-The start that is checked. Its values are computed once for all checks, by the same functions as in a real start.
-
-The level of a failed check: an error if a start would fail, too, but a warning if only this user lacks a right.
+The start is planned once, by the same functions as a real one. A check may simply raise: `run_check` turns the
+exception into a finding, which is an error unless the failure might only be due to who is asking.
 """
 
 from __future__ import annotations
@@ -46,9 +45,13 @@ from wesher.mesh.saved_state import SavedState
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.wire.extensions import AddressReport
 
+StartFailure = LaunchError | BadKeyFile | StartError
+START_FAILURES: Final = (LaunchError, BadKeyFile, StartError)
+T = TypeVar("T")
+
 
 class Level(StrEnum):
-    """How bad a finding is. Only an ERROR would end the start."""
+    """The severity of a finding. Only an ERROR would stop the start."""
 
     OK = "ok"
     WARNING = "warning"
@@ -56,7 +59,7 @@ class Level(StrEnum):
 
 
 class Finding(NamedTuple):
-    """One line of the output. `what` is the name of the check. `text` has the state, the reason and the remedy."""
+    """One line of output. `what` is the name of the check, and `text` has the result and any fix."""
 
     level: Level
     what: str
@@ -68,35 +71,29 @@ CheckOutput = Iterator[tuple[Level, str]]
 
 
 def ok(text: str) -> tuple[Level, str]:
-    """Return a finding about something that is no problem."""
     return Level.OK, text
 
 
 def warning(text: str) -> tuple[Level, str]:
-    """Return a finding about something that has a disadvantage, or that could not be checked."""
+    """Return a finding about a drawback, or about something that could not be checked."""
     return Level.WARNING, text
 
 
 def error(text: str) -> tuple[Level, str]:
-    """Return a finding about something that would end the start."""
+    """Return a finding that would stop the start."""
     return Level.ERROR, text
 
 
 def format_findings(findings: Sequence[Finding]) -> Iterator[str]:
-    """Yield a line for each finding."""
+    """Yield one line per finding, in aligned columns."""
     widths = max(map(len, Level)), max(len(finding.what) for finding in findings)
     for level, what, text in findings:
         yield f"{level:<{widths[0]}}  {what:<{widths[1]}}  {text}"
 
 
-StartFailure = LaunchError | BadKeyFile | StartError
-START_FAILURES: Final = (LaunchError, BadKeyFile, StartError)
-T = TypeVar("T")
-
-
 class Component(Flag):
-    """The programs whose start is checked. LAUNCHER is a start of agent and helper together. AGENT and HELPER are
-    separate services."""
+    """The programs whose start is checked. LAUNCHER starts agent and helper together; AGENT and HELPER are separate
+    services."""
 
     LAUNCHER = auto()
     AGENT = auto()
@@ -106,11 +103,11 @@ class Component(Flag):
 
 @dataclass(frozen=True)
 class PlannedStart:
-    """The start that is checked. If a value cannot be found, the field has the error instead. One check reports this
-    error, and the others skip it.
+    """The start under test. A field that could not be determined holds the error instead, which one check reports and
+    the others skip.
 
-    `is_root_assumed`: this user may not start wesher, so a start by root is checked. `is_running`: whether a daemon
-    serves the interface; None if this user may not know.
+    `is_root_assumed` means that this user may not start wesher, so a start by root is checked. `is_running` says
+    whether a daemon serves the interface, and is None if this user can't tell.
     """
 
     components: Component
@@ -133,33 +130,32 @@ class PlannedStart:
 
     @property
     def saved_keys(self) -> ClusterKeys | None:
-        """The saved cluster keys, or None."""
         saved = self.known_state
         return None if saved.cluster_key is None else saved.keys or ClusterKeys.from_key(saved.cluster_key)
 
     @cached_property
     def contact_results(self) -> Sequence[ContactResult]:
-        """The results for the members to join. The first access sends probes to them, and waits for the answers."""
+        """The results for the nodes in --join. The first access probes them and waits for their replies."""
         agent_user = None if isinstance(self.users, START_FAILURES) else self.users[0]
         return probe_contacts_as_agent(agent_user, self.config.join, self.probe_settings)
 
     @cached_property
     def advertised_addr(self) -> tuple[Endpoint | None, str]:
-        """The endpoint that this node announces, and why. The endpoint is None if no address can be bound.
-        The first access may wait for `contact_results`."""
+        """The endpoint that this node would advertise, or None if nothing can be bound, and why. The first access may
+        wait for `contact_results`."""
         if isinstance(self.bind_address, START_FAILURES):
             return None, ""
         contacts = [endpoint for result in self.contact_results for endpoint in result.endpoints]
         interfaces = InterfaceReader(self.config.guest_interfaces, self.config.interface)
-        announced, why = find_fixed_address(self.config, interfaces, self.known_state) or choose_advertised_address(
+        advertised, why = find_fixed_address(self.config, interfaces, self.known_state) or choose_advertised_address(
             self.config, interfaces, self.known_state, contacts
         )
-        return make_endpoint(announced, self.config.cluster_port), why or self.bind_address.why
+        return make_endpoint(advertised, self.config.cluster_port), why or self.bind_address.why
 
     @cached_property
     def address_report(self) -> AddressReport | None:
-        """The report that decides which address the node announces after its start (wesher/agent/address/outer.py).
-        None if no member has sent one, or if the address is fixed."""
+        """The report that decides which address the node advertises once it runs (wesher/agent/address/outer.py), or
+        None if no node has sent one or the address is fixed."""
         own, _ = self.advertised_addr
         results = [best for result in self.contact_results if (best := result.best_result) is not None]
         reports = [
@@ -171,19 +167,19 @@ class PlannedStart:
         return choose_answer(valid, own.ip).report if own is not None and valid else None
 
     def is_ipv6_advertised(self) -> bool:
-        """Return whether this node announces an IPv6 address. This may wait for `contact_results`."""
-        announced, _ = self.advertised_addr
-        return announced is not None and announced.ip.version == 6
+        """This may wait for `contact_results`."""
+        advertised, _ = self.advertised_addr
+        return advertised is not None and advertised.ip.version == 6
 
     @property
     def is_address_fixed(self) -> bool:
-        """Whether the options decide which address this node announces."""
+        """Whether the options determine the address that this node advertises."""
         config = self.config
         return bool(config.advertised_addr and (config.bind_iface or not config.is_advertised_addr_automatic))
 
     @property
     def probe_settings(self) -> ProbeSettings:
-        """The settings for probes of members, with the keys that a start would have."""
+        """The settings for probing other nodes, with the keys that a start would have."""
         config, is_fixed = self.config, self.is_address_fixed
         return ProbeSettings(
             keys=self._keys(),
@@ -202,7 +198,7 @@ class PlannedStart:
 
 
 def plan_start(options: StartOptions) -> PlannedStart:
-    """Return the start that `make_plan` would plan with the same arguments. Raises OptionConflict."""
+    """Plan the start as `make_plan` would, but keep its failures for the checks to report. Raises OptionConflict."""
     components = _find_components(options)
     check_option_conflicts(replace(options, command_line_names=()) if Component.HELPER in components else options)
     is_root_assumed = components != Component.AGENT and os.geteuid() != 0 and not has_capability(NET_ADMIN)
@@ -218,8 +214,8 @@ def plan_start(options: StartOptions) -> PlannedStart:
         is_root_assumed=is_root_assumed,
         is_running=is_daemon_running(options.control_socket),
         bind_address=bound,
-        pinned=_pinned(options, address, components),
-        users=_catch_failure(lambda: _users(options, components, is_root_assumed=is_root_assumed)),
+        pinned=_pin_options(options, address, components),
+        users=_catch_failure(lambda: _choose_users(options, components, is_root_assumed=is_root_assumed)),
         given_key=key,
         key_warnings=key_warnings,
         config=config,
@@ -233,7 +229,7 @@ def _find_components(options: StartOptions) -> Component:
     return agent | helper or Component.LAUNCHER
 
 
-def _pinned(options: StartOptions, bound: BindAddress, components: Component) -> Pinned:
+def _pin_options(options: StartOptions, bound: BindAddress, components: Component) -> Pinned:
     pinned = pin_options(options, bound)
     name = options.node_name
     return pinned if name is None or Component.HELPER not in components else replace(pinned, node_name=name)
@@ -246,8 +242,10 @@ def _catch_failure(make: Callable[[], T]) -> T | StartFailure:
         return error
 
 
-def _users(options: StartOptions, components: Component, *, is_root_assumed: bool) -> tuple[Credentials, Credentials]:
-    """Return the identities of agent and helper, as the checked process would find them. Raises LaunchError."""
+def _choose_users(
+    options: StartOptions, components: Component, *, is_root_assumed: bool
+) -> tuple[Credentials, Credentials]:
+    """Return the users of agent and helper, as the checked process would resolve them. Raises LaunchError."""
     if Component.HELPER not in components:
         return choose_users_as_root(options) if is_root_assumed else choose_users(options)
     can_change_user = is_root_assumed or has_capability(SETUID)
@@ -258,7 +256,7 @@ def _users(options: StartOptions, components: Component, *, is_root_assumed: boo
 
 
 def run_check(check: Callable[[PlannedStart], CheckOutput], start: PlannedStart) -> CheckOutput:
-    """Yield the findings of one check. If the check raises an error, it becomes the last finding."""
+    """Yield the findings of one check. If it raises, the exception becomes the last finding."""
     try:
         yield from check(start)
     except (*START_FAILURES, OSError) as failure:
@@ -267,8 +265,8 @@ def run_check(check: Callable[[PlannedStart], CheckOutput], start: PlannedStart)
 
 
 def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tuple[Level, str]:
-    """Return the finding about a failed check. Its level is not always ERROR. Root may have a permission that
-    this user lacks, and a running wesher may use the port or name."""
+    """Turn a failure into a finding. It isn't always an ERROR: root may have a permission that this user lacks, and a
+    running wesher may be what uses the port or the name."""
     numbers = _collect_error_numbers(failure)
     if start.is_root_assumed and not {errno.EACCES, errno.EPERM}.isdisjoint(numbers):
         return warning(f"{text} (checked as uid {os.geteuid()}; use sudo to be sure)")
@@ -276,11 +274,11 @@ def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tupl
         return error(text)
     if start.is_running:
         return ok("in use, probably by the running wesher")
-    return warning(f"{text} (perhaps a running wesher uses it; use sudo to be sure)")
+    return warning(f"{text} (a running wesher may be using it; use sudo to be sure)")
 
 
 def _collect_error_numbers(failure: BaseException | None) -> set[int | None]:
-    """Return the kernel's error numbers behind `failure`. `__context__` leads from our own exceptions to OSError."""
+    """Return the errnos behind `failure`, following `__context__` from our own exceptions to the OSError."""
     found = set()
     while failure is not None:
         if isinstance(failure, OSError):

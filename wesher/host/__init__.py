@@ -1,1 +1,1 @@
-"""This machine as every process sees it: addresses, clocks, users, files, programs and systemd."""
+"""This host as every process sees it: addresses, clocks, users, files, processes, programs and systemd."""

@@ -1,13 +1,10 @@
-"""Questions to the kernel about this host's addresses. Any program may ask them, also in the sandbox.
+"""This host's addresses and interfaces, queried in ways that work inside the agent's sandbox.
 
-The kernel answers through a UDP socket, and no packet is sent. No routing table is read: a router can have a million
-routes, and any table can have the default route.
+To learn a source address, we connect a UDP socket, which sends no packet. No routing table is read: a router can have a
+million routes, and the default route can be in any table. IPv4 addresses are listed with ioctl(2), and IPv6 addresses
+from a file in /proc that is opened before the sandbox closes.
 
-The addresses of this host's interfaces, and where each interface leads.
-
-The launcher asks by rtnetlink which interfaces lead only to containers. It does so once, because the agent's sandbox
-does not allow netlink. The addresses can be read again at any time: those of IPv4 by ioctl(2), and those of IPv6 from a
-file that stays open.
+Only `find_guest_interfaces` needs netlink, which the sandbox forbids, so the launcher calls it once for the agent.
 """
 
 from __future__ import annotations
@@ -34,20 +31,49 @@ from privhelper.netlink import Netlink, attributes, connect, unpack_int
 from wesher.options import DISCARD_PORT
 
 DEFAULT_ROUTE_TARGETS: Final = (IPv4Address("192.0.2.1"), IPv6Address("2001:db8::1"))
-"""Addresses that no host has (RFC 5737, RFC 3849). Only default routes lead to them."""
+"""Documentation addresses (RFC 5737, RFC 3849), which only a default route matches."""
 
 PREFER_PUBLIC: Final = 2
-"""IPV6_PREFER_SRC_PUBLIC (RFC 5014). Else the kernel may choose a temporary address, which ends within days."""
+"""IPV6_PREFER_SRC_PUBLIC (RFC 5014). Without it the kernel may choose a temporary address, which expires within
+days."""
 
 IPV6_ADDR_PREFERENCES: Final = 72
-"""The socket option that decides whether packets may come from a temporary address (RFC 5014)."""
+"""The socket option that takes PREFER_PUBLIC."""
 
 IP_PKTINFO: Final = 8  # from ip(7)
 _MSG_PROBE: Final = 0x10
 _ROUTE_ONLY: Final = socket.MSG_CONFIRM | _MSG_PROBE
-"""Flags for an empty message: the kernel looks up the route, and sends no packet."""
+"""With these flags and an empty message, the kernel looks up the route but sends nothing."""
 
 _FOREIGN_ADDRESS_ERRNOS: Final = (errno.EINVAL, errno.ENETUNREACH, errno.EADDRNOTAVAIL)
+
+# From rtnetlink(7) and netdevice(7).
+_GET_LINK: Final = 18
+_IFLA_NAME: Final = 3
+_IFLA_MASTER: Final = 10
+_IFLA_LINKINFO: Final = 18
+_IFLA_INFO_KIND: Final = 1
+
+SIOCGIFCONF: Final = 0x8912
+SIOCGIFFLAGS: Final = 0x8913
+SIOCGIFNETMASK: Final = 0x891B
+SIOCGIFINDEX: Final = 0x8933
+
+_UP: Final = 0x1
+_LOOPBACK: Final = 0x8
+_POINT_TO_POINT: Final = 0x10
+_NO_ARP: Final = 0x80
+_TRANSIENT: Final = 0x1 | 0x8 | 0x20  # an IPv6 address is temporary (RFC 8981), a duplicate, or deprecated
+
+_IFREQ: Final = struct.Struct(f"=16s4s4s{2 * struct.calcsize('P')}x")  # name, family and port, IPv4 address
+_IFCONF: Final = struct.Struct("@iP")  # the size of a buffer, and where it is
+_MAX_IPV4_ADDRESSES: Final = 1024
+
+_GUEST_LINK_KINDS: Final = frozenset(("veth", "tun", "vxlan", "dummy"))
+"""Kinds of links that connect containers and virtual machines to a bridge."""
+
+_ETHERNET_NAME_PREFIXES: Final = ("eth", "en")
+"""Prefixes of the names of Ethernet ports. Inside a container, such a port is also a veth."""
 
 
 def find_source_address(target: Address) -> Address | None:
@@ -61,14 +87,16 @@ def find_source_address(target: Address) -> Address | None:
 
 
 def find_default_route_sources() -> list[Address]:
-    """Return the source addresses of packets that leave by a default route, that of IPv4 first."""
+    """Return the source addresses of packets that take a default route, IPv4 first."""
     return [source for target in DEFAULT_ROUTE_TARGETS if (source := find_source_address(target)) is not None]
 
 
 def is_of_this_host(address: Address) -> bool:
-    """Return whether this host has the address, also if `ip_nonlocal_bind` is set; True if that is unknown. Packets to
-    an own IPv6 address always come from that address. Those to a secondary IPv4 address come from the primary one. So
-    IPv4 needs another test: an IPv4 socket may never send from a foreign address."""
+    """Return whether this host has the address, even with `ip_nonlocal_bind` set. If in doubt, return True.
+
+    Packets to one of our IPv6 addresses always come from that address. Packets to a secondary IPv4 address come from
+    the primary one, so for IPv4 we ask whether a socket may send from the address.
+    """
     if isinstance(address, IPv6Address):
         return find_source_address(address) == address
     chosen = struct.pack("=i4s4s", 0, address.packed, bytes(4))
@@ -89,35 +117,19 @@ def _open_udp_socket(target: Address) -> socket.socket:
     return sock
 
 
-# Numbers of rtnetlink(7) and netdevice(7), by their names in the kernel's headers.
-_GET_LINK, _IFLA_NAME, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 18, 3, 10, 18, 1
-SIOCGIFCONF, SIOCGIFFLAGS, SIOCGIFNETMASK, SIOCGIFINDEX = 0x8912, 0x8913, 0x891B, 0x8933
-_UP, _LOOPBACK, _POINT_TO_POINT, _NO_ARP = 0x1, 0x8, 0x10, 0x80
-_TRANSIENT: Final = 0x1 | 0x8 | 0x20  # an IPv6 address is temporary (RFC 8981), a duplicate, or deprecated
-
-_IFREQ: Final = struct.Struct(f"=16s4s4s{2 * struct.calcsize('P')}x")  # name, family and port, IPv4 address
-_IFCONF: Final = struct.Struct("@iP")  # the size of a buffer, and where it is
-_MAX_IPV4_ADDRESSES: Final = 1024
-
-_GUEST_LINK_KINDS: Final = frozenset(("veth", "tun", "vxlan", "dummy"))
-"""Kinds of links that connect containers and virtual machines to a bridge."""
-
-_ETHERNET_NAME_PREFIXES: Final = ("eth", "en")
-"""Prefixes of the names of Ethernet ports. Inside a container, such a port is also a veth."""
-
-
 class InterfaceKind(Enum):
-    """The place to which an interface leads."""
+    """What is on the other side of an interface."""
 
-    NETWORK = auto()  # other machines
+    NETWORK = auto()  # other hosts
     POINT_TO_POINT = auto()  # a single other end, without ARP: for example a VPN or a modem
-    GUESTS = auto()  # only containers and virtual machines of this host, unless it has the default route
-    UNUSABLE = auto()  # the interface is the loopback, or down
+    GUESTS = auto()  # only this host's containers and virtual machines, unless it has the default route
+    UNUSABLE = auto()  # loopback, or down
 
 
 @dataclass(frozen=True, slots=True)
 class InterfaceAddress:
-    """An address of an interface. `is_transient`: it ends soon. `index` is the interface's number, for IPv6 only."""
+    """An address of an interface. A transient one will expire soon. `index` is the interface's, and only set for
+    IPv6."""
 
     interface: str
     address: Address
@@ -128,7 +140,7 @@ class InterfaceAddress:
 
 
 def find_guest_interfaces() -> dict[str, bool]:
-    """Return whether each interface leads only to containers and virtual machines of this host. Raise OSError."""
+    """Map each interface to whether it connects only this host's containers and virtual machines. Raises OSError."""
     links: dict[int, tuple[str, str]] = {}
     ports: defaultdict[int, list[tuple[str, str]]] = defaultdict(list)
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as netlink:
@@ -139,12 +151,11 @@ def find_guest_interfaces() -> dict[str, bool]:
             links[struct.unpack_from("=i", message, 4)[0]] = name, kind
             if _IFLA_MASTER in link:
                 ports[unpack_int(link[_IFLA_MASTER])].append((name, kind))
-    return {name: leads_to_guests(kind, ports[index]) for index, (name, kind) in links.items()}
+    return {name: is_host_only(kind, ports[index]) for index, (name, kind) in links.items()}
 
 
-def leads_to_guests(kind: str, ports: Collection[tuple[str, str]]) -> bool:
-    """Return whether a link of this kind leads to no other machine. For a bridge, `ports` has each port's name and
-    kind."""
+def is_host_only(kind: str, ports: Collection[tuple[str, str]]) -> bool:
+    """Return whether a link of this kind reaches no other host. `ports` are the name and kind of a bridge's ports."""
     return kind == "dummy" or (
         kind == "bridge"
         and all(port in _GUEST_LINK_KINDS and not name.startswith(_ETHERNET_NAME_PREFIXES) for name, port in ports)
@@ -153,14 +164,14 @@ def leads_to_guests(kind: str, ports: Collection[tuple[str, str]]) -> bool:
 
 @cache
 def _open_ipv6_table() -> FileIO | None:
-    """Return the list of this host's IPv6 addresses, which stays open; None if the host has no IPv6."""
+    """Open the list of this host's IPv6 addresses, once. Return None if the host has no IPv6."""
     with suppress(OSError):
         return FileIO("/proc/self/net/if_inet6")
     return None
 
 
 def read_index(interface: str) -> int:
-    """Return the number of an interface. Raise OSError if there is none."""
+    """Return the index of an interface. Raises OSError if there is no such interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
         answer = fcntl.ioctl(sock, SIOCGIFINDEX, _IFREQ.pack(os.fsencode(interface), b"", b""))
     return int.from_bytes(answer[16:20], sys.byteorder)
@@ -178,7 +189,7 @@ class InterfaceReader:
         self._ipv6_table = _open_ipv6_table()
 
     def read(self) -> list[InterfaceAddress]:
-        """Return the present addresses, those of IPv4 first."""
+        """Return the current addresses, IPv4 first."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
             request = _IFCONF.pack(len(self._buffer), self._buffer.buffer_info()[0])
             size, _ = _IFCONF.unpack(fcntl.ioctl(sock, SIOCGIFCONF, request))
@@ -187,7 +198,7 @@ class InterfaceReader:
                 self._ipv6_table.seek(0)
                 ipv6_list = self._ipv6_table.read()
             if self._before != (ipv4_list, ipv6_list):
-                with suppress(OSError):  # an address has just gone; the next call reads again
+                with suppress(OSError):  # an address has just disappeared; the next call tries again
                     self._found = [*self._parse_ipv4(sock, ipv4_list), *self._parse_ipv6(sock, ipv6_list)]
                     self._before = ipv4_list, ipv6_list
         return self._found
@@ -210,7 +221,8 @@ class InterfaceReader:
                 yield InterfaceAddress(name, IPv6Address(address), prefix, kind, is_transient, index)
 
     def _classify(self, sock: socket.socket, name: str) -> InterfaceKind:
-        """Return where an interface leads. One that appeared after the start probably leads to guests or is a VPN."""
+        """An interface that appeared after the start is presumed to be a VPN or for guests, unless named like
+        Ethernet."""
         (flags,) = struct.unpack_from(
             "=H", fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(name), b"", b"")), 16
         )

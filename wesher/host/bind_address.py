@@ -1,11 +1,11 @@
-"""The address that gossip binds, and this host's addresses that it may announce, the best first.
+"""Choose the address that gossip binds, and rank the addresses that this node could advertise.
 
-    --bind-addr, --bind-iface   bind this address, and announce it; IPv4 has 4 bytes
-    neither, or a wildcard      bind all addresses, and announce the best by `_rank`; a public IPv4 address has
-                                4 bytes, and a private one 16, in the mapped form (::ffff:10.0.0.1)
+    --bind-addr, --bind-iface   bind that address and advertise it; IPv4 takes 4 bytes
+    neither, or a wildcard      bind all addresses and advertise the best by `_rank`; a public IPv4 address takes
+                                4 bytes, and a private one 16, in mapped form (::ffff:10.0.0.1)
 
-The Go wesher announces the same bytes for the same address. It binds a public address, or all addresses if there is no
-public one. Peers compare the bytes, so a node that takes over another's name must announce the same form.
+The Go wesher advertises the same bytes for the same address, although it binds a public address if there is one.
+Members compare these bytes, so a node that takes over another's name must use the same form.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ from privhelper.policy import is_foreign_unicast
 from wesher.host.addresses import InterfaceAddress, InterfaceKind
 
 _CGNAT_NETWORK: Final = IPv4Network("100.64.0.0/10")
-"""Carrier-grade NAT. Python counts it as neither private nor global, and the Go wesher as not public (RFC 6890)."""
+"""Carrier-grade NAT (RFC 6890). To Python it is neither private nor global; to the Go wesher it is not public."""
 
 
 class NoAddress(Exception):
-    """This host has no address to bind or to announce. The message is one line, with the remedy."""
+    """This host has no address to bind or advertise. The message is one line, including the fix."""
 
 
 @dataclass(frozen=True, slots=True)
 class BindAddress:
-    """The address to bind, which may be a wildcard, and the bytes to announce, with the reason `why`. `public` is the
-    address that the Go wesher would bind. With --ip-as-name, it is the node's name. `guest_interfaces` is for the agent
-    (host/addresses.py)."""
+    """The address to bind, possibly a wildcard, the bytes to advertise, and `why` those were chosen.
+
+    `public` is what the Go wesher would bind, and becomes the node's name with --ip-as-name. `guest_interfaces` is the
+    result of `find_guest_interfaces`, for the agent.
+    """
 
     bind: Address
     advertised: bytes
@@ -46,20 +48,20 @@ def select_bind_address(
     host_addresses: Sequence[InterfaceAddress],
     default_route_sources: Collection[Address] = (),
 ) -> BindAddress:
-    """Return the address to bind and the one to announce, for these options and host addresses. Raise NoAddress.
-    `default_route_sources` are the addresses from which packets leave by a default route, the most likely first."""
+    """Choose the addresses to bind and to advertise. Raises NoAddress. `default_route_sources` are the source addresses
+    of the default routes, the most likely first."""
     if bind_addr is not None and not bind_addr.is_unspecified:
         return BindAddress(bind_addr, bind_addr.packed, "from --bind-addr")
-    wants_private = bind_addr is not None  # with a wildcard, the Go wesher announces only these
+    wants_private = bind_addr is not None  # with a wildcard, the Go wesher advertises only private addresses
     usable = list_usable(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
     if bind_iface is not None:
         if not usable:
-            raise NoAddress(f"interface {bind_iface} does not exist, or has no address; give another --bind-iface")
+            raise NoAddress(f"interface {bind_iface} does not exist or has no address; choose another --bind-iface")
         return BindAddress(usable[0].address, usable[0].address.packed, f"the first address of {bind_iface}")
     if not usable:
         raise NoAddress(
-            "this host has no address at which others reach it; connect it to a network, or give one with --bind-addr "
-            "or --bind-iface"
+            "this host has no address that other nodes could reach; connect it to a network, or set --bind-addr or "
+            "--bind-iface"
         )
     best = usable[0].address
     public = None if wants_private or is_private(best) else best
@@ -74,16 +76,16 @@ def list_usable(
     *,
     wants_private: bool,
 ) -> list[InterfaceAddress]:
-    """Return the addresses at which others probably reach this host, the best first. Those that end soon are left out
-    if there are others. So are those of IPv4 that have a meaning on one link only (169.254.0.0/16)."""
+    """Return the addresses at which other nodes can probably reach this host, best first. Transient and link-local
+    (169.254.0.0/16) addresses are only a last resort."""
     if bind_iface is not None:
         own = [entry for entry in found if entry.interface == bind_iface]
         usable = [entry for entry in own if entry.address.version == 4 or not entry.address.is_link_local]
     else:
         vpns = find_vpn_interfaces(found)
         direct = [entry for entry in found if entry.interface not in vpns]
-        ways = (entry.interface for way in default_route_sources for entry in direct if entry.address == way)
-        default = next(ways, None)
+        exits = (entry.interface for source in default_route_sources for entry in direct if entry.address == source)
+        default = next(exits, None)
         usable = [entry for entry in found if _is_usable(entry, default)]
         usable.sort(key=lambda entry: _rank(entry, default, default_route_sources, vpns, wants_private=wants_private))
     weakness = [(entry.is_transient, entry.address.is_link_local) for entry in usable]
@@ -91,11 +93,11 @@ def list_usable(
 
 
 def find_vpn_interfaces(found: Sequence[InterfaceAddress]) -> set[str]:
-    """Return the VPN interfaces at which others cannot reach this host. They have no public IPv4 address. Many
-    VPNs also give a public IPv6 address, but let no connections in there either."""
-    far = [entry for entry in found if entry.kind is InterfaceKind.POINT_TO_POINT]
-    reached = {entry.interface for entry in far if entry.address.version == 4 and not is_private(entry.address)}
-    return {entry.interface for entry in far if is_private(entry.address)} - reached
+    """Return the VPN interfaces through which this host can't be public: those without a public IPv4 address. Many
+    VPNs also assign a public IPv6 address, but accept no incoming connections on it either."""
+    tunnels = [entry for entry in found if entry.kind is InterfaceKind.POINT_TO_POINT]
+    public = {entry.interface for entry in tunnels if entry.address.version == 4 and not is_private(entry.address)}
+    return {entry.interface for entry in tunnels if is_private(entry.address)} - public
 
 
 def _is_usable(entry: InterfaceAddress, default: str | None) -> bool:
@@ -106,19 +108,19 @@ def _is_usable(entry: InterfaceAddress, default: str | None) -> bool:
 def _rank(
     entry: InterfaceAddress,
     default: str | None,
-    ways_out: Collection[Address],
+    default_route_sources: Collection[Address],
     vpns: Collection[str],
     *,
     wants_private: bool,
 ) -> tuple[int, ...]:
-    """Return the sort key of an address. The address with the lowest key is announced."""
+    """Return the sort key of an address. The lowest is advertised."""
     return (
         wants_private and not is_private(entry.address),
         entry.interface in vpns,
         entry.interface != default,
-        entry.address.version,  # some members have no IPv6
-        entry.address not in ways_out,
-        entry.prefix == entry.address.max_prefixlen,  # it may belong to a service, and move to another machine
+        entry.address.version,  # some nodes have no IPv6
+        entry.address not in default_route_sources,
+        entry.prefix == entry.address.max_prefixlen,  # may be a service address that moves between hosts
         is_private(entry.address),
     )
 
@@ -129,8 +131,8 @@ def is_private(address: Address) -> bool:
 
 
 def encode_address(address: Address) -> bytes:
-    """Return the bytes to announce for an address if gossip is bound to all addresses. A private IPv4 address gets its
-    mapped form, as in the Go wesher."""
+    """Return the bytes to advertise when gossip is bound to all addresses. A private IPv4 address takes its mapped
+    form, as in the Go wesher."""
     if address.version == 4 and is_private(address):
         return bytes(10) + b"\xff\xff" + address.packed
     return address.packed

@@ -6,11 +6,10 @@ import time
 from typing import Final
 
 EPOCH_2020: Final = 1_577_836_800
-"""2020-01-01 00:00:00 UTC in Unix time. Incarnations and claims count from here, so 32 bits are enough until 2156."""
+"""2020-01-01 00:00:00 UTC in Unix time. Incarnations and claims count from here, so 32 bits last until 2156."""
 
 
 def monotonic() -> float:
-    """Return seconds since some fixed moment. This clock never jumps."""
     return time.monotonic()
 
 

@@ -1,16 +1,14 @@
 """The settings file, from which root's commands learn about a helper without asking the agent.
 
+An attacker may control the agent, so a command that passes a setting on, or builds a firewall rule from it, reads it
+here instead.
+
 Just before it becomes the helper, the launcher writes its settings to a directory that only root and the helper's user
 can write. The helper then holds a write lock on the file for as long as it lives. Only a process that can write the
-file can take such a lock, and the kernel tells a reader who has it. So a file that outlives its helper is recognised,
+file can take such a lock, and the kernel tells a reader who has it. That exposes a file that has outlived its helper,
 and nobody has to search /proc, where every user chooses what their processes look like.
 
 Network namespaces may share /run and have interfaces of the same name, so the file's name includes the namespace.
-
-The settings that the administrator has given to the running daemon.
-
-An attacker may control the agent. So a command that passes a setting on, or makes a firewall command with it, does not
-take it from the agent's answer. It reads the helper's settings file (running_helper.py).
 """
 
 from __future__ import annotations
@@ -100,10 +98,10 @@ def list_hosts_files(interface: str) -> Sequence[str]:
 
 
 def publish_settings(interface: str, settings: Mapping[str, str], hosts_file: str | None) -> None:
-    """Announce this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
+    """Record this process as the helper of `interface`. A failure is only a warning, because the mesh works anyway.
 
-    This leaves an inheritable descriptor open. The lock survives exec, but not the closing of any descriptor of the
-    file, so call this after `install_fds`.
+    This leaves an inheritable file descriptor open. The lock survives exec, but not the closing of any descriptor of
+    the file, so call this after `install_fds`.
     """
     path = _locate(interface)
     content = {
@@ -164,7 +162,7 @@ def _read(path: str) -> tuple[_Content, int | None]:
 
 
 def _open_trusted(path: str) -> int:
-    """Return a descriptor of the file. Raises OSError, even if its directory isn't reserved for root or a helper.
+    """Open the file. Raises OSError, which includes the case that its directory isn't reserved for root or a helper.
 
     Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
     a container's volume, which everyone can write.
@@ -193,30 +191,29 @@ def _find_lock_holder(fd: int) -> int | None:
 
 
 class ConfiguredSettings:
-    """The settings of the daemon for `interface`. If its helper is not visible, for example because this container
-    lacks its volume, they are those in the environment."""
+    """The settings of the daemon on `interface`. If its helper is not visible, for example because this container lacks
+    its volume, they come from the environment."""
 
     def __init__(self, interface: str) -> None:
         helper = find_helper(interface)
         self._settings = {} if helper is None else helper.settings
 
     def find(self, name: str) -> str | None:
-        """Return the text of a setting with which the helper was started, or None if the helper is not visible."""
+        """Return a setting as text, or None if no visible helper has published it."""
         return self._settings.get(name)
 
     def get_text(self, name: str) -> str:
-        """Return the text of an option. If the helper was not started with it, this is the one in the environment."""
+        """Return an option as text: the helper's value, or else the environment's, or else the default."""
         given, option = self.find(name), OPTIONS_BY_NAME[name]
         return os.environ.get(option.env_var) or option.default if given is None else given
 
     def get(self, name: str, reported: object) -> Any:
-        """Return the value of an option. `reported` is the value that the agent reports. Raises CommandError if it is
-        another one."""
+        """Return the parsed option. Raises CommandError if it differs from the value that the agent has `reported`."""
         option, text = OPTIONS_BY_NAME[name], self.get_text(name)
         value = option.parse(text) if text else ""
         if value != reported:
             raise CommandError(
-                f"the daemon reports another --{name} than {value or 'none'}, which this command has found; use sudo, "
-                f"or set {option.env_var} for this command as for the daemon"
+                f"the daemon's --{name} differs from the value that this command found ({value or 'none'}); use sudo, "
+                f"or set {option.env_var} to the daemon's value"
             )
         return value

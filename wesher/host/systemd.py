@@ -1,13 +1,9 @@
-"""For `wesher check --unit`: the options of an installed service, and checks of what systemd does before it starts.
+"""Ask systemd about wesher's services: which options one would start with, and why one isn't running.
 
-systemd reports the settings of a service, with all drop-ins and specifiers (org.freedesktop.systemd1(5)). It reads
-environment files and replaces variables in arguments only at the start, so this module does both.
+systemd reports a service's properties with all drop-ins and specifiers applied (org.freedesktop.systemd1(5)). It only
+reads environment files and expands variables in arguments when the service starts, so we do both ourselves.
 
-If an agent's service names a helper's socket, the service of its helper is checked, too.
-
-Find the service whose daemon does not run, so that the error message of a command can name it.
-
-Run systemctl(1). This module is light to import, because each start of the service needs it.
+Every start of the service imports this module, so keep its imports light.
 """
 
 from __future__ import annotations
@@ -24,22 +20,31 @@ from wesher.host.programs import run_program
 from wesher.messages import UserError
 
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
-"""The directories of credentials that are named without a path (systemd.exec(5))."""
+"""Where systemd looks for a credential that is named without a path (systemd.exec(5))."""
 
 _ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t\r]*$""", re.MULTILINE)
 """A line of an environment file: the name, the quote and the value."""
 
 _Settings = Mapping[str, Any]
 
+_SHOW_TIMEOUT_S: Final = 2.0
+
+_STATES: Final = {
+    "new": "is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl start {name}",
+    "inactive": "is inactive; start it with: sudo systemctl start {name}",
+    "failed": "has failed; see sudo journalctl -u {name}, then start it with: sudo systemctl start {name}",
+}
+_IN_TRANSITION: Final = "is {state}; try again in a few seconds, or see: sudo journalctl -u {name}"
+
 
 class NoUnit(Exception):
-    """The service cannot be checked. The text gives the reason in one line."""
+    """The service's options cannot be determined. The message is one line, including the fix."""
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """The arguments and WESHER_ variables that a service gives to wesher, and the settings that systemd reports.
-    `helper`: the settings of the helper's service. None if the service runs the single command."""
+    """The arguments and WESHER_ variables that a service passes to wesher, and the properties that systemd reports.
+    `helper` has those of the helper's service, or is None if wesher runs as a single command."""
 
     words: Sequence[str]
     variables: Mapping[str, str]
@@ -48,11 +53,13 @@ class Service:
 
 
 def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
-    """Return the service `name`, which may end with `.service`. `edit` gets the text of each environment file, and can
-    leave out lines. Raises NoUnit, or UserError for a name that no mesh may have."""
+    """Return the service `name`, with or without `.service`, combined with its helper's service if it has one.
+
+    `edit` may drop lines from the text of each environment file. Raises NoUnit, or UserError for a reserved name.
+    """
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):
-        raise UserError(f"{name} would get the user and the directories of a helper; choose another name for the mesh")
+        raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
     settings, helper = _load_settings(name), None
     words, variables = read_command(settings, edit)
     users = settings["User"]
@@ -73,7 +80,7 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
 
 
 def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[str]]:
-    """Return the value of an option, or None if it is not given, and all other words."""
+    """Return the value of `option`, or None if it is absent, and the remaining words."""
     for i, word in enumerate(words):
         if word == option and i + 1 < len(words):
             return words[i + 1], [*words[:i], *words[i + 2 :]]
@@ -86,7 +93,7 @@ def _load_settings(name: str) -> _Settings:
     """Return the properties of a service by name. Raises NoUnit."""
     manager = ("/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager")
     path = _call_systemd(*manager, "LoadUnit", "s", f"{name}.service")
-    # the empty name means: the properties of all D-Bus interfaces of the unit
+    # An empty interface name asks for the properties of all the unit's D-Bus interfaces.
     found = _call_systemd(path, "org.freedesktop.DBus.Properties", "GetAll", "s", "")
     settings = {key: value["data"] for key, value in found.items()}
     if settings["LoadState"] != "loaded":
@@ -108,8 +115,8 @@ def _call_systemd(*call: str) -> Any:
             return json.loads(done.stdout)["data"][0]
         reason = done.stderr.strip()
     raise NoUnit(
-        f"systemd cannot be asked about the service ({reason}); install the package dbus, or replace --unit by the "
-        "options of the service"
+        f"cannot query systemd about the service ({reason}); install the dbus package, or pass the service's options "
+        "instead of --unit"
     )
 
 
@@ -122,12 +129,12 @@ def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple
         if os.path.basename(program).startswith("wesher"):
             return _expand_variables(words[1:], variables), variables
     raise NoUnit(
-        f"{settings['Id']} does not start wesher itself, so its options are not known; give them to: wesher check"
+        f"{settings['Id']} does not start wesher itself, so its options are unknown; pass them to: wesher check"
     )
 
 
 def read_variables(text: str) -> dict[str, str]:
-    """Return the variables in the text of an environment file. A comment ends with its line, as from systemd 254 on."""
+    """Parse an environment file. A backslash doesn't continue a comment, as in systemd 254 and later."""
     lines = re.sub(r"(?m)^[ \t]*[#;].*", "", text).replace("\\\n", "")
     return {name: value for name, _, value in _ASSIGNMENT.findall(lines)}
 
@@ -139,12 +146,13 @@ def _read_environment_file(path: str, *, is_optional: bool) -> str:
     except OSError as failure:
         if is_optional and failure.errno == errno.ENOENT:
             return ""
-        raise NoUnit(f"{path} cannot be read: {failure.strerror}; use sudo, or see what the unit names") from None
+        raise NoUnit(
+            f"{path} cannot be read: {failure.strerror}; use sudo, or check the unit's EnvironmentFile="
+        ) from None
 
 
 def _expand_variables(words: Sequence[str], variables: Mapping[str, str]) -> list[str]:
-    """Return `words` with their variables replaced, as systemd does it. The word $NAME becomes the words of its value.
-    ${NAME} is replaced inside its word."""
+    """Expand variables as systemd does: the word $NAME is split into words, and ${NAME} is replaced in place."""
     found: list[str] = []
     for word in words:
         if re.fullmatch(r"\$\w+", word):
@@ -161,58 +169,47 @@ def _find_cluster_key(settings: _Settings) -> str | None:
     return next(filter(os.path.exists, paths), None)
 
 
-_TIMEOUT_S: Final = 2.0
-
-_REMEDIES: Final = {
-    "new": "to join a mesh, run: sudo wesher join; otherwise: sudo systemctl start {name}",
-    "inactive": "start it with: sudo systemctl start {name}",
-    "failed": "see sudo journalctl -u {name}, and start it with: sudo systemctl start {name}",
-}
-_DEFAULT_REMEDY: Final = "try again in a few seconds, or see: sudo journalctl -u {name}"
-"""The remedies by the state of the service. In all other states, systemd is starting or stopping it."""
-
-
 def has_systemd() -> bool:
-    """Return whether systemd runs the services of this machine (sd_booted(3))."""
+    """Return whether this host was booted with systemd (sd_booted(3))."""
     return os.path.isdir("/run/systemd/system")
 
 
 def describe_stopped_service(instance: str) -> str:
-    """Return the state of the installed service and a remedy, as a part of a sentence.
+    """Return the state of a stopped service and how to start it, for use in an error message.
 
-    `instance` is `lab` for the service `wesher@lab`, and empty for `wesher`. The text is empty if no service is
-    installed, if it runs, or if there is no systemd.
+    `instance` is `lab` for wesher@lab, and "" for wesher. The result is "" if the service is running or not installed,
+    or if there is no systemd.
     """
     if not has_systemd():
         return ""
     name = f"wesher@{instance}.service" if instance else "wesher.service"
     command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,UnitFileState", "--", name]
     try:
-        done = run_program(*command, timeout_s=_TIMEOUT_S)
+        done = run_program(*command, timeout_s=_SHOW_TIMEOUT_S)
     except OSError:
         return ""
     return describe_service(done.stdout)
 
 
 def describe_service(properties: str) -> str:
-    """Return the text of `describe_stopped_service`. `properties` is the output of `systemctl show`."""
+    """Like `describe_stopped_service`, given the output of `systemctl show`."""
     service = dict(line.split("=", 1) for line in properties.splitlines())
     if service.get("LoadState") != "loaded" or service["ActiveState"] == "active":
         return ""
     name, state = service["Id"].removesuffix(".service"), service["ActiveState"]
-    is_new = state == "inactive" and service["UnitFileState"] != "enabled"  # a start would begin another mesh
+    is_new = state == "inactive" and service["UnitFileState"] != "enabled"  # starting it would create a new mesh
     if is_new and "@" in name:  # systemd loads any instance, even a misspelled one
         return ""
-    remedy = _REMEDIES.get("new" if is_new else state, _DEFAULT_REMEDY).format(name=name)
-    return f"the service {name} is {state}; {remedy}"
+    text = _STATES.get("new" if is_new else state, _IN_TRANSITION).format(name=name, state=state)
+    return f"{name}.service {text}"
 
 
 def systemctl(*arguments: str) -> None:
-    """Raises UserError if the command fails."""
+    """Run systemctl(1). Raises UserError if it fails."""
     words = " ".join(arguments)
     try:
         done = run_program("systemctl", *arguments)
     except OSError as error:
-        raise UserError(f"systemctl {words} has failed: {error.strerror}") from None
+        raise UserError(f"systemctl {words} failed: {error.strerror}") from None
     if done.returncode != 0:
-        raise UserError(f"systemctl {words} has failed: {done.stderr.strip()}")
+        raise UserError(f"systemctl {words} failed: {done.stderr.strip()}")

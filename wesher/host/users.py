@@ -1,9 +1,7 @@
-"""The user that a process runs as, and the privileges that it gives up for good.
+"""Look up the users of agent and helper, and drop privileges permanently.
 
-A process changes its uid between fork and exec. After the exec, its memory contains nothing of its parent. If a step
-fails, the start fails. So no process runs with more privilege than it should.
-
-The users of agent and helper, by name or number.
+A process changes its uid between fork and exec, so afterwards its memory holds nothing of its parent's. If any step
+fails, so does the start: no process ever runs with more privilege than it should.
 """
 
 from __future__ import annotations
@@ -23,39 +21,39 @@ import prctl
 from privhelper.sandbox import LIBC, check_libc_result, set_capabilities
 from wesher.options import DEFAULT_USERS
 
-MAX_ID: Final = 0xFFFFFFFE  # for setresuid(2), the next number means that nothing changes
+MAX_ID: Final = 0xFFFFFFFE  # to setresuid(2), the next number means "unchanged"
 
 CHOWN: Final = 0  # CAP_CHOWN
-
-DAC_OVERRIDE: Final = 1  # CAP_DAC_OVERRIDE: the process may ignore the modes of files
-
+DAC_OVERRIDE: Final = 1  # CAP_DAC_OVERRIDE: bypass file permissions
+SETGID: Final = 6  # CAP_SETGID
 SETUID: Final = 7  # CAP_SETUID
+SETPCAP: Final = 8  # CAP_SETPCAP
 
-_SETPCAP: Final = 8
 _MAX_FD: Final = 0x7FFFFFFF
 
 # python-prctl has no ambient capabilities, no securebits for them, and no MDWE.
-_PR_SET_SECUREBITS, _PR_CAP_AMBIENT, _PR_GET_MDWE = 28, 47, 66
-_RAISE, _CLEAR_ALL = 2, 4  # PR_CAP_AMBIENT_RAISE, PR_CAP_AMBIENT_CLEAR_ALL
+_PR_SET_SECUREBITS: Final = 28
+_PR_GET_MDWE: Final = 66
+_PR_CAP_AMBIENT: Final = 47
+_PR_CAP_AMBIENT_RAISE: Final = 2
+_PR_CAP_AMBIENT_CLEAR_ALL: Final = 4
 
-# capabilities(7). uid 0 has no special rights (NOROOT). A change of the uid does not change capabilities
-# (NO_SETUID_FIXUP), and KEEP_CAPS is off. No more capabilities can become ambient (NO_CAP_AMBIENT_RAISE). Each bit is
-# locked. The helper's one capability is ambient before, and so survives the next exec.
+# See capabilities(7). uid 0 gets no special treatment (NOROOT), changing the uid leaves capabilities alone
+# (NO_SETUID_FIXUP), KEEP_CAPS is off, and nothing more can become ambient (NO_CAP_AMBIENT_RAISE). Every bit is locked.
+# The helper's one capability is raised beforehand, so it survives the exec.
 _SECUREBITS: Final = 0b1110_1111
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The numbers of a user and a group."""
-
     uid: int
     gid: int
 
     def assume(self, capabilities: Collection[int] = ()) -> None:
-        """Become this user for good, while there is only one thread. Keep only `capabilities`, also over the next exec.
+        """Become this user permanently, keeping only `capabilities`, which survive exec. There must be only one thread.
 
-        The bounding set is emptied too, so a later program gains nothing from its file's capabilities. Without
-        CAP_SETUID, the process must already have this uid, and only gives up capabilities. Raises OSError.
+        The bounding set is emptied too, so file capabilities grant a later program nothing. Without CAP_SETUID, the
+        process must already have this uid, and only drops capabilities. Raises OSError.
         """
         if not has_capability(SETUID):
             if self.uid != os.getuid():
@@ -67,11 +65,11 @@ class Credentials:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
         os.setgroups([])
         os.setresgid(self.gid, self.gid, self.gid)
-        set_capabilities({*capabilities, _SETPCAP, SETUID}, capabilities)
+        set_capabilities({*capabilities, SETPCAP, SETUID}, capabilities)
         _empty_bounding_set()
         prctl.set_keepcaps(True)
         os.setresuid(self.uid, self.uid, self.uid)
-        set_capabilities({*capabilities, _SETPCAP}, capabilities)
+        set_capabilities({*capabilities, SETPCAP}, capabilities)
         _set_ambient(capabilities)
         check_libc_result(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
         set_capabilities(capabilities, capabilities)
@@ -84,13 +82,13 @@ def has_capability(capability: int) -> bool:
 
 
 def is_mdwe_supported() -> bool:
-    """Return whether this kernel has MDWE (no new code in memory), which exists since Linux 6.3."""
+    """Return whether the kernel has memory-deny-write-execute, which was added in Linux 6.3."""
     return bool(LIBC.prctl(_PR_GET_MDWE, 0, 0, 0, 0) >= 0)
 
 
 def set_resource_limits(max_open_fds: int, *, allow_threads: bool = False) -> None:
-    """Limit the number of open descriptors. Forbid core dumps, locked memory and message queues. Without
-    `allow_threads`, forbid new processes and threads as well. All limits also apply after the next exec."""
+    """Limit open file descriptors, and forbid core dumps, locked memory and message queues. Unless `allow_threads` is
+    set, forbid new processes and threads too. The limits survive exec."""
     for name in (resource.RLIMIT_CORE, resource.RLIMIT_MEMLOCK, resource.RLIMIT_MSGQUEUE):
         resource.setrlimit(name, (0, 0))
     if not allow_threads:
@@ -101,25 +99,25 @@ def set_resource_limits(max_open_fds: int, *, allow_threads: bool = False) -> No
 
 
 def set_no_new_privs() -> None:
-    """Set only no_new_privs, for a program that keeps a capability over its exec."""
+    """Set no_new_privs and nothing else, for a program that must keep a capability across its exec."""
     prctl.set_no_new_privs(True)
 
 
 def set_parent_death_signal() -> None:
-    """Let the kernel kill this process when its parent dies. A later change of the uid clears this (prctl(2))."""
+    """Have the kernel kill this process when its parent dies. Changing the uid afterwards clears this (prctl(2))."""
     prctl.set_pdeathsig(signal.SIGKILL)
 
 
 def close_fds_from(first_fd: int) -> None:
-    """Close every descriptor from `first_fd` up, also those above a limit that was lowered since."""
+    """Close every file descriptor from `first_fd` up, even those above a limit that has since been lowered."""
     os.closerange(first_fd, _MAX_FD)
 
 
 def _set_ambient(capabilities: Collection[int]) -> None:
-    # If Linux gets a capability that python-prctl does not know, this prevents it from surviving the exec.
-    check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _CLEAR_ALL, 0, 0, 0))
+    # Clearing first keeps a future capability, unknown to python-prctl, from surviving the exec.
+    check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0))
     for capability in capabilities:
-        check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _RAISE, capability, 0, 0))
+        check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, capability, 0, 0))
 
 
 def _empty_bounding_set() -> None:
@@ -130,11 +128,11 @@ def _empty_bounding_set() -> None:
 
 
 class BadUsers(Exception):
-    """The reason why agent and helper cannot have these users, in one line."""
+    """The agent and the helper cannot run as these users. The message is one line, including the fix."""
 
 
 def resolve_users(text: str) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper from `AGENT[:HELPER]`, names or numbers. Raises BadUsers."""
+    """Return the users of agent and helper from `AGENT[:HELPER]`, each a name or a uid. Raises BadUsers."""
     agent, helper = _resolve(text, _split_names(text))
     if agent.uid == helper.uid:
         raise _make_same_user_error(text)
@@ -142,16 +140,18 @@ def resolve_users(text: str) -> tuple[Credentials, Credentials]:
 
 
 def resolve_agent_user(text: str) -> Credentials:
-    """Return only the agent's user, for an agent whose helper runs already. Raises BadUsers."""
+    """Return only the agent's user, for an agent whose helper is already running. Raises BadUsers."""
     return _resolve(text, _split_names(text)[:1])[0]
 
 
 def resolve_helper_service_users(
     text: str, agent_uid: int | None, *, can_change_user: bool
 ) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper, for a helper that is a separate service. Raises BadUsers. Without
-    CAP_SETUID, the helper cannot become another user. Names that are not needed are not looked up, because their users
-    may exist only on another system, or in another container."""
+    """Return the users of agent and helper, for a helper that is a service of its own. Raises BadUsers.
+
+    Without CAP_SETUID, the helper stays the current user. Names are looked up only if needed, because those users may
+    exist only in another container.
+    """
     if agent_uid is None and can_change_user:
         return resolve_users(text)
     agent = resolve_agent_user(text) if agent_uid is None else _look_up_uid(agent_uid)
@@ -173,14 +173,16 @@ def _resolve(text: str, names: Sequence[str]) -> list[Credentials]:
     users = [identity for identity in found if identity is not None]
     if any(0 in (user.uid, user.gid) for user in users):
         raise _make_same_user_error(text)
-    unknown = [str(user.uid) for user in users if not _has_uid(user.uid)]
+    unknown = [str(user.uid) for user in users if not _is_uid_mapped(user.uid)]
     if unknown:
-        raise BadUsers(f"--user {text}: this container has no uid {', '.join(unknown)}; give lower numbers, as 901:902")
+        raise BadUsers(
+            f"--user {text}: this container has no uid {', '.join(unknown)}; use lower numbers, such as 901:902"
+        )
     return users
 
 
-def _has_uid(uid: int) -> bool:
-    """Return whether a process can have this uid. An unprivileged container may have only some thousand."""
+def _is_uid_mapped(uid: int) -> bool:
+    """An unprivileged container may map only a few thousand uids."""
     with open("/proc/self/uid_map", encoding="ascii") as file:
         return any(int(first) <= uid < int(first) + int(count) for first, _, count in map(str.split, file))
 
@@ -193,7 +195,7 @@ def _look_up_user(name: str) -> Credentials | None:
     if name.isascii() and name.isdigit():
         uid = int(name[:11])
         if uid > MAX_ID:
-            raise BadUsers(f"--user: {name} is no user id; the highest is {MAX_ID}")
+            raise BadUsers(f"--user: {name} is not a valid uid; the highest is {MAX_ID}")
         return _look_up_uid(uid)
     try:
         entry = pwd.getpwnam(name)
@@ -211,7 +213,7 @@ def _look_up_uid(uid: int) -> Credentials:
 
 @contextmanager
 def act_as(user: Credentials) -> Iterator[None]:
-    """If root runs this process, act as `user` within this context, so new files and sockets belong to `user`."""
+    """If running as root, switch the effective user to `user`, so that new files and sockets belong to it."""
     if os.geteuid() != 0:
         yield
         return

@@ -1,1 +1,2 @@
-"""The launcher: it prepares a start, reads nothing from the network, and then becomes helper or agent."""
+"""The launcher: it sets up a start with privilege, reads nothing from the network, and execs the helper or the
+agent."""

@@ -1,8 +1,11 @@
-"""The directories and files that root gives to the agent's user before the agent starts.
+"""The files and directories that the launcher prepares for processes that couldn't do so themselves.
 
-An ordinary user who starts wesher must own them already. Otherwise an error names the command that changes it.
+Root hands the state and runtime directories to the agent's user and the key directory to the helper's, and opens the
+hosts file for the helper. An ordinary user who starts wesher must own the directories already; otherwise the error has
+the command that fixes it.
 
-Open the hosts file for the helper, which cannot open any file itself, and clean it after the helper has gone.
+Each `hand_over_` function returns whether the directory exists. With `dry_run`, for `wesher check`, it raises the same
+errors but changes nothing.
 """
 
 from __future__ import annotations
@@ -24,12 +27,12 @@ from wesher.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
 from wesher.launcher.spawn import LaunchError
 from wesher.messages import explain_open_error
 
-_LEGACY_FILE_NAME: Final = "state.json"  # wesher 0.2.6's; wesher/agent/state.py reads it in the same case
+_LEGACY_FILE_NAME: Final = "state.json"  # the Go wesher 0.2.6's, which wesher/agent/state.py falls back to
 
 
 def check_installation_readable(executable: str, users: Sequence[Credentials]) -> None:
-    """Raise LaunchError if one of `users` cannot run `executable`, or load the modules that this process has loaded.
-    The reason may be a private directory above, such as /root, or an installation under umask 077."""
+    """Raise LaunchError if one of `users` can't run `executable` or load the modules that this process has loaded. The
+    usual causes are a private parent directory such as /root, and an installation under umask 077."""
     needed: dict[str, int] = {}
     for path in (executable, os.path.realpath(executable)):
         needed.update(dict.fromkeys(list_path_prefixes(path), stat.S_IXOTH))
@@ -55,36 +58,37 @@ def _loaded_modules() -> Iterator[str]:
             yield os.path.abspath(file)
 
 
-def _suggest_fix(closed: str) -> str:
-    """Return how to make `closed` readable. If it is part of an installation, open the whole installation."""
+def _suggest_fix(unreadable: str) -> str:
+    """If the path is part of a Python installation, the fix covers the whole installation."""
     roots = [sys.prefix] if sys.prefix != sys.base_prefix else []
     roots += [path for path in sys.path if os.path.basename(path) in ("site-packages", "dist-packages")]
-    root = next((root for root in roots if f"{closed}/".startswith(f"{root}/")), None)
+    root = next((root for root in roots if f"{unreadable}/".startswith(f"{root}/")), None)
     if root is None:
         return "install wesher where every user can read and execute it"
     return f"run: chmod -R a+rX {root}"
 
 
 def list_path_prefixes(path: str) -> list[str]:
-    """Return all directories above `path`, and `path` itself. It must be absolute."""
+    """Return every ancestor of an absolute path, from / down, and the path itself."""
     parts = path.split("/")
     return ["/".join(parts[: i + 1]) or "/" for i in range(len(parts))]
 
 
 def has_permission(info: os.stat_result, user: Credentials, bits: int) -> bool:
-    """Return whether the file's mode gives `user` the permissions `bits`, written as S_IROTH, S_IWOTH and S_IXOTH.
-    `user` has no supplementary groups."""
-    owner, group = info.st_uid == user.uid, info.st_gid == user.gid
-    return info.st_mode >> (6 if owner else 3 if group else 0) & bits == bits
+    """Return whether the file's mode grants `bits` (S_IROTH, S_IWOTH, S_IXOTH) to `user`, who has only one group."""
+    if info.st_uid == user.uid:
+        bits <<= 6
+    elif info.st_gid == user.gid:
+        bits <<= 3
+    return info.st_mode & bits == bits
 
 
 def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: bool = False) -> bool:
-    """Make the state directory if necessary, and give it and the state file to the agent. If there is no state file,
-    give the agent the file of wesher 0.2.6 instead. Return whether the directory exists. Raises LaunchError. With
-    `dry_run`, raise the same errors, but change nothing.
+    """Create the state directory if necessary, and give it to the agent along with the state file or, failing that, the
+    Go wesher 0.2.6's file. Raises LaunchError.
 
     A file of root's is given away only while root owns the directory too. Otherwise an attacker who controls the agent
-    could have made a hard link there to any file of root's.
+    could have hard-linked any of root's files there.
     """
     with nullcontext() if dry_run else _act_as_directory_owner(directory, agent):
         fd = _open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
@@ -99,22 +103,19 @@ def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: b
 
 
 @contextmanager
-def _act_as_directory_owner(directory: str, agent: Credentials) -> Iterator[None]:
-    """Within this context, be the agent if it owns the directory and this process lacks CAP_DAC_OVERRIDE. A systemd
-    unit need not give root this capability, without which root cannot enter the agent's directory."""
+def _act_as_directory_owner(directory: str, user: Credentials) -> Iterator[None]:
+    """Act as `user` if it owns the directory and we lack CAP_DAC_OVERRIDE. A systemd unit may withhold that capability,
+    and root can't enter another user's private directory without it."""
     try:
-        is_the_agents = os.lstat(directory).st_uid == agent.uid
+        is_owner = os.lstat(directory).st_uid == user.uid
     except OSError:
-        is_the_agents = False
-    if not is_the_agents or has_capability(DAC_OVERRIDE):
-        yield
-        return
-    with act_as(agent):
+        is_owner = False
+    with act_as(user) if is_owner and not has_capability(DAC_OVERRIDE) else nullcontext():
         yield
 
 
 def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | None:
-    """Return a descriptor of the file; None if there is none. Raises LaunchError if the agent must not get it."""
+    """Open the file, or return None if there is none. Raises LaunchError if it isn't safe to give to the agent."""
     try:
         fd = os.open(os.path.basename(path), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
     except FileNotFoundError:
@@ -124,7 +125,7 @@ def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | 
         raise LaunchError(f"state file {path} cannot be opened: {reason}; move it away") from None
     info, may_be_roots = os.fstat(fd), os.fstat(directory_fd).st_uid == 0
     if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
-        raise LaunchError(f"state file {path} is not a regular file, or has hard links; replace it by a copy")
+        raise LaunchError(f"state file {path} is not a regular file, or has hard links; replace it with a copy")
     if info.st_uid != agent.uid and not (may_be_roots and info.st_uid == 0):
         raise LaunchError(
             f"state file {path} belongs to uid {info.st_uid}; move it away, or run: chown {agent.uid} {path}"
@@ -133,7 +134,7 @@ def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | 
 
 
 def hand_over_runtime(path: str, agent: Credentials, *, dry_run: bool = False) -> bool:
-    """Make the runtime directory if necessary, and give it to the agent, as `hand_over_state` does."""
+    """Create the runtime directory if necessary, and give it to the agent. Raises LaunchError."""
     fd = _open_directory(path, agent, 0o755, _is_socket_name, dry_run=dry_run)
     if fd is not None:
         _set_owner_and_mode(fd, path, agent, 0o755, dry_run=dry_run)
@@ -141,7 +142,7 @@ def hand_over_runtime(path: str, agent: Credentials, *, dry_run: bool = False) -
 
 
 def hand_over_keys(path: str, helper: Credentials, *, dry_run: bool = False) -> bool:
-    """Make the directory of the node key if necessary, and give it to the helper, as `hand_over_state` does."""
+    """Create the key directory if necessary, and give it to the helper. Raises LaunchError."""
     with nullcontext() if dry_run else _act_as_directory_owner(path, helper):
         fd = _open_directory(path, helper, 0o700, _is_key_file_name, dry_run=dry_run)
         if fd is not None:
@@ -150,28 +151,27 @@ def hand_over_keys(path: str, helper: Credentials, *, dry_run: bool = False) -> 
 
 
 def _open_directory(
-    path: str, agent: Credentials, mode: int, is_ours: Callable[[str], bool], *, dry_run: bool
+    path: str, user: Credentials, mode: int, is_ours: Callable[[str], bool], *, dry_run: bool
 ) -> int | None:
-    """Make `path` if necessary, and return its descriptor. Raises LaunchError, also if the agent must not get it. With
-    `dry_run`, make nothing, and return None if `path` could be made."""
+    """Create `path` if necessary, and open it. A dry run returns None instead of creating it. Raises LaunchError."""
     try:
-        if dry_run and not os.path.lexists(path):
-            _check_creatable(path)
-            return None
         if not dry_run:
             os.makedirs(os.path.dirname(path) or "/", mode=0o755, exist_ok=True)
             with suppress(FileExistsError):
                 os.mkdir(path, mode)
+        elif not os.path.lexists(path):
+            _check_creatable(path)
+            return None
     except OSError as error:
         raise LaunchError(
-            f"directory {path} cannot be made: {error.strerror}; run as root: install -d -o {agent.uid} -m {mode:o} "
+            f"directory {path} cannot be created: {error.strerror}; run as root: install -d -o {user.uid} -m {mode:o} "
             f"{path}"
         ) from None
-    return _open_existing_directory(path, agent, is_ours)
+    return _open_existing_directory(path, user, is_ours)
 
 
 def _check_creatable(path: str) -> None:
-    """Raise OSError if `path` cannot be made."""
+    """Raise the OSError that creating `path` would."""
     above = next(part for part in reversed(list_path_prefixes(os.path.dirname(path))) if os.path.lexists(part))
     if not os.path.isdir(above):
         raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
@@ -181,39 +181,41 @@ def _check_creatable(path: str) -> None:
         raise OSError(errno.EACCES, os.strerror(errno.EACCES))
 
 
-def _open_existing_directory(path: str, agent: Credentials, is_ours: Callable[[str], bool]) -> int:
-    """Return a descriptor of `path`. Raises LaunchError if the agent must not get the directory. If root owns it,
-    `is_ours` must be true for each name in it. Otherwise `--state-dir /etc` would give away the system."""
+def _open_existing_directory(path: str, user: Credentials, is_ours: Callable[[str], bool]) -> int:
+    """Raises LaunchError if the directory isn't safe to give to `user`. If root owns it, every name in it must satisfy
+    `is_ours`, or `--state-dir /etc` would give away the system."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except OSError as error:
         reason = explain_open_error(error, path)
-        raise LaunchError(f"directory {path} cannot be used: {reason}; correct that, or give another") from None
+        raise LaunchError(f"directory {path} cannot be used: {reason}; fix that, or choose another") from None
     owner = os.fstat(fd).st_uid
-    if owner not in (0, agent.uid) or (owner == 0 and not all(map(is_ours, os.listdir(fd)))):
+    if owner not in (0, user.uid) or (owner == 0 and not all(map(is_ours, os.listdir(fd)))):
         raise LaunchError(
-            f"directory {path} belongs to uid {owner}, and may have files of other programs; give another, or run: "
-            f"chown {agent.uid} {path}"
+            f"directory {path} belongs to uid {owner} and may hold other programs' files; choose another, or run: "
+            f"chown {user.uid} {path}"
         )
     return fd
 
 
-def _set_owner_and_mode(fd: int, path: str, agent: Credentials, mode: int, *, dry_run: bool) -> None:
-    """Set the mode and the owner, but only if they are wrong, because the disk may be read-only. Close `fd`. The mode
-    is set first, because root needs CAP_FOWNER to set it after the owner has changed. Raises LaunchError. With
-    `dry_run`, only raise the error of a read-only disk."""
+def _set_owner_and_mode(fd: int, path: str, user: Credentials, mode: int, *, dry_run: bool) -> None:
+    """Correct mode and owner, then close `fd`. Raises LaunchError. What is already right is left alone, because the
+    file system may be read-only, which is the only error that a dry run detects."""
     info = os.fstat(fd)
-    has_mode, has_owner = stat.S_IMODE(info.st_mode) == mode, (info.st_uid, info.st_gid) == (agent.uid, agent.gid)
+    has_mode = stat.S_IMODE(info.st_mode) == mode
+    has_owner = (info.st_uid, info.st_gid) == (user.uid, user.gid)
     try:
-        if dry_run and not (has_mode and has_owner) and os.fstatvfs(fd).f_flag & os.ST_RDONLY:
-            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
-        if not dry_run and not has_mode:
+        if dry_run:
+            if not (has_mode and has_owner) and os.fstatvfs(fd).f_flag & os.ST_RDONLY:
+                raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+            return
+        if not has_mode:  # first, because after the chown root would need CAP_FOWNER
             os.fchmod(fd, mode)
-        if not dry_run and not has_owner:
-            os.fchown(fd, agent.uid, agent.gid)
+        if not has_owner:
+            os.fchown(fd, user.uid, user.gid)
     except OSError as error:
         raise LaunchError(
-            f"{path} cannot be given to uid {agent.uid}: {error.strerror}; run: chown {agent.uid}:{agent.gid} {path}; "
+            f"{path} cannot be given to uid {user.uid}: {error.strerror}; run: chown {user.uid}:{user.gid} {path}; "
             f"chmod {mode:o} {path}"
         ) from None
     finally:
@@ -233,20 +235,20 @@ def _is_socket_name(name: str) -> bool:
 
 
 class HostsFileUnavailable(Exception):
-    """The reason why there is no hosts file to manage, and the remedy, in one line."""
+    """The hosts file cannot be managed. The message is one line, including the fix."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(
-            f"{reason}, so no names of members are written; correct this, or give --hosts-file or --no-etc-hosts"
+            f"{reason}, so node names will not be written; fix that, or set --hosts-file or --no-etc-hosts"
         )
 
 
 def open_hosts_file(path: str) -> int:
-    """Return a descriptor of the hosts file, for reading and writing. Raises HostsFileUnavailable."""
+    """Open the hosts file for reading and writing. Raises HostsFileUnavailable."""
     try:
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
-        reason = messages.explain_open_error(error, path)
+        reason = explain_open_error(error, path)
         raise HostsFileUnavailable(f"{path} cannot be opened ({reason})") from None
     info = os.fstat(fd)
     if not stat.S_ISREG(info.st_mode) or info.st_uid not in (0, os.geteuid()):
@@ -256,7 +258,7 @@ def open_hosts_file(path: str) -> int:
 
 
 def open_hosts_file_or_warn(pinned: Pinned) -> int | None:
-    """Return a descriptor of the hosts file, None with `--no-etc-hosts`. If it cannot be used, warn and return None."""
+    """Open the hosts file. Return None with --no-etc-hosts or, after a warning, if the file cannot be used."""
     if not pinned.etc_hosts:
         return None
     try:

@@ -1,9 +1,10 @@
-"""The helper's command line and environment, parsed.
+"""Parse the helper's command line and environment.
 
     wesher-privhelper --listen /run/wesher-priv/wgoverlay.sock [options]
 
-Each option is also a variable: `WESHER_` and the option's name. The command line has priority. Variables of the agent
-are ignored, so one file can contain the options of both programs.
+This uses argparse, because click would be 10,000 more lines loaded with CAP_NET_ADMIN. Every option is also a `WESHER_`
+variable, which the command line overrides. The agent's variables are ignored, so that both programs can share one
+environment file.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ from wesher.version import VERSION
 
 _OPTIONS: Final = (*HELPER_OPTIONS, *LOG_OPTIONS)
 
-# Values of a switch's variable. click accepts the same ones for the agent.
+# The same values that click accepts for the agent's switches.
 _TRUE_VALUES: Final = ("1", "true", "t", "yes", "y", "on")
 _FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
 
 
 @dataclass(frozen=True, slots=True)
 class HelperArguments:
-    """The options of a helper with its own service. If `listen` is None, the service manager has opened the socket."""
+    """The options of wesher-privhelper. `listen` is None if the service manager passes the socket."""
 
     pinned: Pinned
     wireguard_mode: str
@@ -60,11 +61,11 @@ class HelperArguments:
 
 
 def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> HelperArguments:
-    """Return the options. If one is wrong, print one line and exit with status 2. Warn about unknown variables."""
+    """Parse the options, warning about unknown variables. On a mistake, print one line and exit with status 2."""
     parser = _Parser(
         prog="wesher-privhelper",
         usage="%(prog)s [OPTIONS]",
-        description="Make tunnels, routes and names for an agent that has no privilege. This needs CAP_NET_ADMIN.",
+        description="Manage tunnels, routes and host names for an unprivileged agent. Needs CAP_NET_ADMIN.",
         allow_abbrev=False,
     )
     try:
@@ -113,13 +114,13 @@ def _add_option(
         except ValueError as error:
             raise argparse.ArgumentTypeError(str(error)) from None
 
-    set_outside = environment.get(option.env_var, "")
+    from_environment = environment.get(option.env_var, "")
     if option.metavar is None:
-        if set_outside.lower() not in (*_TRUE_VALUES, *_FALSE_VALUES):
-            parser.error(f"{option.env_var}: '{set_outside}' is neither yes nor no; give 1 or 0")
-        is_on = set_outside.lower() in _TRUE_VALUES
+        if from_environment.lower() not in (*_TRUE_VALUES, *_FALSE_VALUES):
+            parser.error(f"{option.env_var}: '{from_environment}' is not a valid boolean; use 1 or 0")
+        is_on = from_environment.lower() in _TRUE_VALUES
         add_argument(f"--{option.name}", action="store_true", default=is_on, help=option.help_text)
     else:
-        default = set_outside or option.default or None
+        default = from_environment or option.default or None
         text = f"{option.help_text} [default: {option.default}]" if option.default else option.help_text
         add_argument(f"--{option.name}", metavar=option.metavar, type=parse, default=default, help=text)

@@ -1,4 +1,4 @@
-"""The last step of a start: this process becomes the helper, with open descriptors and one capability."""
+"""The last step of a start: exec the helper, with its file descriptors already open and a single capability."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ HELPER_MODULE: Final = "privhelper"
 MAX_OPEN_FDS: Final = 64  # the helper needs about twelve
 
 RECEIVE_BUFFER_BYTES: Final = 4 << 20
-"""The buffer for the kernel's notifications. A thousand peers cause thousands. If one is lost, the helper must read all
+"""For the kernel's notifications, of which a thousand peers cause thousands. If one is lost, the helper has to read all
 networks again."""
 
 _SO_RCVBUFFORCE: Final = 33
@@ -56,9 +56,12 @@ _SO_RCVBUFFORCE: Final = 33
 
 @dataclass(frozen=True, slots=True)
 class HelperConfig:
-    """The settings for a helper. `agent_connection` leads to the agent that the launcher started. Without it, agents
-    connect to `listener`. With `has_successor`, a service manager starts another helper after this one. The helper only
-    holds `kept_open_fds` open, and does not use them. `cluster_port` is known if the agent has the same settings."""
+    """What `exec_helper` needs.
+
+    The helper serves either `agent_connection`, to the agent that the launcher started, or agents that connect to
+    `listener`. `has_successor` means that a service manager will start another helper after this one. `kept_open_fds`
+    are merely held open. `cluster_port` is only known if the agent shares the helper's settings.
+    """
 
     pinned: Pinned
     user: Credentials
@@ -82,7 +85,7 @@ class HelperConfig:
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
-    """Become the helper by exec. If that fails, delete a link of the kernel's WireGuard. Raises NoSandbox, OSError."""
+    """Exec the helper. If that fails, delete the kernel link again. Raises NoSandbox or OSError."""
     try:
         _exec_helper(config)
     except (OSError, NoSandbox):
@@ -95,11 +98,8 @@ def exec_helper(config: HelperConfig) -> NoReturn:
 def _exec_helper(config: HelperConfig) -> NoReturn:
     # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
-    routing, changes = open_rtnetlink(), connect(socket.NETLINK_ROUTE, GROUPS)
-    changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # the kernel gives less
-    with suppress(PermissionError):  # root of an unprivileged container may not have more than others
-        changes.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
-    # With another --overlay-net or --accept-routes, the helper would not see the closing routes of the former one.
+    routing, changes = open_rtnetlink(), _subscribe_to_changes()
+    # After a change of --overlay-net or --accept-routes, the helper wouldn't see the routes that block the old ones.
     unblock_addresses(routing, config.pinned.interface, kept=config.pinned)
     remove_former_subnets(routing, config.pinned, config.link.index)
     attach_loop_filter(routing, config.pinned, config.link.index)
@@ -139,7 +139,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
         remark=prepared.remark,
     )
     environment = build_main_environment(config.log_fd)
-    # The log must not block the helper. If a terminal is stopped or a reader is slow, log lines are lost.
+    # Logging must never block the helper. If the terminal is paused or the reader is slow, lines are dropped.
     output = reopen_for_append(config.log_fd, os.O_NONBLOCK)
     configuration = make_memfd("wesher-helper", start.to_json())
     install_fds(
@@ -162,9 +162,18 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
 
 
+def _subscribe_to_changes() -> socket.socket:
+    """Return a netlink socket on which the kernel reports changes to this host's networks."""
+    changes = connect(socket.NETLINK_ROUTE, GROUPS)
+    changes.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
+    with suppress(PermissionError):  # root in an unprivileged container can't exceed the cap
+        changes.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
+    return changes
+
+
 def _collect_settings(config: HelperConfig) -> dict[str, str]:
     """Return what root's commands must not learn from the agent: the settings that all nodes share, the accepted
-    networks and, in a mesh with an owner, what the owner signs and where the node key is."""
+    subnets and, in a mesh with an owner, what the owner signs and where the node key is."""
     pinned = config.pinned
     settings: dict[str, object] = {
         "interface": pinned.interface,
@@ -190,7 +199,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
 
 
 def exec_python_module(module: str, environment: Mapping[str, str], *arguments: str) -> NoReturn:
-    """Exec Python with `module` in this process."""
+    """Replace this process with `python -I -m module`."""
     command = [sys.executable, "-I", "-m", module, *arguments]
     os.execve(sys.executable, command, dict(environment))  # noqa: S606 - an absolute path
 

@@ -1,7 +1,7 @@
-"""`wesher-privhelper`: the start of a helper that is a separate service, and waits for agents on a socket.
+"""`wesher-privhelper`: start the helper as a service of its own, which waits for agents on a socket.
 
-The service manager may have opened the socket and the hosts file. Otherwise this module opens them after all checks. So
-a start that is refused leaves nothing behind.
+The service manager may have opened the socket and the hosts file. If not, they are opened only after every check has
+passed, so a refused start leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ log = logging.getLogger("helper")
 
 
 def main() -> NoReturn:
-    """Run the console script `wesher-privhelper`."""
     arguments = parse_arguments(sys.argv[1:], os.environ)
     try:
         launch_helper(arguments)
@@ -49,8 +48,8 @@ def main() -> NoReturn:
 
 
 def launch_helper(arguments: HelperArguments) -> NoReturn:
-    """Check this host, open the socket for agents, and make the link. On success, this process becomes the helper.
-    Raises LaunchError, NoSandbox, OSError."""
+    """Check this host, open the socket for agents, set up the link, and exec the helper. Raises LaunchError, NoSandbox
+    or OSError."""
     spawn.restore_default_sigint()
     fill_standard_descriptors()
     logs.configure(arguments.log_level, arguments.log_format)
@@ -63,7 +62,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     if listener is None:
         if arguments.listen is None:
             raise LaunchError(
-                "no socket is given; give --listen PATH, or start `wesher`, which starts the helper itself"
+                "no socket to listen on; pass --listen PATH, or run `wesher`, which starts the helper itself"
             )
         _check_no_other_helper(arguments.listen)
     pinned = arguments.pinned
@@ -72,14 +71,14 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         if (warning := preflight.check_overlay()) is not None:
             log.warning("%s", warning)
         wireguard, node_keys = _take_over_link(arguments, preflight, user, uapi)
-        has_successor = listener is not None  # after this helper, the service manager starts another one for its socket
+        has_successor = listener is not None  # the service manager will start another helper for its socket
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
         if hosts is None and pinned.etc_hosts:
             hosts = sockets.take_hosts_file_from_stdin(pinned.hosts_file) or open_hosts_file_or_warn(pinned)
-        spawn.block_signals()  # from here on, a signal must not end the process and leave the link behind
+        spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
     if wireguard is None:
-        from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - this import takes longest, and not all starts need it
+        from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - slow, and not needed by every start
 
         wireguard = link_setup.set_up_link(pinned, uapi, node_keys.private_key, keep=True)
     helper_process.exec_helper(
@@ -105,8 +104,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
 
 
 def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> socket.socket | None:
-    """Return the connection to a wireguard-go that was started for this helper; None for the kernel's WireGuard. Raises
-    LaunchError if there is neither."""
+    """Connect to the wireguard-go that was started for this helper, or return None to use the kernel's WireGuard.
+    Raises LaunchError if there is neither."""
     interface = arguments.pinned.interface
     if preflight.predict_helper_link_kind(arguments.wireguard_mode) != links.TUN:
         if not links.has_kernel_wireguard():
@@ -124,8 +123,8 @@ def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> s
 def _take_over_link(
     arguments: HelperArguments, preflight: Preflight, user: Credentials, uapi: socket.socket | None
 ) -> tuple[links.WireGuardLink | None, NodeKeys]:
-    """Return this node's keys, and the kernel's link that the last helper has left, if it works and has the node key.
-    Otherwise, delete the link, and check that WireGuard's port is free. Raises LaunchError."""
+    """Return the kernel link that the last helper left, if it works and has the node key, and this node's keys.
+    Otherwise delete the link, and check that WireGuard's port is free. Raises LaunchError."""
     pinned = arguments.pinned
     if uapi is not None:
         port, link_key = links.read_userspace_device(uapi, pinned)
@@ -151,9 +150,6 @@ def _resolve_users(arguments: HelperArguments) -> tuple[Credentials, Credentials
         raise LaunchError(str(error)) from None
 
 
-# --- descriptors -----------------------------------------------------------------------------------------------------
-
-
 def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
     """Return the listening socket and the hosts file if the service manager has opened them. Raises LaunchError."""
     listener, hosts = None, None
@@ -161,7 +157,7 @@ def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
         if name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
             hosts = fd
             continue
-        listener = socket.socket(fileno=fd)  # it listens already, so an agent may be connected
+        listener = socket.socket(fileno=fd)  # it is already listening, so an agent may have connected
         if listener.family != socket.AF_UNIX or listener.type != socket.SOCK_SEQPACKET:
             raise LaunchError("the service manager's socket has the wrong type; use ListenSequentialPacket=")
         refuse_passed_fds(listener)
@@ -172,29 +168,29 @@ def _check_no_other_helper(path: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
         try:
             probe.connect(path)
-        except PermissionError:  # its helper may have ended, or may have been started as root
+        except PermissionError:  # its helper may have exited, or may have been started as root
             raise LaunchError(f"{path} belongs to another user; if no helper listens there, run: rm {path}") from None
         except OSError:
             return
-    raise LaunchError(f"another helper listens on {path}; stop it, or give another --listen and --interface")
+    raise LaunchError(f"another helper listens on {path}; stop it, or choose another --listen and --interface")
 
 
 def _listen(path: str, agent_uid: int) -> socket.socket:
-    """Return a listening socket for the agent. It replaces an old socket at `path`. Raises LaunchError. The socket's
-    mode is not enough protection, so the helper also checks the uid of each connection."""
+    """Listen for the agent at `path`, replacing an old socket. Raises LaunchError. The socket's mode is not protection
+    enough, so the helper also checks the uid of each connection."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
     refuse_passed_fds(listener)
     try:
         with suppress(FileNotFoundError):
             if not stat.S_ISSOCK(os.lstat(path).st_mode):
-                raise LaunchError(f"--listen {path} is not a socket; give another path")
+                raise LaunchError(f"--listen {path} is not a socket; choose another path")
             os.unlink(path)
-        # Another user may own the directory, and replace the socket by a link. So bind sets the mode, and chown follows
-        # no link. Without CAP_CHOWN, only the directory and the uid check keep other users out.
-        may_give = has_capability(CHOWN)
-        with umask(0o177 if may_give else 0o111):
+        # Another user may own the directory and swap the socket for a symbolic link, so the mode is set by bind, and
+        # chown follows no link. Without CAP_CHOWN, only the directory and the uid check keep other users out.
+        can_chown = has_capability(CHOWN)
+        with umask(0o177 if can_chown else 0o111):
             listener.bind(path)
-        if may_give:
+        if can_chown:
             os.chown(path, agent_uid, -1, follow_symlinks=False)
         listener.listen(4)
     except OSError as error:

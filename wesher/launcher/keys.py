@@ -1,14 +1,13 @@
-"""Read the cluster key from a file. Errors never quote the content, because it may be another secret.
+"""The keys that the launcher reads from disk. Errors never quote a file's content, which may be some other secret.
 
-The keys that a node of a mesh with an owner has on its disk, because an owner signs a WireGuard key that stays.
+The cluster key comes from a file that the operator names. In a mesh with an owner, a node also needs a WireGuard key
+that lasts, because that is what the owner approves. Its files belong to the helper's user, out of the agent's reach:
 
-The files belong to the helper's user, so the agent cannot read them:
+    INTERFACE.key        the node key: the private WireGuard key in base64, as `wg genkey` writes it
+    INTERFACE.revoked    the public keys that an owner has revoked, in hex, one per line; the helper appends to it
 
-    INTERFACE.key        the private WireGuard key in base64, as `wg genkey` writes it
-    INTERFACE.revoked    the public keys that an owner has revoked, one a line, in hex; the helper appends to it
-
-A key file is never replaced. If a node gets its first owner, the key of a link that works becomes the node key, so its
-tunnels stay.
+A key file is never replaced. When a node gets its first owner, the key of its working link becomes the node key, so the
+tunnels stay up.
 """
 
 from __future__ import annotations
@@ -34,13 +33,18 @@ from wesher.launcher.spawn import LaunchError
 from wesher.messages import UserError
 from wesher.options import parse_cluster_key
 
+_MAX_REVOKED_BYTES: Final = 8 << 20  # 120,000 keys, more than any owner will revoke
+
+_REVOKED_KEY: Final = re.compile(rb"[0-9a-f]{64}$", re.MULTILINE)
+"""A whole line, or the end of one that starts with the remains of a failed write."""
+
 
 class BadKeyFile(UserError):
-    """The reason why a file gives no key, in one line."""
+    """The file doesn't hold a usable cluster key."""
 
 
 def read_key_file(path: str, warn: Callable[[str], None] = messages.warn) -> bytes:
-    """Return the key. Call `warn` if every user can read the file. Raises BadKeyFile."""
+    """Return the cluster key in the file, and call `warn` if it is world-readable. Raises BadKeyFile."""
     try:
         with open(path, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
@@ -50,7 +54,7 @@ def read_key_file(path: str, warn: Callable[[str], None] = messages.warn) -> byt
     if stat.S_ISREG(mode) and mode & stat.S_IROTH:
         warn(f"every user can read the cluster key in {path}; run: chmod 600 {path}")
     if "\n" in text.strip():
-        raise BadKeyFile(f"cluster key file {path} has more than one line; write only the key into it")
+        raise BadKeyFile(f"cluster key file {path} has more than one line; it must contain only the key")
     try:
         return parse_cluster_key(text)
     except ValueError as error:
@@ -58,21 +62,15 @@ def read_key_file(path: str, warn: Callable[[str], None] = messages.warn) -> byt
 
 
 def _decode_text(data: bytes) -> str:
-    """Decode a text file. Editors on Windows may write a byte-order mark first, or UTF-16."""
+    """Editors on Windows may write a byte-order mark, or UTF-16."""
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
 
 
-_MAX_REVOKED_BYTES: Final = 8 << 20  # 120,000 keys, which no owner revokes
-
-_REVOKED_KEY: Final = re.compile(rb"[0-9a-f]{64}$", re.MULTILINE)
-"""A whole line, or the end of a line whose beginning is from a write that failed."""
-
-
 @dataclass(frozen=True, slots=True)
 class NodeKeys:
-    """The node key, the revoked keys, and a descriptor that appends to their file. `path` is the file of the node key.
-    Without an owner, there are none."""
+    """The node key and its `path`, the revoked keys, and a file descriptor that appends to those. All are empty in a
+    mesh without an owner."""
 
     private_key: bytes | None = field(default=None, repr=False)
     revoked: frozenset[bytes] = frozenset()
@@ -81,26 +79,27 @@ class NodeKeys:
 
 
 def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key: bytes = b"") -> NodeKeys:
-    """Return the keys in `directory`, if the mesh has an owner. Without a node key, make a new one. At the first start
-    with an owner, use `link_key` instead, the private key of a link that works. Raises LaunchError."""
+    """Load the keys in `directory` if the mesh has an owner, creating the node key if it is missing. The first start
+    with an owner adopts `link_key`, the private key of a working link. Raises LaunchError."""
     if not pinned.owners:
         return NodeKeys()
     hand_over_keys(directory, helper)
     with act_as(helper):
         path = locate_node_key(directory, pinned.interface)
         revoked = f"{directory}/{pinned.interface}.revoked"
-        # Later, a user removes the file to get a new key, and the link still has the old one.
-        private_key = read_node_key(path, helper) or _make_node_key(path, b"" if os.path.lexists(revoked) else link_key)
+        # After the first start, a missing file means that the operator wants a new key, not the link's old one.
+        private_key = read_node_key(path, helper) or _create_node_key(
+            path, b"" if os.path.lexists(revoked) else link_key
+        )
         return NodeKeys(private_key, *_open_revoked_keys(revoked), path)
 
 
 def locate_node_key(directory: str, interface: str) -> str:
-    """Return the path of the node key."""
     return f"{directory}/{interface}.key"
 
 
 def read_node_key(path: str, helper: Credentials) -> bytes | None:
-    """Return the node key; None if there is no file. Raises LaunchError, also if only `helper` cannot read it."""
+    """Return the node key, or None if there is no file. Raises LaunchError, even if only `helper` couldn't read it."""
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             if not has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH):
@@ -112,7 +111,7 @@ def read_node_key(path: str, helper: Credentials) -> bytes | None:
         reason = _explain_open_error(error, path, helper) if isinstance(error, OSError) else str(error)
         # A key that merely can't be opened is still the one that the owner has approved.
         is_damaged = isinstance(error, ValueError)
-        fix = "restore it, or move it away and have a new key approved" if is_damaged else "correct that"
+        fix = "restore it, or move it away and have a new key approved" if is_damaged else "fix that"
         raise LaunchError(f"node key {path} cannot be read: {reason}; {fix}") from None
 
 
@@ -129,18 +128,18 @@ def _parse_key(text: bytes) -> bytes:
         key = base64.b64decode(text.strip(), validate=True)
         if len(key) == 32 and any(key):
             return _clamp(key)
-    raise ValueError("it is not the base64 of a private key")
+    raise ValueError("it is not a private key in base64")
 
 
-def _make_node_key(path: str, link_key: bytes) -> bytes:
+def _create_node_key(path: str, link_key: bytes) -> bytes:
     key = link_key or _clamp(secrets.token_bytes(32))
     try:
         write_file(path, base64.b64encode(key) + b"\n", overwrite=False)
     except OSError as error:
         raise LaunchError(
-            f"node key {path} cannot be written: {error.strerror}; correct that, or give another --key-dir"
+            f"node key {path} cannot be written: {error.strerror}; fix that, or choose another --key-dir"
         ) from None
-    messages.warn(f"made the node key {path}; an owner must approve it, see: sudo wesher status")
+    messages.warn(f"created the node key {path}; an owner must approve it, see: sudo wesher status")
     return key
 
 
@@ -150,13 +149,13 @@ def _clamp(key: bytes) -> bytes:
 
 
 def _open_revoked_keys(path: str) -> tuple[frozenset[bytes], int]:
-    """Return the keys in the file, and a descriptor that appends to it. Each write waits for the disk, so that a power
-    failure forgets no revocation. Raises LaunchError."""
+    """Return the keys in the file, and a file descriptor that appends to it. Writes are synchronous, so that a power
+    failure loses no revocation. Raises LaunchError."""
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_DSYNC | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     try:
         fd = os.open(path, flags, 0o600)
         found = _REVOKED_KEY.findall(os.pread(fd, _MAX_REVOKED_BYTES, 0))
     except OSError as error:
         reason = messages.explain_open_error(error, path)
-        raise LaunchError(f"the file of revoked keys {path} cannot be opened: {reason}; correct that") from None
+        raise LaunchError(f"the file of revoked keys {path} cannot be opened: {reason}; fix that") from None
     return frozenset(bytes.fromhex(key.decode("ascii")) for key in found), fd

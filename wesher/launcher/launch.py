@@ -1,19 +1,19 @@
-"""The launcher: it runs as root, prepares everything, starts the other processes, and becomes the helper.
+"""Start wesher's processes. The launcher runs as root, prepares everything, and ends by becoming the helper.
 
-    process         user          descriptors from 3 on
-    log process     helper's      a pipe that it only holds open (launcher/spawn.py)
-    wireguard-go    helper's      the TUN link, the UAPI listener; not started if the kernel's WireGuard is used
-    agent           agent's       the connection to the helper, its configuration, its sockets, its sandbox
-    helper          helper's      its configuration, which lists the others
+    process         user          file descriptors from 3 up
+    log process     helper's      a pipe that it merely holds open (`kill_when_pipe_closes`)
+    wireguard-go    helper's      the TUN link and the UAPI listener; not started with the kernel's WireGuard
+    agent           agent's       its connection to the helper, its configuration, its sockets, its sandbox
+    helper          helper's      its configuration, which lists the rest
 
-The launcher becomes the helper by exec, so the helper is the parent of the others. These are started by fork and exec,
-without a controlling terminal. After an exec, nothing of the launcher's memory is left.
+The other processes are forked without a controlling terminal, so the helper ends up as their parent. Each one execs,
+which leaves nothing of the launcher's memory in it.
 
-The agent's configuration contains the cluster key, so it is passed only in a memfd. Only the log process has the
-operator's terminal or log file. The others have /dev/null and a pipe to the log process as descriptors 0, 1 and 2.
+The agent's configuration holds the cluster key, so it is only ever passed in a memfd. Only the log process has the
+operator's terminal or log file; the others get /dev/null and a pipe to the log process as their standard streams.
 
-If agent, wireguard-go and helper are separate services (the split layout), each has its own launcher: `launch_agent`,
-`launch_wireguard_go` and `helper_service.py`.
+When agent, wireguard-go and helper are separate services (the split layout), each has a launcher of its own:
+`launch_agent`, `launch_wireguard_go` and helper_service.py.
 """
 
 from __future__ import annotations
@@ -67,13 +67,16 @@ from wesher.options import SANDBOX_OFF
 AGENT_MODULE: Final = "wesher.agent"
 
 MAX_AGENT_OPEN_FDS: Final = 1024
-"""The agent needs far fewer descriptors: 128 accepted streams, as many outgoing ones, and 64 requests."""
+"""Far more than the agent needs: 128 accepted streams, as many outgoing ones, and 64 requests."""
 
 
 @dataclass(frozen=True, slots=True)
 class LaunchPlan:
-    """The settings for a start, from `plan.py`. `wireguard_mode` is the value of `--wireguard`. `open_sockets` gets
-    the sockets of the agent's last run, and returns them or new ones, those of gossip first. It raises LaunchError."""
+    """Everything that a start needs, as decided in plan.py. `wireguard_mode` is the value of --wireguard.
+
+    `open_sockets` takes the sockets of the agent's last run and returns those or new ones, gossip's first. It raises
+    LaunchError.
+    """
 
     pinned: Pinned
     wireguard_mode: str
@@ -86,9 +89,9 @@ class LaunchPlan:
 
 
 def launch(plan: LaunchPlan) -> NoReturn:
-    """Start the other processes as `plan` says. On success, this process becomes the helper. Raises LaunchError."""
+    """Start the other processes, then exec the helper. Raises LaunchError."""
     config = plan.agent_config
-    _prepare(plan, (plan.agent_user, plan.helper_user))
+    _prepare_process(plan, (plan.agent_user, plan.helper_user))
     sockets = _open_socket_fds(plan)
     in_kernel = _run_preflight(plan)
     _hand_over_directories(plan)
@@ -96,11 +99,11 @@ def launch(plan: LaunchPlan) -> NoReturn:
     node_keys = open_node_keys(plan.pinned, plan.key_dir, plan.helper_user)
     kill_pipe_reader, kill_pipe_writer = os.pipe()
     output = start_log_process(plan.helper_user, config.sandbox, kill_pipe_reader)
-    block_signals()  # from here on, a signal must not end the process and leave the link behind
+    block_signals()  # from here on, a signal must not kill us and leave the link behind
     try:
         agents_end, helpers_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         refuse_passed_fds(helpers_end)
-        # The agent starts first, because its imports take longest. It waits for the helper, and ends with this process.
+        # The agent goes first, because its imports take longest. It waits for the helper, and dies with this process.
         children = [_start_agent(plan, agents_end.fileno(), output, sockets)]
         kill_when_pipe_closes(kill_pipe_reader, children[0])
         agents_end.close()
@@ -135,11 +138,11 @@ def launch(plan: LaunchPlan) -> NoReturn:
 
 
 def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
-    """Become the agent of a helper that runs already, and listens on `helper_socket`. Raises LaunchError."""
-    _prepare(plan, (plan.agent_user,))
+    """Exec the agent, connected to the helper that already listens on `helper_socket`. Raises LaunchError."""
+    _prepare_process(plan, (plan.agent_user,))
     sockets = _open_socket_fds(plan)
     try:
-        # This finds a wrong path before anything is made. Only the agent's uid may connect, and that happens below.
+        # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
         os.stat(helper_socket)
     except OSError as error:
         raise _make_no_helper_error(helper_socket, error) from None
@@ -150,7 +153,7 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
     install_fds([open_dev_null(), out, err, connection.detach(), *_prepare_agent_fds(plan, sockets)])
     plan.agent_user.assume()
     _limit_agent_resources(plan)
-    # Only now, because the helper asks the kernel for the uid of the process that connects.
+    # The helper checks the uid of the process that connects, so this can't happen any earlier.
     connection = socket.socket(fileno=HELPER_FD)
     try:
         connection.connect(helper_socket)
@@ -162,10 +165,11 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
 
 
 def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoReturn:
-    """Become wireguard-go for a helper with its own service. `users` is the value of `--user`. Raises LaunchError."""
+    """Exec wireguard-go for a helper that is a service of its own. `users` is the value of --user. Raises
+    LaunchError."""
     _reset_process_state()
     if not has_capability(NET_ADMIN):
-        raise LaunchError("wireguard-go needs CAP_NET_ADMIN to make its interface; start it as root")
+        raise LaunchError("wireguard-go needs CAP_NET_ADMIN to create its interface; start it as root")
     try:
         check_kernel_support(sandbox_mode)
         user = resolve_users(users)[1] if has_capability(SETUID) else Credentials(os.getuid(), os.getgid())
@@ -175,8 +179,8 @@ def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoRetu
 
 
 def _open_agent_output(plan: LaunchPlan) -> tuple[int, int]:
-    """Return descriptors for the agent's standard output and standard error. If one is a terminal, they lead to a log
-    process instead (log_process.py). Writes to it do not block, so that a stopped terminal does not stop the agent."""
+    """Return the agent's standard output and standard error. If either is a terminal, both go through a log process
+    instead, and are non-blocking so that a paused terminal doesn't stall the agent."""
     if not (os.isatty(1) or os.isatty(2)):
         return os.dup(1), os.dup(2)
     output = start_log_process(plan.agent_user, plan.agent_config.sandbox)
@@ -187,9 +191,6 @@ def _make_no_helper_error(path: str, error: OSError) -> LaunchError:
     return LaunchError(f"no helper answers on {path}: {error.strerror}; start wesher-privhelper, or correct the path")
 
 
-# --- checks ------------------------------------------------------------------------------------------------------
-
-
 def _reset_process_state() -> None:
     restore_default_sigint()
     fill_standard_descriptors()
@@ -197,7 +198,7 @@ def _reset_process_state() -> None:
     os.chdir("/")
 
 
-def _prepare(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
+def _prepare_process(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
     _reset_process_state()
     check_installation_readable(sys.executable, users)
     try:
@@ -207,8 +208,8 @@ def _prepare(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
 
 
 def _run_preflight(plan: LaunchPlan) -> bool:
-    """Check this host, and delete a link that an earlier run left. Return whether the kernel's WireGuard will be used.
-    Raises LaunchError if the preflight fails."""
+    """Check this host, delete a link left by an earlier run, and return whether the kernel's WireGuard will be used.
+    Raises LaunchError."""
     with closing(Preflight(plan.pinned)) as preflight:
         warning = preflight.check_overlay()
         in_kernel = try_kernel_wireguard(plan.wireguard_mode)
@@ -227,12 +228,8 @@ def _hand_over_directories(plan: LaunchPlan) -> None:
     hand_over_runtime(plan.agent_config.runtime_dir, plan.agent_user)
 
 
-# --- the agent ---------------------------------------------------------------------------------------------------
-
-
 def _open_socket_fds(plan: LaunchPlan) -> list[int]:
-    """Return descriptors of the agent's sockets. The service manager also keeps the sockets for the agent's next start.
-    Raises LaunchError."""
+    """Open the agent's sockets, and have the service manager keep them for the next start. Raises LaunchError."""
     manager = ServiceManager(os.environ)
     restored = restore_sockets(os.environ, manager)
     with act_as(plan.agent_user):  # a firewall may filter packets by the owner of their socket
@@ -242,7 +239,7 @@ def _open_socket_fds(plan: LaunchPlan) -> list[int]:
 
 
 def _prepare_agent_fds(plan: LaunchPlan, sockets: Sequence[int]) -> list[int]:
-    """Return the descriptors that the agent gets: its configuration, `sockets`, its sandbox. Raises LaunchError."""
+    """Return the file descriptors of the agent's configuration, `sockets` and its sandbox. Raises LaunchError."""
     try:
         prepared = prepare_agent_sandbox(plan.agent_config)
     except NoSandbox as error:
@@ -253,7 +250,7 @@ def _prepare_agent_fds(plan: LaunchPlan, sockets: Sequence[int]) -> list[int]:
 
 def _limit_agent_resources(plan: LaunchPlan) -> None:
     if plan.agent_config.sandbox != SANDBOX_OFF:
-        # The agent starts one thread, and then forbids itself to start more.
+        # The agent starts one thread, then forbids itself any more.
         set_resource_limits(MAX_AGENT_OPEN_FDS, allow_threads=True)
 
 
@@ -266,8 +263,8 @@ def _start_agent(plan: LaunchPlan, socket_fd: int, output: int, sockets: Sequenc
         plan.agent_user.assume()
         _limit_agent_resources(plan)
 
-    # If the operator stops the terminal with Ctrl-S, the agent must lose log lines, but still send acks. So its writes
-    # must not block. The pipe is opened again, because O_NONBLOCK must not apply to the other processes.
+    # If the operator pauses the terminal with Ctrl-S, the agent must drop log lines and keep sending acks. The pipe is
+    # reopened so that O_NONBLOCK doesn't affect the other processes.
     out, err = reopen_for_append(output, os.O_NONBLOCK), reopen_for_append(output, os.O_NONBLOCK)
     environment = BASE_ENVIRONMENT | messages.get_journal_environment(err)
     command = [sys.executable, "-I", "-m", AGENT_MODULE]

@@ -1,9 +1,8 @@
-"""The log process: only it has the operator's terminal or log file, and it writes the other processes' output there.
+"""The log process, which copies the other processes' output to the operator's terminal or log file.
 
-With the descriptor of a terminal, even a write-only one, a process can read what the operator types, and stop the
-output of all processes. With the descriptor of a log file, it can rewrite the file. So the other processes write to a
-pipe, which `cat -v` copies to the operator's output. If the disk is full, cat ends, and the shell starts it again after
-a second. Both end with the last writer.
+A process that holds a terminal, even write-only, can read what the operator types and pause everyone's output. One that
+holds a log file can rewrite it. So the others write to a pipe, and only `cat -v` has the real thing. If the disk fills
+up, cat exits and the shell restarts it a second later. Both exit with the last writer.
 """
 
 from __future__ import annotations
@@ -31,13 +30,12 @@ _MAX_OPEN_FDS: Final = 32
 
 
 def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
-    """Start the log process as `user`, in a sandbox as `--sandbox` says. Return the writing end of its pipe. The log
-    process keeps the descriptors `held` open as long as it runs, but does not use them."""
+    """Start the log process as `user`, and return the write end of its pipe. It merely keeps `held` open."""
     reader, writer = os.pipe()
 
     def before_exec() -> None:
         os.setsid()  # Ctrl-C must only reach the helper, which still logs after it
-        block_signals()  # for good, because this process must end only with its last writer
+        block_signals()  # permanently: this process must exit only with its last writer
         user.assume()
         if sandbox_mode == SANDBOX_OFF:
             return
@@ -47,7 +45,7 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
         enter_sandbox(prepared)
 
     errors = reopen_for_append(2)
-    # Without a locale, because its tables would take as much memory as the program.
+    # No locale, because its tables would take as much memory as the program.
     spawn(COMMAND, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held], before_exec)
     os.close(reader)
     return writer

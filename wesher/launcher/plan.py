@@ -1,7 +1,4 @@
-"""Turn the daemon's options into a plan for the launcher.
-
-Every mistake is reported in one line, before a process is started or anything is made.
-"""
+"""Turn the daemon's options into a LaunchPlan. Mistakes are reported before anything is started or created."""
 
 from __future__ import annotations
 
@@ -21,7 +18,16 @@ from wesher.agent.config import AgentConfig
 from wesher.control.socket import connect_control_socket
 from wesher.host.addresses import InterfaceReader, find_default_route_sources, find_guest_interfaces
 from wesher.host.bind_address import BindAddress, NoAddress, select_bind_address
-from wesher.host.users import SETUID, BadUsers, Credentials, has_capability, resolve_agent_user, resolve_users
+from wesher.host.users import (
+    SETGID,
+    SETPCAP,
+    SETUID,
+    BadUsers,
+    Credentials,
+    has_capability,
+    resolve_agent_user,
+    resolve_users,
+)
 from wesher.launcher.keys import read_key_file
 from wesher.launcher.late_network import wait_for_address
 from wesher.launcher.launch import LaunchPlan
@@ -40,19 +46,18 @@ from wesher.options import (
 )
 
 _HELPER_ONLY_OPTIONS: Final = ("address", "hosts-file", "peers", KEY_DIR_OPTION.name, WIREGUARD_OPTION.name)
-"""Options that only the helper uses. With a separate helper, the agent refuses them on its command line."""
+"""With a separate helper, the agent refuses these on its command line."""
 
-
-_CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": 6, "CAP_SETPCAP": 8}
-"""Capabilities that root needs to start a process as another user, without privilege."""
+_CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": SETGID, "CAP_SETPCAP": SETPCAP}
+"""What root needs to start an unprivileged process as another user."""
 
 
 class OptionConflict(Exception):
-    """Options that exclude each other, or do not fit together. The text is a usage error in one line."""
+    """The options contradict each other. The message is a one-line usage error."""
 
 
 def make_plan(options: StartOptions) -> LaunchPlan:
-    """Return the plan for a start. Raises OptionConflict, LaunchError, BadKeyFile."""
+    """Check the options against each other and this host. Raises OptionConflict, LaunchError or BadKeyFile."""
     for remark in list_environment_warnings(options):
         messages.warn(remark)
     check_option_conflicts(options)
@@ -64,7 +69,8 @@ def make_plan(options: StartOptions) -> LaunchPlan:
     path = options.control_socket
     if is_daemon_running(path):
         raise LaunchError(
-            f"wesher runs already on interface {pinned.interface} ({path} answers); stop it, or give --interface"
+            f"wesher is already running on interface {pinned.interface} ({path} answers); stop it, or choose another "
+            "--interface"
         )
     config = make_agent_config(options, bound, key)
     config = replace(config, is_service=is_service, no_address_error=no_address_error)
@@ -86,7 +92,7 @@ def make_plan(options: StartOptions) -> LaunchPlan:
 
 
 def _await_bind_address(options: StartOptions) -> tuple[BindAddress, str]:
-    """Return the address and "", or else a loopback address on which nothing is served, and the error."""
+    """Return the address and "". If none appears, return a loopback address, which serves nothing, and the error."""
     try:
         return wait_for_address(partial(choose_bind_address, options)), ""
     except LaunchError as error:
@@ -94,7 +100,6 @@ def _await_bind_address(options: StartOptions) -> tuple[BindAddress, str]:
 
 
 def make_agent_config(options: StartOptions, bind_address: BindAddress, key: bytes | None) -> AgentConfig:
-    split = options.has_separate_helper
     return AgentConfig(
         cluster_key=key,
         join=options.join,
@@ -117,9 +122,9 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         log_format=options.log_format,
         sandbox=options.sandbox,
         show_key=os.isatty(2),  # the agent's output goes there, through the log process
-        has_separate_helper=split,
+        has_separate_helper=options.has_separate_helper,
         watchdog_interval=ServiceManager(os.environ).interval,
-        expected_pinned_options=_expected(options) if split else (),
+        expected_pinned_options=_list_expected_options(options) if options.has_separate_helper else (),
         has_owner=bool(options.owner),
         routes=options.routes,
     )
@@ -131,46 +136,47 @@ def _is_advertised_addr_automatic(options: StartOptions) -> bool:
 
 
 def list_environment_warnings(options: StartOptions) -> list[str]:
-    """Return warnings about unknown environment variables and WESHER_INIT. They do not prevent a start."""
+    """Return warnings about unknown environment variables and WESHER_INIT."""
     found = []
     unknown = find_unknown_variables(os.environ)
     if unknown:
         found.append(f"unknown environment variables are ignored: {', '.join(unknown)}")
     if options.init and "init" not in options.command_line_names:
-        found.append("WESHER_INIT is set, so every start makes a new cluster; unset it after the first start")
+        found.append("WESHER_INIT is set, so every start creates a new mesh; unset it after the first start")
     return found
 
 
 def check_option_conflicts(options: StartOptions) -> None:
-    """Raise OptionConflict if options exclude each other. This does not look at this host."""
+    """Raise OptionConflict if options are mutually exclusive. This doesn't look at the host."""
     if options.has_separate_helper:
-        _check_split(options.command_line_names)
+        _refuse_helper_options(options.command_line_names)
     if options.bind_addr is not None and options.bind_iface is not None:
-        raise OptionConflict("setting both bind address and bind interface is not supported; give one of them")
+        raise OptionConflict("setting both bind address and bind interface is not supported; set only one of them")
     if options.cluster_key is not None and options.cluster_key_file is not None:
-        raise OptionConflict("--cluster-key and --cluster-key-file exclude each other; give one of them")
+        raise OptionConflict("--cluster-key and --cluster-key-file are mutually exclusive; set only one of them")
     if options.metrics is not None and options.metrics.port == options.cluster_port:
-        raise OptionConflict(f"--metrics and gossip both have port {options.cluster_port}; give --metrics another port")
+        raise OptionConflict(
+            f"--metrics and gossip both use port {options.cluster_port}; choose another port for --metrics"
+        )
 
 
-def _check_split(typed: Collection[str]) -> None:
+def _refuse_helper_options(command_line_names: Collection[str]) -> None:
     for name in _HELPER_ONLY_OPTIONS:
-        if name in typed:
-            raise OptionConflict(f"--{name} cannot be used with --helper-socket; give it to wesher-privhelper")
-    if "ip-as-name" in typed:
-        raise OptionConflict("--ip-as-name cannot be used with --helper-socket; give wesher-privhelper --node-name")
+        if name in command_line_names:
+            raise OptionConflict(f"--{name} cannot be used with --helper-socket; pass it to wesher-privhelper")
+    if "ip-as-name" in command_line_names:
+        raise OptionConflict("--ip-as-name cannot be used with --helper-socket; pass --node-name to wesher-privhelper")
 
 
-def _expected(options: StartOptions) -> tuple[tuple[str, str], ...]:
-    """Return the pinned options given to this agent, its interface and its owner. The helper must have the same."""
-    names = {option.name for option in PINNED_OPTIONS} & {*options.explicit_names, "interface", "owner"} - set(
-        _HELPER_ONLY_OPTIONS
-    )
+def _list_expected_options(options: StartOptions) -> tuple[tuple[str, str], ...]:
+    """Return what the helper must agree on: the interface, the owner, and every pinned option set for this agent."""
+    shared = {option.name for option in PINNED_OPTIONS} - set(_HELPER_ONLY_OPTIONS)
+    names = shared & {*options.explicit_names, "interface", "owner"}
     return tuple((name, describe_value(getattr(options, OPTIONS_BY_NAME[name].field_name))) for name in sorted(names))
 
 
 def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
-    """Return the options that no request can change later, with this node's name. Raises OptionConflict."""
+    """Name this node, and return the options that no request can change later. Raises OptionConflict."""
     try:
         address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
         is_named = options.ip_as_name and address is not None
@@ -181,14 +187,14 @@ def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
 
 
 def choose_bind_address(options: StartOptions) -> BindAddress:
-    """Return the address that gossip binds, and the one that it announces at the start. Raises LaunchError."""
+    """Return the address that gossip binds, and the one that it initially advertises. Raises LaunchError."""
     named, advertised = options.bind_addr, options.advertise_addr
     is_named = named is not None and not named.is_unspecified
     try:
         guests = {} if is_named else find_guest_interfaces()
     except OSError as error:
         raise LaunchError(
-            f"this host's addresses cannot be read: {error.strerror}; allow netlink sockets, or give --bind-addr"
+            f"this host's addresses cannot be read: {error.strerror}; allow netlink sockets, or set --bind-addr"
         ) from None
     found = InterfaceReader(guests, options.interface).read()
     try:
@@ -203,7 +209,7 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
 
 
 def read_given_key(options: StartOptions, warn: Callable[[str], None]) -> bytes | None:
-    """Return the key given as text, as a file or as a credential; None if there is none. Raises BadKeyFile."""
+    """Return the cluster key from an option, a file or a systemd credential, if any. Raises BadKeyFile."""
     path = find_key_file(options)
     if path is not None:
         return read_key_file(path, warn)
@@ -211,7 +217,7 @@ def read_given_key(options: StartOptions, warn: Callable[[str], None]) -> bytes 
 
 
 def find_key_file(options: StartOptions) -> str | None:
-    """Return the path of the key file: that of `--cluster-key-file`, or the credential if no other key was given."""
+    """Return the path of --cluster-key-file or, if no key is set at all, of the systemd credential if there is one."""
     if options.cluster_key_file is not None:
         return options.cluster_key_file
     directory = os.environ.get("CREDENTIALS_DIRECTORY", "")
@@ -221,8 +227,10 @@ def find_key_file(options: StartOptions) -> str | None:
 
 
 def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:
-    """Return the users of agent and helper. Raises OptionConflict, LaunchError. If an ordinary user starts wesher, both
-    run as this user. That needs CAP_NET_ADMIN, unless the helper runs already."""
+    """Return the users of agent and helper. Raises OptionConflict or LaunchError.
+
+    If an ordinary user starts wesher, both run as that user, who needs CAP_NET_ADMIN unless the helper is separate.
+    """
     if os.geteuid() == 0:
         _check_root_capabilities(options)
         return choose_users_as_root(options)
@@ -230,15 +238,15 @@ def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:
         raise OptionConflict("--user needs root; start wesher as root, or remove --user")
     if not options.has_separate_helper and not has_capability(NET_ADMIN):
         raise LaunchError(
-            "wesher must be started as root, or with CAP_NET_ADMIN, to make a network interface; use sudo, or give "
-            "--helper-socket if wesher-privhelper runs"
+            "wesher must be started as root, or with CAP_NET_ADMIN, to create a network interface; use sudo, or pass "
+            "--helper-socket if wesher-privhelper is running"
         )
     me = Credentials(os.getuid(), os.getgid())
     return me, me
 
 
 def choose_users_as_root(options: StartOptions) -> tuple[Credentials, Credentials]:
-    """Return the users for a start as root. If the helper runs already, both are the agent's. Raises LaunchError."""
+    """Return the users for a start as root. With a separate helper, both are the agent's. Raises LaunchError."""
     try:
         if options.has_separate_helper:
             agent = resolve_agent_user(options.user)
@@ -249,7 +257,7 @@ def choose_users_as_root(options: StartOptions) -> tuple[Credentials, Credential
 
 
 def _check_root_capabilities(options: StartOptions) -> None:
-    """Raise LaunchError if root lacks a capability, as in a container."""
+    """Raise LaunchError if root lacks a capability, as it may in a container."""
     needed = {} if options.has_separate_helper else {"CAP_NET_ADMIN": NET_ADMIN}
     missing = [name for name, number in (needed | _CAPABILITIES_TO_CHANGE_USER).items() if not has_capability(number)]
     if missing:
@@ -260,11 +268,11 @@ def _check_root_capabilities(options: StartOptions) -> None:
 
 
 def is_daemon_running(path: str) -> bool | None:
-    """Return whether a daemon serves the control socket `path`; None if this user may not connect."""
+    """Return whether a daemon serves the control socket `path`, or None if this user may not connect."""
     try:
         connect_control_socket(path).close()
     except BlockingIOError:
-        return True  # its queue is full, because the daemon is stopped or overloaded
+        return True  # its backlog is full, so the daemon is suspended or overloaded
     except PermissionError:
         return None
     except OSError:

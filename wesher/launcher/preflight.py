@@ -1,7 +1,6 @@
-"""The preflight: check WireGuard, its port, the link's name and the overlay net. `plan.py` opens gossip's port.
+"""Check WireGuard, its port, the interface name and the overlay net before the launcher creates anything.
 
-The launcher does this before it makes anything. `wesher check` uses the same functions, except for those that delete a
-link or let the kernel load a module.
+`wesher check` uses the same functions, except those that delete a link or make the kernel load a module.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from wesher.launcher.wireguard.link import is_stale_go_link
 
 _MODULES: Final = "/lib/modules"
 
-EXIT_TIMEOUT_S: Final = 5.0  # seconds until the wireguard-go of an earlier run has ended
+EXIT_TIMEOUT_S: Final = 5.0  # for the wireguard-go of an earlier run to exit
 
 
 class Preflight:
-    """The checks for `pinned`, through one netlink connection. The methods raise LaunchError if a start must fail."""
+    """The checks for `pinned`, sharing one netlink connection. A method raises LaunchError if the start must fail."""
 
     def __init__(self, pinned: Pinned) -> None:
         self._pinned = pinned
@@ -47,7 +46,7 @@ class Preflight:
             return overlay_check.check_overlay(self._pinned, around, ipv6_remedy=missing_ipv6)
 
     def find_local_networks(self, accepted: Network) -> list[Network]:
-        """Return the networks inside the `accepted` one to which this host has a route outside of the tunnels."""
+        """Return the networks inside `accepted` to which this host has a route outside the tunnels."""
         with _convert_to_launch_error():
             host = read_networks(self.routing, accepted)
         tunnels = {link.index for link in host.links if link.name == self._pinned.interface}
@@ -56,8 +55,8 @@ class Preflight:
         return [network for network in inside if network.prefixlen >= accepted.prefixlen]
 
     def has_stale_link(self, *, in_kernel: bool) -> bool:
-        """Return whether an earlier run left a link of this name. Raises LaunchError if the link is not wesher's.
-        Without `in_kernel`, every link of this name is an error."""
+        """Return whether an earlier run left a link of this name. Raises LaunchError if the link is not wesher's, as is
+        always the case without `in_kernel`."""
         name = self._pinned.interface
         with _convert_to_launch_error():
             if in_kernel:
@@ -65,15 +64,15 @@ class Preflight:
                     return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
                 except PermissionError:
                     raise LaunchError(
-                        f"interface {name} exists already; use sudo to see whether it is wesher's"
+                        f"interface {name} already exists; use sudo to see whether it is wesher's"
                     ) from None
-            # This link is not wesher's, because a TUN link ends with its process.
+            # A TUN link disappears with its process, so this one can't be a leftover of ours.
             if links.find_link(self.routing, name) is not None:
                 raise FileExistsError(errno.EEXIST, str(Fault.INTERFACE_EXISTS(name=name)))
         return False
 
     def predict_helper_link_kind(self, wireguard_mode: str) -> str | None:
-        """Return the kind of link that a separate helper would use; None if only making the link would show it."""
+        """Return the kind of link that a separate helper would use, or None if only creating one would tell."""
         name = self._pinned.interface
         with _convert_to_launch_error():
             found = links.find_link(self.routing, name)
@@ -90,8 +89,7 @@ class Preflight:
         return links.WIREGUARD if in_kernel else None
 
     def is_helper_link(self) -> bool:
-        """Return whether the link of this name has wesher's alias. If so, it belongs to a helper that runs or has
-        ended."""
+        """Return whether the link has wesher's alias, and so belongs to a helper that is or was running."""
         with _convert_to_launch_error():
             found = links.find_link(self.routing, self._pinned.interface)
         return found is not None and found.alias == ALIAS
@@ -102,15 +100,15 @@ class Preflight:
             links.delete_stale_link(self.routing, self._pinned.interface, self.is_stale_without_alias)
 
     def is_stale_without_alias(self, index: int) -> bool:
-        """Return whether the link `index`, which lacks wesher's alias, is from an earlier run. That is so if it has
-        neither key nor peers, or if a crashed Go wesher made it."""
+        """Return whether the link `index`, which lacks wesher's alias, is a leftover anyway: it has neither key nor
+        peers, or a crashed Go wesher created it."""
         host = read_networks(self.routing, self._pinned.overlay_net)
         return links.is_unconfigured(index) or is_stale_go_link(host, self._pinned, index)
 
-    def check_port(self, ending_timeout_s: float = 0) -> None:
-        """Raise LaunchError if WireGuard's port is in use. A stale link uses it until it is deleted. The wireguard-go
-        of an earlier run may still be ending, so wait up to `ending_timeout_s` for that."""
-        deadline = time.monotonic() + ending_timeout_s
+    def check_port(self, exit_timeout_s: float = 0) -> None:
+        """Raise LaunchError if WireGuard's port is in use, as it is by a stale link until that is deleted. Wait up to
+        `exit_timeout_s` for the wireguard-go of an earlier run to exit."""
+        deadline = time.monotonic() + exit_timeout_s
         while True:
             try:
                 links.check_port(self._pinned.wireguard_port)
@@ -123,7 +121,6 @@ class Preflight:
 
 
 def make_port_error(port: int, error: OSError) -> LaunchError:
-    """Return the error for a WireGuard port that another program uses, for IPv4 or IPv6."""
     return LaunchError(str(Fault.WIREGUARD_PORT_TAKEN(port=port, error=error.strerror)))
 
 
@@ -147,7 +144,7 @@ def make_no_wireguard_error(wireguard_mode: str, interface: str = "") -> LaunchE
 
 
 def try_kernel_wireguard(wireguard_mode: str) -> bool:
-    """Return whether to use the kernel's WireGuard. For that, the kernel may load its module. Raises LaunchError."""
+    """Return whether to use the kernel's WireGuard. Asking may load its module. Raises LaunchError."""
     in_kernel = wireguard_mode != "userspace" and links.has_kernel_wireguard()
     if wireguard_mode == "kernel" and not in_kernel:
         raise make_no_wireguard_error(wireguard_mode)
@@ -155,7 +152,7 @@ def try_kernel_wireguard(wireguard_mode: str) -> bool:
 
 
 def predict_kernel_wireguard() -> bool | None:
-    """Return whether the kernel has WireGuard or could load it, without loading it; None if that is unknown."""
+    """Return whether the kernel has WireGuard or could load it, or None if unknown. This never loads the module."""
     # If the module is loaded, or if this kernel cannot load any, asking the kernel changes nothing.
     if os.path.isdir("/sys/module/wireguard") or not os.path.exists("/proc/modules"):
         return links.has_kernel_wireguard()

@@ -1,21 +1,4 @@
-"""Start a process with exactly the descriptors, the environment and the user that it should have.
-
-Block signals while agent or helper starts, until the process can handle them.
-
-If a signal arrives shortly before an exec, Python may only have noted it in memory, and then the exec loses it. If a
-signal arrives before the new process has handlers, it ends the process, and the link stays behind.
-
-Kill a process when another process ends, even if the other one may not send it a signal.
-
-The agent must end with the helper. Otherwise an attacker who controls the agent could keep it running after every stop,
-with the cluster key and the port. The parent-death signal (PR_SET_PDEATHSIG) does not work here, because the kernel
-checks whether the dying process may send it.
-
-Instead, the launcher makes a pipe, and makes the agent the owner of its reading end (fcntl(2), F_SETOWN, F_SETSIG). The
-kernel sends the signal when a byte arrives, or when the last writing end closes. Only the helper has a writing end. The
-kernel checks the permission of the launcher, which did this as root. It remembers the owner as a process, so a new
-process with the same pid is safe. The agent cannot prevent the signal, because it has neither end.
-"""
+"""Start a process with exactly the file descriptors, environment and signal mask that it should have."""
 
 from __future__ import annotations
 
@@ -28,16 +11,21 @@ from typing import Final
 from wesher.host.users import close_fds_from
 from wesher.messages import UserError
 
+HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
+"""The helper handles all of these (`privhelper.server.SIGNALS`). The agent leaves SIGUSR2 blocked."""
+
+_F_SETSIG: Final = 10
+
 
 class LaunchError(UserError):
-    """The reason why the daemon cannot start, in one line: the problem, its cause and a remedy."""
+    """The daemon cannot start. The message is one line, including the fix."""
 
 
 def spawn(
     argv: Sequence[str], environment: Mapping[str, str], fds: Sequence[int], before_exec: Callable[[], None]
 ) -> int:
-    """Fork and exec with `fds` as descriptors 0, 1, 2 … and no others. Return the child's pid. If the exec fails, the
-    child prints the error and ends."""
+    """Fork and exec with `fds` as file descriptors 0, 1, 2 … and no others, and return the child's pid. If the exec
+    fails, the child prints the error and exits."""
     if (pid := os.fork()) != 0:
         return pid
     try:
@@ -51,8 +39,8 @@ def spawn(
 
 
 def reopen_for_append(fd: int, flags: int = 0) -> int:
-    """Open the file of `fd` again for appending, so that several writers do not overwrite each other. Return `fd` if
-    that is not possible, as for the journal's socket. `flags` apply only to the new descriptor."""
+    """Reopen the file of `fd` for appending, so that writers don't overwrite each other. `flags` apply only to the new
+    file descriptor. If it can't be reopened, like the journal's socket, return `fd` itself."""
     try:
         return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_APPEND | os.O_NOCTTY | os.O_CLOEXEC | flags)
     except OSError:
@@ -64,7 +52,7 @@ def open_dev_null() -> int:
 
 
 def install_fds(fds: Sequence[int]) -> None:
-    """Make `fds` the descriptors 0, 1, 2 … and close all others. From now on, only this user can read new files."""
+    """Renumber `fds` as 0, 1, 2 … and close all others. Also set the umask, so that new files are private."""
     above = len(fds)
     os.umask(0o077)
     safe = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(above, 16)) for fd in fds]
@@ -73,25 +61,32 @@ def install_fds(fds: Sequence[int]) -> None:
     close_fds_from(above)
 
 
-HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
-"""The helper handles them (`privhelper.server.SIGNALS`), and the agent all but SIGUSR2, which stays blocked there."""
-
-
 def block_signals() -> None:
-    """Block HANDLED_SIGNALS, also after an exec. They wait until the process unblocks them."""
+    """Hold HANDLED_SIGNALS back, across exec, until the new program has its handlers and unblocks them.
+
+    Otherwise a signal just before the exec could be lost, because Python only notes it in memory, and one just after it
+    would kill the process and leave the link behind.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED_SIGNALS)
 
 
 def restore_default_sigint() -> None:
-    """Let SIGINT end this process at once, as SIGTERM does. Python's exception would disturb the code that forks."""
+    """Make SIGINT kill this process at once, like SIGTERM. A KeyboardInterrupt would upset the code that forks."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-_F_SETSIG: Final = 10
-
-
 def kill_when_pipe_closes(reader: int, pid: int) -> None:
-    """Let the kernel kill `pid` when the pipe's last writing end closes. Another process must keep `reader` open."""
+    """Have the kernel kill `pid` when the pipe's last write end closes. Another process must keep `reader` open.
+
+    The agent must die with the helper, or an attacker who controls it could outlive every stop, keeping the cluster key
+    and the port. PR_SET_PDEATHSIG can't do that, because the kernel checks whether the dying process may send the
+    signal.
+
+    Instead, the agent is made the owner of the read end (F_SETOWN and F_SETSIG in fcntl(2)), and only the helper has a
+    write end. The kernel signals the owner when a byte arrives or the last writer closes, with the permissions of the
+    launcher, which was root. It remembers the process and not the number, so a reused pid is safe. The agent has
+    neither end, so it can't prevent the signal.
+    """
     fcntl.fcntl(reader, fcntl.F_SETOWN, pid)
     fcntl.fcntl(reader, _F_SETSIG, signal.SIGKILL)
     fcntl.fcntl(reader, fcntl.F_SETFL, fcntl.fcntl(reader, fcntl.F_GETFL) | os.O_ASYNC)

@@ -92,16 +92,16 @@ class StartOptions:
 
 
 def build_pinned(node_name: str, options: StartOptions) -> Pinned:
-    """Return the options that the agent cannot change. Raises ValueError if two of them contradict each other."""
+    """Return the options that the agent cannot change. Raises ValueError if two of them conflict."""
     net, mtu = options.overlay_net, options.mtu
     if net.version == 6 and mtu < MIN_MTU_IPV6:
-        raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; give at least {MIN_MTU_IPV6}")
+        raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
     _check_address(options.address, net, is_static=options.static_addresses)
     accepted = options.accept_routes
     check_subnets("accept-routes", [one.network for one in accepted], net)
-    if any(options.address in one.network for one in accepted if options.address is not None):
-        raise ValueError(f"--address {options.address} lies in a network of --accept-routes; give another")
-    _check_names(options, [name for one in accepted for name in one.gateways])
+    if options.address is not None and any(options.address in one.network for one in accepted):
+        raise ValueError(f"--address {options.address} is inside a subnet of --accept-routes; choose another")
+    _check_names_are_authenticated(options, [name for one in accepted for name in one.gateways])
     return Pinned(
         node_name=node_name,
         overlay_net=net,
@@ -122,21 +122,23 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     )
 
 
-def _check_names(options: StartOptions, gateways: Sequence[str]) -> None:
-    """Raise ValueError if another member could take the name of a peer or of a gateway, because it is not signed."""
+def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str]) -> None:
+    """Raise ValueError if an unapproved node could take the name of an allowed peer or gateway."""
     unsigned = options.unsigned
     for name, value in (("unsigned", unsigned), ("peers", options.peers)):
         if value and not options.owner:
-            raise ValueError(f"--{name} means something only with --owner; give both or neither")
+            raise ValueError(f"--{name} requires --owner; set both or neither")
     if gateways and not options.owner:
-        raise ValueError("--accept-routes names gateways, which means something only with --owner; remove the names")
+        raise ValueError("naming gateways in --accept-routes requires --owner; remove the names")
     if options.peers and "" in unsigned:
         raise ValueError(
-            "--peers protects nothing with --unsigned all, because any node could take such a name; give one"
+            "--peers protects nothing with --unsigned all, because any node could take such a name; set only one of "
+            "them"
         )
     if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
         raise ValueError(
-            "--accept-routes names a gateway that --unsigned names too, so any node could take its place; give only one"
+            "a gateway in --accept-routes is also in --unsigned, so any node could take its place; remove it from one "
+            "of them"
         )
 
 
@@ -145,12 +147,12 @@ def _check_address(address: Address | None, net: Network, *, is_static: bool) ->
         return
     if not is_static:
         raise ValueError(
-            f"--address {address} follows from no name, so others refuse it; give every node --static-addresses, or no "
-            "--address"
+            f"--address {address} is not derived from the node's name, so other nodes would refuse it; set "
+            "--static-addresses on every node, or remove --address"
         )
     if address not in net:
-        raise ValueError(f"--address {address} lies outside the overlay net {net}; give one inside it")
+        raise ValueError(f"--address {address} is outside the overlay net {net}; choose one inside it")
     if is_edge(net, address):
         raise ValueError(
-            f"--address {address} is the first or last of {net}, which much software refuses; give another"
+            f"--address {address} is the first or last address of {net}, which many programs refuse; choose another"
         )

@@ -38,11 +38,11 @@ def test_a_cluster_key_is_32_bytes_in_base64(text):
         ("", "unsupported cluster key length; expected 32, got 0"),
         (base64.b64encode(KEY[:16]).decode(), "unsupported cluster key length; expected 32, got 16"),
         (base64.b64encode(KEY + b"x").decode(), "unsupported cluster key length; expected 32, got 33"),
-        ("secret!", "the cluster key is no base64; give 32 bytes encoded as base64"),
-        (TEXT[:-1], "the cluster key is no base64; give 32 bytes encoded as base64"),
-        (TEXT.replace("A", "_", 1), "the cluster key is no base64; give 32 bytes encoded as base64"),
-        ("schlüssel", "the cluster key is no base64; give 32 bytes encoded as base64"),
-        ("\udcff", "the cluster key is no base64; give 32 bytes encoded as base64"),
+        ("secret!", "the cluster key is not valid base64; expected 32 bytes encoded as base64"),
+        (TEXT[:-1], "the cluster key is not valid base64; expected 32 bytes encoded as base64"),
+        (TEXT.replace("A", "_", 1), "the cluster key is not valid base64; expected 32 bytes encoded as base64"),
+        ("schlüssel", "the cluster key is not valid base64; expected 32 bytes encoded as base64"),
+        ("\udcff", "the cluster key is not valid base64; expected 32 bytes encoded as base64"),
     ],
 )
 def test_an_invalid_cluster_key_is_refused_and_not_quoted(text, error):
@@ -80,7 +80,7 @@ def test_a_contact_is_a_name_or_an_address_with_or_without_a_port(text, contacts
 )
 def test_an_invalid_contact_is_refused(text):
     """Otherwise the node would try it forever."""
-    with pytest.raises(ValueError, match="give "):
+    with pytest.raises(ValueError, match="; use "):
         parse_join(text)
 
 
@@ -93,7 +93,7 @@ def test_a_bind_address_is_an_ip_address(text):
 @pytest.mark.parametrize("text", ["", "eth0", "192.0.2.256", "192.0.2.1:7946", "[::1]", " ::1"])
 def test_an_invalid_bind_address_is_refused(text):
     """Interfaces have their own option."""
-    with pytest.raises(ValueError, match="is no IP address; give one of this host's"):
+    with pytest.raises(ValueError, match="is not a valid IP address; use one of this host's addresses"):
         parse_bind_addr(text)
 
 
@@ -108,7 +108,7 @@ def test_the_metrics_have_an_address_and_a_port(text):
 )
 def test_metrics_without_an_address_or_a_port_are_refused(text):
     """Otherwise a wrong option could open the port to everyone."""
-    with pytest.raises(ValueError, match=r"is no address with a port; give one such as overlay:17946 or"):
+    with pytest.raises(ValueError, match=r"is not a valid address and port; use the form overlay:17946 or"):
         parse_metrics_endpoint(text)
 
 
@@ -138,7 +138,7 @@ def test_a_time_is_seconds_or_has_a_unit(text, seconds):
 @pytest.mark.parametrize("text", ["", "s", "-1", "1.5", "1w", "5m30s", "1e3", "inf", "9999999999"])
 def test_an_invalid_time_is_refused(text):
     """The message names the units."""
-    with pytest.raises(ValueError, match="is no time; give seconds, or a number and one of s, m, h, d"):
+    with pytest.raises(ValueError, match="is not a valid duration; use seconds, or a number followed by s, m, h or d"):
         parse_seconds(text)
 
 
@@ -146,7 +146,7 @@ def test_an_option_with_choices_accepts_only_these():
     """The message about any other word lists them."""
     (profile,) = (option for option in DAEMON_OPTIONS if option.name == "profile")
     assert [profile.parse(name) for name in ("mesh", "lan", "wan")] == ["mesh", "lan", "wan"]
-    with pytest.raises(ValueError, match="'local' is unknown; give one of mesh, lan, wan"):
+    with pytest.raises(ValueError, match="'local' is unknown; use one of mesh, lan, wan"):
         profile.parse("local")
 
 
@@ -159,7 +159,7 @@ def test_a_directory_is_an_absolute_path(text, path):
 @pytest.mark.parametrize("text", ["", "state", "./state", "~/state"])
 def test_a_relative_directory_is_refused(text):
     """The daemon runs in the directory /, and not in the one of the shell."""
-    with pytest.raises(ValueError, match="is not absolute; give the whole path"):
+    with pytest.raises(ValueError, match="is not absolute; use the full path"):
         parse_directory(text)
 
 

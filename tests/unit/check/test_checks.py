@@ -51,7 +51,7 @@ def test_check_has_the_options_of_the_agent_and_of_the_helper() -> None:
     [
         (["--bind-addr", "192.0.2.1", "--bind-iface", "eth0"], "setting both bind address and bind interface"),
         (["--overlay-net", "fd00::/8", "--mtu", "1279"], "--mtu 1279 is too small for the IPv6 overlay fd00::/8"),
-        (["--overlay-net", "banana"], "'banana' is no network"),
+        (["--overlay-net", "banana"], "'banana' is not a valid network"),
         (
             ["--helper-socket", "/run/h.sock", "--wireguard", "kernel"],
             "--wireguard cannot be used with --helper-socket",
@@ -105,7 +105,7 @@ def test_a_suspicious_variable_is_a_warning(get_findings):
     """The warning is on stdout, like all others."""
     assert get_findings("environment", env={"WESHER_JION": "a", "WESHER_INIT": "1"}) == [
         ("warning", "unknown environment variables are ignored: WESHER_JION"),
-        ("warning", "WESHER_INIT is set, so every start makes a new cluster; unset it after the first start"),
+        ("warning", "WESHER_INIT is set, so every start creates a new mesh; unset it after the first start"),
     ]
     assert get_findings("environment") == []
 
@@ -116,11 +116,11 @@ def test_a_suspicious_variable_is_a_warning(get_findings):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        ([], "0.0.0.0 is bound, 192.168.1.10 is announced (the best address is on eth0)"),
-        (["--join", "127.0.0.1"], "0.0.0.0 is bound, 192.168.1.10 is announced (the best address is on eth0)"),
-        (["--bind-addr", "127.0.0.1"], "127.0.0.1 is bound, 127.0.0.1 is announced (from --bind-addr)"),
-        (["--bind-iface", "eth0"], "192.168.1.10 is bound, 192.168.1.10 is announced (the first address of eth0)"),
-        (["--advertise-addr", "192.0.2.7"], "0.0.0.0 is bound, 192.0.2.7 is announced (from --advertise-addr)"),
+        ([], "0.0.0.0 is bound, 192.168.1.10 is advertised (the best address is on eth0)"),
+        (["--join", "127.0.0.1"], "0.0.0.0 is bound, 192.168.1.10 is advertised (the best address is on eth0)"),
+        (["--bind-addr", "127.0.0.1"], "127.0.0.1 is bound, 127.0.0.1 is advertised (from --bind-addr)"),
+        (["--bind-iface", "eth0"], "192.168.1.10 is bound, 192.168.1.10 is advertised (the first address of eth0)"),
+        (["--advertise-addr", "192.0.2.7"], "0.0.0.0 is bound, 192.0.2.7 is advertised (from --advertise-addr)"),
     ],
 )
 def test_the_bound_and_the_announced_address_are_shown_with_the_reason(get_findings, arguments, text):
@@ -133,10 +133,10 @@ def test_the_announced_address_is_the_one_that_leads_to_the_contacts(get_finding
     here, there = IPv4Address("192.168.1.10"), IPv4Address("10.1.0.10")
     set_addresses(monkeypatch, InterfaceAddress("eth0", here, 24), InterfaceAddress("eth1", there, 24))
     monkeypatch.setattr(plan, "find_default_route_sources", lambda: [here])
-    text = "0.0.0.0 is bound, 192.168.1.10 is announced (the best address is on eth0)"
+    text = "0.0.0.0 is bound, 192.168.1.10 is advertised (the best address is on eth0)"
     assert get_findings("address") == [("ok", text)]
     monkeypatch.setattr(advertised, "find_source_address", lambda _: there)
-    text = "0.0.0.0 is bound, 10.1.0.10 is announced (the route to the other nodes uses it)"
+    text = "0.0.0.0 is bound, 10.1.0.10 is advertised (the route to the other nodes uses it)"
     assert get_findings("address", "--join", "127.0.0.1") == [("ok", text)]
 
 
@@ -149,7 +149,7 @@ def test_a_contact_with_the_address_of_this_node_is_skipped(get_findings, option
 
 def test_a_missing_address_is_only_one_error(get_findings):
     """Checks that need the address are skipped."""
-    text = "interface none0 does not exist, or has no address; give another --bind-iface"
+    text = "interface none0 does not exist or has no address; choose another --bind-iface"
     assert get_findings("address", "--bind-iface", "none0") == [("error", text)]
     assert get_findings("gossip port", "--bind-iface", "none0") == []
 
@@ -158,7 +158,7 @@ def test_only_the_running_daemon_knows_the_announced_address(get_findings, direc
     """It may have learned the address from the members, as a server in a cloud does."""
     (directory / "run").mkdir()
     with serving(directory / "run", {}):
-        text = "0.0.0.0 is bound; `sudo wesher status` begins with the announced address"
+        text = "0.0.0.0 is bound; `sudo wesher status` shows the advertised address"
         assert get_findings("address") == [("ok", text)]
 
 
@@ -177,9 +177,9 @@ def test_a_port_in_use_is_an_error_unless_wesher_runs(get_findings, directory, k
         with serving(directory / "run", {}):
             assert get_findings("gossip port", *options) == [("ok", "in use, probably by the running wesher")]
             ((level, text),) = get_findings("daemon", *options)
-            assert (level, text.partition(" (")[0]) == ("ok", "wesher runs on interface wgoverlay")
+            assert (level, text.partition(" (")[0]) == ("ok", "wesher is running on interface wgoverlay")
     assert get_findings("gossip port", *options) == [("ok", f"{port} is free, UDP and TCP")]
-    assert get_findings("daemon", *options) == [("ok", "wesher does not run on interface wgoverlay")]
+    assert get_findings("daemon", *options) == [("ok", "wesher is not running on interface wgoverlay")]
 
 
 def test_each_contact_is_resolved_and_tried(get_findings):
@@ -210,7 +210,7 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
 @pytest.mark.parametrize(
     ("settings", "level", "text"),
     [
-        ({}, "ok", "answers at 127.0.0.1:{port} by TCP and UDP, and its own requests arrive here"),
+        ({}, "ok", "answers at 127.0.0.1:{port} by TCP and UDP, and can reach this node in return"),
         ({"uses_reply_address": False}, "ok", "answers at 127.0.0.1:{port} by TCP and UDP"),
         (
             {"udp": False},
@@ -305,8 +305,8 @@ def test_the_ports_come_with_the_commands_for_the_firewall_of_the_host(
         (tmp_path / name).chmod(0o755)
     options = ("--cluster-port", "7000", "--wireguard-port", "51000", "--advertise-addr", address)
     text = (
-        "TCP 7000, UDP 7000 and UDP 51000 must be open on at least one member; if this host's firewall "
-        f"drops their packets, run: {commands}"
+        "TCP 7000, UDP 7000 and UDP 51000 must be open on at least one node; if this host's firewall "
+        f"blocks them, run: {commands}"
     )
     assert get_findings("ports", *options) == [("ok", text)]
 

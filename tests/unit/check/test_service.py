@@ -204,7 +204,7 @@ def test_the_options_of_the_service_replace_the_variables_of_the_shell(
     shell = {"WESHER_ADVERTISE_ADDR": "192.0.2.8", "WESHER_JION": "x"}
     for typed, address in (((), "192.0.2.7"), (("--advertise-addr", "192.0.2.9"), "192.0.2.9")):
         ((_, text),) = get_findings("address", "--unit", "my-mesh", *typed, env=shell)
-        assert f" {address} is announced" in text
+        assert f" {address} is advertised" in text
     assert get_findings("environment", "--unit=my-mesh", env=shell) == []
 
 
@@ -221,7 +221,7 @@ def test_a_hosts_file_that_systemd_cannot_open_for_the_helper_is_an_error(system
     assert findings(read_service("wesher@lab"), tmp_path / "hosts") == []
     ((level, text),) = findings(read_service("wesher@lab"), tmp_path)
     assert level == Level.ERROR
-    assert text.startswith(f"{tmp_path} cannot be opened (Is a directory), and systemd hands it to the helper")
+    assert text.startswith(f"{tmp_path} cannot be opened (Is a directory), so systemd cannot pass it to the helper")
     systemd.services["wesher-privhelper@lab"]["StandardInput"] = "null"
     assert findings(read_service("wesher@lab"), tmp_path) == []
 

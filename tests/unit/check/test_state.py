@@ -17,10 +17,10 @@ OWN_STATE = SavedState(KEY, NODES, SavedLocalNode("node-a", 1, 0, 1))
 def test_a_saved_state_is_described_without_its_key(run, get_findings, directory):
     """The text has the name of the node and the members. It also says that there is a key."""
     path = save(directory, OWN_STATE)
-    text = f"{path}: the state of node-a: the cluster key, 2 members (node-b, a.b)"
+    text = f"{path}: the state of node-a: the cluster key, 2 nodes (node-b, a.b)"
     assert get_findings("state file") == [("ok", text)]
     assert get_findings("cluster key") == [("ok", "from the state file")]
-    assert get_findings("join") == [("ok", "no --join: this node tries 2 saved members")]
+    assert get_findings("join") == [("ok", "no --join: this node tries 2 saved nodes")]
     assert KEY_TEXT not in run()[1]
 
 
@@ -57,12 +57,12 @@ def test_a_damaged_state_is_an_error_without_a_key_and_a_warning_with_one(get_fi
 def test_without_a_state_file_a_start_makes_a_new_cluster(get_findings, directory):
     """With --init, it does so even if there is a file."""
     assert get_findings("state file") == [("ok", f"{directory}/state/wgoverlay.json does not exist yet")]
-    assert get_findings("cluster key") == [("ok", "no key is given or saved, so wesher will make a new one")]
+    assert get_findings("cluster key") == [("ok", "no key is set or saved, so wesher will generate one")]
     path = save(directory, OWN_STATE)
     assert get_findings("state file", "--init") == [
-        ("ok", f"a new cluster, because --init is given; wesher will keep a copy of {path}")
+        ("ok", f"a new mesh, because --init is set; wesher will keep a copy of {path}")
     ]
-    assert get_findings("cluster key", "--init")[0][1].startswith("no key is given or saved")
+    assert get_findings("cluster key", "--init")[0][1].startswith("no key is set or saved")
 
 
 def test_a_state_file_that_is_too_large_to_copy_must_be_moved(get_findings, directory):
@@ -77,11 +77,11 @@ def test_a_state_file_that_is_too_large_to_copy_must_be_moved(get_findings, dire
 def test_joining_without_a_cluster_key_is_a_warning(get_findings):
     """The node would generate a new key, which no other node has."""
     ((level, text),) = get_findings("cluster key", "--join", "127.0.0.1:1")
-    assert (level, "joining needs the key of the mesh" in text) == ("warning", True)
+    assert (level, "joining needs the mesh's key" in text) == ("warning", True)
 
 
 def test_the_origin_of_the_cluster_key_is_named(get_findings, directory):
-    """There is also a warning if every user can read its file, or if the state file has another key."""
+    """There is also a warning if every user can read its file, or if the state file has a different key."""
     key_file = directory / "cluster-key"
     key_file.write_text(KEY_TEXT)
     key_file.chmod(0o600)
@@ -94,7 +94,7 @@ def test_the_origin_of_the_cluster_key_is_named(get_findings, directory):
     (readable, given, another) = get_findings("cluster key", *option)
     assert readable == ("warning", f"every user can read the cluster key in {key_file}; run: chmod 600 {key_file}")
     assert given == ("ok", f"given in {key_file}")
-    assert another[1].startswith("the state file has another")
+    assert another[1].startswith("the state file has a different")
     key_file.write_text("c2VjcmV0")
     key_file.chmod(0o600)
     reason = "unsupported cluster key length; expected 32, got 6"
@@ -113,7 +113,8 @@ def test_a_given_key_that_a_rotation_has_replaced_is_no_warning(get_findings, di
     expired = advance_time(used, 86_400)
     for keys, how in ((used, "is being replaced"), (expired, "was replaced")):
         save(directory, SavedState(OTHER_KEY, (), None, keys=keys))
-        text = f"the given key {how} by a rotation, so wesher uses the newer one; give the newer one (wesher key show)"
+        fix = "update your configuration (wesher key show)"
+        text = f"the given key {how} by a rotation, so wesher uses the newer one; {fix}"
         assert get_findings("cluster key", "--cluster-key-file", str(key_file)) == [given, ("ok", text)]
     save(directory, SavedState(KEY, (), None, keys=installed))
     key_file.write_text(base64.b64encode(OTHER_KEY).decode())
@@ -123,14 +124,14 @@ def test_a_given_key_that_a_rotation_has_replaced_is_no_warning(get_findings, di
 def test_a_directory_that_can_neither_be_used_nor_made_is_an_error(get_findings, directory):
     """A start would report it with the same text."""
     split = ("--helper-socket", "/nonexistent")  # any user may be an agent
-    assert get_findings("state directory", *split) == [("ok", f"{directory}/state will be made")]
-    assert get_findings("runtime directory", *split) == [("ok", f"{directory}/run will be made")]
+    assert get_findings("state directory", *split) == [("ok", f"{directory}/state will be created")]
+    assert get_findings("runtime directory", *split) == [("ok", f"{directory}/run will be created")]
     save(directory, KEY_ONLY)
     assert get_findings("state directory", *split) == [("ok", f"{directory}/state can be used")]
     ((level, text),) = get_findings("state directory", *split, "--state-dir", f"{directory}/hosts")
     assert (level, text.startswith(f"directory {directory}/hosts cannot be used: Not a directory")) == ("error", True)
     ((level, text),) = get_findings("runtime directory", *split, "--runtime-dir", f"{directory}/hosts/run")
-    assert (level, "/hosts/run cannot be made: Not a directory" in text) == ("error", True)
+    assert (level, "/hosts/run cannot be created: Not a directory" in text) == ("error", True)
 
 
 def test_a_directory_with_the_name_of_a_needed_file_is_reported(get_findings, directory):
@@ -138,16 +139,16 @@ def test_a_directory_with_the_name_of_a_needed_file_is_reported(get_findings, di
     saved."""
     split = ("--helper-socket", "/nonexistent")
     (directory / "run" / "wgoverlay.sock").mkdir(parents=True)
-    text = f"control socket in {directory}/run cannot be made: Is a directory"
+    text = f"cannot create the control socket in {directory}/run: Is a directory"
     assert get_findings("runtime directory", *split)[-1] == ("error", text)
     (directory / "state" / "wgoverlay.json.new").mkdir(parents=True)
     start = f"{directory}/state/wgoverlay.json.new is a directory, so "
     assert get_findings("state file")[-1] == (
         "error",
-        f"{start}a new cluster key would be lost; remove it, or give a key",
+        f"{start}a new cluster key would be lost; remove it, or supply a key",
     )
     save(directory, OWN_STATE)
-    assert get_findings("state file")[-1] == ("warning", f"{start}members will not be saved; remove it")
+    assert get_findings("state file")[-1] == ("warning", f"{start}known nodes will not be saved; remove it")
 
 
 # --- the hosts file
@@ -161,11 +162,11 @@ def test_saved_members_that_get_no_hosts_line_are_named(get_findings, directory)
     outside = "a.b: name lies outside this node's domain"
     assert get_findings("hosts file") == [
         writable,
-        ("warning", f"names of saved members that will not be written: {outside}, {taken}"),
+        ("warning", f"names of saved nodes that will not be written: {outside}, {taken}"),
     ]
     suffixed = get_findings("hosts file", "--hosts-suffix", "mesh.example")
-    assert suffixed == [writable, ("warning", f"names of saved members that will not be written: {outside}")]
-    assert get_findings("hosts file", "--no-etc-hosts") == [("ok", "not managed, because --no-etc-hosts is given")]
+    assert suffixed == [writable, ("warning", f"names of saved nodes that will not be written: {outside}")]
+    assert get_findings("hosts file", "--no-etc-hosts") == [("ok", "not managed, because --no-etc-hosts is set")]
 
 
 def test_a_node_name_that_gets_no_hosts_line_on_other_nodes_is_a_warning(get_findings, directory, monkeypatch):
@@ -190,4 +191,4 @@ def test_a_hosts_file_that_cannot_be_used_is_a_warning(get_findings, directory):
         True,
     )
     ((level, text),) = get_findings("hosts file", "--hosts-file", str(directory))
-    assert (level, "no names of members are written" in text) == ("warning", True)
+    assert (level, "node names will not be written" in text) == ("warning", True)

@@ -107,27 +107,36 @@ def test_the_help_and_the_version_end_with_status_0(run, plans, arguments):
         (["agent", "a", "b"], "Got unexpected extra arguments (a b)"),
         (["--mtu", "1420", "status"], "Got unexpected extra argument (status)"),
         (["key", "bogus"], "No such command 'bogus'"),
-        (["--overlay-net", "banana"], "'banana' is no network; give one in CIDR form such as 10.0.0.0/8"),
+        (["--overlay-net", "banana"], "'banana' is not a valid network; use CIDR notation, such as 10.0.0.0/8"),
         (["--overlay-net", "127.0.0.0/8"], "127.0.0.0/8 cannot carry an overlay"),
         (["--overlay-net", "10.0.0.0/31"], "10.0.0.0/31 has no room for two nodes"),
         (["--overlay-net", "fd00::/8", "--mtu", "1279"], "--mtu 1279 is too small for the IPv6 overlay fd00::/8"),
-        (["--address", "10.0.0.5"], "--address 10.0.0.5 follows from no name, so others refuse it; give every node"),
-        (["--static-addresses", "--address", "11.0.0.5"], "--address 11.0.0.5 lies outside the overlay net 10.0.0.0/8"),
-        (["--log-level", "loud"], "'loud' is no log level; give one of debug, info, warn, error"),
-        (["--bind-addr", "eth0"], "'eth0' is no IP address; give one of this host's"),
+        (
+            ["--address", "10.0.0.5"],
+            "--address 10.0.0.5 is not derived from the node's name, so other nodes would refuse it; set",
+        ),
+        (["--static-addresses", "--address", "11.0.0.5"], "--address 11.0.0.5 is outside the overlay net 10.0.0.0/8"),
+        (["--log-level", "loud"], "'loud' is not a valid log level; use one of debug, info, warn, error"),
+        (["--bind-addr", "eth0"], "'eth0' is not a valid IP address; use one of this host's addresses"),
         (["--bind-addr", "192.0.2.1", "--bind-iface", "eth0"], "setting both bind address and bind interface is not"),
-        (["--cluster-port", "0"], "'0' is out of range; give a number from 1 to 65535"),
-        (["--max-peers", "4001"], "'4001' is out of range; give a number from 1 to 4000"),
-        (["--interface", "much-too-long-name"], "'much-too-long-name' is no interface name"),
-        (["--join", "a:b"], "'b' is out of range; give a number from 1 to 65535"),
-        (["--state-dir", "relative"], "'relative' is not absolute; give the whole path"),
-        (["--join", "[fd00::1"], "'[fd00::1' is no address to join; give [ADDRESS]:PORT"),
-        (["--advertise-addr", "me"], "'me' is no IP address; give the one at which others reach this node"),
-        (["--advertise-addr", "127.0.0.1"], "127.0.0.1 is no address at which others reach this node"),
-        (["--meta-format", "0.1"], "'0.1' is unknown; give one of auto, 0.2, 0.3"),
-        (["--log-format", "xml"], "'xml' is unknown; give one of text, json"),
-        (["--cluster-key", KEY_TEXT, "--cluster-key-file", "/key"], "--cluster-key-file exclude each other; give one"),
-        (["--metrics", "127.0.0.1:7946"], "--metrics and gossip both have port 7946; give --metrics another port"),
+        (["--cluster-port", "0"], "'0' is out of range; use a number from 1 to 65535"),
+        (["--max-peers", "4001"], "'4001' is out of range; use a number from 1 to 4000"),
+        (["--interface", "much-too-long-name"], "'much-too-long-name' is not a valid interface name"),
+        (["--join", "a:b"], "'b' is out of range; use a number from 1 to 65535"),
+        (["--state-dir", "relative"], "'relative' is not absolute; use the full path"),
+        (["--join", "[fd00::1"], "'[fd00::1' is not a valid address; use [ADDRESS]:PORT"),
+        (
+            ["--advertise-addr", "me"],
+            "'me' is not a valid IP address; use the one at which other nodes reach this node",
+        ),
+        (["--advertise-addr", "127.0.0.1"], "other nodes cannot reach this node at 127.0.0.1"),
+        (["--meta-format", "0.1"], "'0.1' is unknown; use one of auto, 0.2, 0.3"),
+        (["--log-format", "xml"], "'xml' is unknown; use one of text, json"),
+        (
+            ["--cluster-key", KEY_TEXT, "--cluster-key-file", "/key"],
+            "--cluster-key-file are mutually exclusive; set only one",
+        ),
+        (["--metrics", "127.0.0.1:7946"], "--metrics and gossip both use port 7946; choose another port for --metrics"),
         (["--cluster-key"], "Option '--cluster-key' requires an argument"),
         (["wireguard-go", "extra"], "Got unexpected extra argument (extra)"),
     ],
@@ -145,7 +154,7 @@ def test_the_error_about_a_variable_names_its_option(run, plans):
     code, _, err = run(env={"WESHER_LOG_LEVEL": "loud"})
     assert (code, plans) == (2, [])
     assert "--log-level" in err
-    assert "'loud' is no log level" in err
+    assert "'loud' is not a valid log level" in err
 
 
 def test_unknown_variables_are_one_warning(run, plans):
@@ -170,7 +179,7 @@ def test_the_error_about_a_host_without_an_address_names_the_options(run, plans,
     set_addresses(monkeypatch)
     code, _, err = run(*USERS)
     assert (code, plans) == (1, [])
-    assert "give one with --bind-addr or --bind-iface" in err
+    assert "set --bind-addr or --bind-iface" in err
 
 
 def test_if_netlink_is_forbidden_the_error_says_so(run, plans, monkeypatch):
@@ -302,9 +311,7 @@ def test_each_option_reaches_the_plan(run, plans, command):
 def test_each_option_can_be_a_variable(run, plans):
     """The command line has priority."""
     env = {"WESHER_" + name.upper().replace("-", "_"): value for name, value in GIVEN.items()}
-    warning = (
-        "wesher: warning: WESHER_INIT is set, so every start makes a new cluster; unset it after the first start\n"
-    )
+    warning = "wesher: warning: WESHER_INIT is set, so every start creates a new mesh; unset it after the first start\n"
     assert run("--log-level", "debug", env=env | {"WESHER_LOG_LEVEL": "error"}) == (0, "", warning)
     check_given(*get_only_plan(plans))
 
@@ -372,7 +379,7 @@ def test_quotes_around_the_value_of_a_variable_are_removed(run, plans):
     assert (plan.pinned.interface, config.interface, config.join) == ("wg1", "wg1", (("a", 0), ("b", 0)))
     assert run(env={"WESHER_JOIN": '"a"," b"'})[::2] == (
         2,
-        "wesher: error: WESHER_JOIN has quotes that do not match; give its value without quotes\n",
+        "wesher: error: WESHER_JOIN has mismatched quotes; set its value without quotes\n",
     )
 
 
@@ -431,9 +438,9 @@ def test_a_key_file_that_every_user_can_read_causes_a_warning(run, plans, key_fi
     ("content", "error"),
     [
         (SECRET, "unsupported cluster key length; expected 32, got 24"),
-        ("not base64: " + SECRET, "the cluster key is no base64"),
+        ("not base64: " + SECRET, "the cluster key is not valid base64"),
         ("", "unsupported cluster key length; expected 32, got 0"),
-        (f"{KEY_TEXT}\nsudo {SECRET}\n", "has more than one line; write only the key into it"),
+        (f"{KEY_TEXT}\nsudo {SECRET}\n", "has more than one line; it must contain only the key"),
         (None, "cannot be read: No such file or directory"),
     ],
 )
@@ -454,7 +461,7 @@ def test_a_key_and_a_key_file_exclude_each_other(run, plans, key_file):
     """One of them would have no effect. The error shows neither of them."""
     code, out, err = run("--cluster-key", KEY_TEXT, "--cluster-key-file", str(key_file))
     assert (code, out, plans) == (2, "", [])
-    assert err == "wesher: error: --cluster-key and --cluster-key-file exclude each other; give one of them\n"
+    assert err == "wesher: error: --cluster-key and --cluster-key-file are mutually exclusive; set only one of them\n"
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ def test_a_given_address_is_signed_too(run: Run, daemon: OwnersDaemon) -> None:
     ("words", "text"),
     [
         (["web3", "AAAA"], "'AAAA' is not a valid WireGuard key"),
-        (["we b3", KEYS[2]], "'we b3' cannot name a node"),
+        (["we b3", KEYS[2]], "'we b3' is not a valid node name"),
         (["web3", KEYS[2], "11.1.1.1"], "11.1.1.1 is outside the overlay net 10.0.0.0/8"),
         (["web3", KEYS[2], "here"], "'here' does not appear to be an IPv4 or IPv6 address"),
         (["web3"], "pass the NAME and KEY of a node, or --all"),

@@ -101,7 +101,7 @@ def test_gossip_binds_all_addresses_and_announces_one_that_others_can_reach(name
 @pytest.mark.parametrize("addr", [None, ANY4, ANY6])
 def test_a_host_without_a_usable_address_is_an_error(found, addr):
     """The message names the options that help."""
-    with pytest.raises(NoAddress, match=r"give one with --bind-addr or --bind-iface"):
+    with pytest.raises(NoAddress, match=r"set --bind-addr or --bind-iface"):
         select_bind_address(addr, None, found)
 
 
@@ -134,7 +134,7 @@ def test_a_given_interface_means_its_first_address(iface, addr):
 @pytest.mark.parametrize("found", [host(), host("eth1 10.0.0.1/24"), host("eth0 fe80::1/64")])
 def test_a_given_interface_without_an_address_is_an_error(found):
     """The interface does not exist, or has only a link-local IPv6 address. The message names it."""
-    with pytest.raises(NoAddress, match="interface eth0 does not exist, or has no address; give another --bind-iface"):
+    with pytest.raises(NoAddress, match="interface eth0 does not exist or has no address; choose another --bind-iface"):
         select_bind_address(None, "eth0", found)
 
 

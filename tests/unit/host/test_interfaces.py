@@ -12,7 +12,7 @@ from wesher.host.addresses import (
     InterfaceKind,
     InterfaceReader,
     find_guest_interfaces,
-    leads_to_guests,
+    is_host_only,
 )
 
 
@@ -32,7 +32,7 @@ from wesher.host.addresses import (
 )
 def test_an_interface_for_guests_is_known_by_its_type_and_its_ports(kind, ports, expected):
     """A bridge leads to the same place as its ports."""
-    assert leads_to_guests(kind, ports) is expected
+    assert is_host_only(kind, ports) is expected
 
 
 def test_the_addresses_of_this_host_are_read():

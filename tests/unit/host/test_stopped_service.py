@@ -17,21 +17,19 @@ def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_
     [
         (
             unit("wesher", file_state="enabled"),
-            "the service wesher is inactive; start it with: sudo systemctl start wesher",
+            "wesher.service is inactive; start it with: sudo systemctl start wesher",
         ),
         (
             unit("wesher", "failed", "enabled"),
-            "the service wesher is failed; see sudo journalctl -u wesher, "
-            "and start it with: sudo systemctl start wesher",
+            "wesher.service has failed; see sudo journalctl -u wesher, then start it with: sudo systemctl start wesher",
         ),
         (
             unit("wesher", "activating", "enabled"),
-            "the service wesher is activating; try again in a few seconds, or see: sudo journalctl -u wesher",
+            "wesher.service is activating; try again in a few seconds, or see: sudo journalctl -u wesher",
         ),
         (
             unit("wesher"),
-            "the service wesher is inactive; to join a mesh, run: sudo wesher join; "
-            "otherwise: sudo systemctl start wesher",
+            "wesher.service is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl start wesher",
         ),
         (unit("wesher", "active", "enabled"), ""),
         (unit("wesher", load_state="not-found", file_state=""), ""),

@@ -99,7 +99,7 @@ def test_a_directory_of_root_with_other_files_is_not_handed_over(tmp_path: Path,
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / name).touch()
     why = get_error(lambda: hand_over(tmp_path / "etc"))
-    assert f"directory {tmp_path}/etc belongs to uid 0, and may have files of other programs; give another, or" in why
+    assert f"directory {tmp_path}/etc belongs to uid 0 and may hold other programs' files; choose another, or" in why
     assert 0 == get_ownership(tmp_path / "etc")[0]
 
 
@@ -112,7 +112,7 @@ def test_a_runtime_directory_of_root_may_have_only_sockets(tmp_path: Path) -> No
     assert 61001 == get_ownership(tmp_path / "run")[0]
     (tmp_path / "system").mkdir()
     (tmp_path / "system" / "utmp").touch()
-    assert "files of other programs" in get_error(lambda: hand_over_runtime(str(tmp_path / "system"), AGENT))
+    assert "other programs' files" in get_error(lambda: hand_over_runtime(str(tmp_path / "system"), AGENT))
 
 
 @pytest.mark.guards("T-35")

@@ -106,7 +106,7 @@ def test_quotes_around_the_value_of_a_variable_are_removed(quote: str) -> None:
 def test_quotes_that_do_not_match_are_refused(value: str, capsys: pytest.CaptureFixture[str]) -> None:
     """They would become part of a name. The error does not show the value, because it may be the cluster key."""
     line = get_error([], {"WESHER_INTERFACE": value}, capsys)
-    assert line == "wesher: error: WESHER_INTERFACE has quotes that do not match; give its value without quotes\n"
+    assert line == "wesher: error: WESHER_INTERFACE has mismatched quotes; set its value without quotes\n"
 
 
 def test_the_command_line_can_only_turn_a_switch_on() -> None:
@@ -117,23 +117,23 @@ def test_the_command_line_can_only_turn_a_switch_on() -> None:
 @pytest.mark.parametrize(
     ("argv", "environment", "expected"),
     [
-        ([], {"WESHER_NO_ETC_HOSTS": "maybe"}, "WESHER_NO_ETC_HOSTS: 'maybe' is neither yes nor no; give 1 or 0"),
-        ([], {"WESHER_MTU": "1"}, "--mtu: '1' is out of range; give a number from 576 to 65535"),
-        (["--linger=-1"], {}, "--linger: '-1' is out of range; give a number from 0 to 86400"),
+        ([], {"WESHER_NO_ETC_HOSTS": "maybe"}, "WESHER_NO_ETC_HOSTS: 'maybe' is not a valid boolean; use 1 or 0"),
+        ([], {"WESHER_MTU": "1"}, "--mtu: '1' is out of range; use a number from 576 to 65535"),
+        (["--linger=-1"], {}, "--linger: '-1' is out of range; use a number from 0 to 86400"),
         (["--linger=86401"], {}, "--linger"),
         (["--agent-uid=4294967295"], {}, "--agent-uid"),
         (["--agent-uid=wesher"], {}, "--agent-uid"),
-        (["--listen=run/sock"], {}, "--listen: 'run/sock' is not absolute; give the whole path"),
-        (["--wireguard=boringtun"], {}, "'boringtun' is unknown; give one of auto, kernel, userspace"),
-        (["--log-level=loud"], {}, "--log-level: 'loud' is no log level"),
+        (["--listen=run/sock"], {}, "--listen: 'run/sock' is not absolute; use the full path"),
+        (["--wireguard=boringtun"], {}, "'boringtun' is unknown; use one of auto, kernel, userspace"),
+        (["--log-level=loud"], {}, "--log-level: 'loud' is not a valid log level"),
         (["--log-format=xml"], {}, "--log-format"),
-        (["--hosts-suffix=a!b"], {}, "--hosts-suffix: 'a!b' is no domain"),
+        (["--hosts-suffix=a!b"], {}, "--hosts-suffix: 'a!b' is not a valid domain"),
         (["--keepalive=x"], {}, "--keepalive"),
         (["--lin=3"], {}, "unrecognized arguments: --lin=3"),
         (["--cluster-key=x"], {}, "unrecognized arguments"),
         (["extra"], {}, "unrecognized arguments: extra"),
         (["two\nlines"], {}, r"two\nlines"),
-        (["--interface=a\nb"], {}, r"'a\nb' is no interface name"),
+        (["--interface=a\nb"], {}, r"'a\nb' is not a valid interface name"),
         (["--overlay-net=fd00::/8"], {"WESHER_MTU": "1279"}, "--mtu 1279 is too small for the IPv6 overlay"),
     ],
 )

@@ -55,8 +55,8 @@ def test_a_taken_port_is_reported_and_gossip_goes_on(capsys):
     assert [opened.getsockname()[1] for opened in found] == [gossip.port, gossip.port]
     close(*found)
     assert capsys.readouterr().err == (
-        f"wesher: warning: no metrics are served at {metrics}: Address already in use; give --metrics another address "
-        "or port\n"
+        f"wesher: warning: cannot serve metrics at {metrics}: Address already in use; choose another address or "
+        "port for --metrics\n"
     )
 
 

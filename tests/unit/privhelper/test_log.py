@@ -68,7 +68,7 @@ def test_the_log_levels_of_the_go_wesher_are_accepted(text, level):
 @pytest.mark.parametrize("text", ["", "warn ", "verbose", "0", "warnings", "critical", "off"])
 def test_an_unknown_log_level_is_an_error_that_names_the_levels(text):
     """The error has one line."""
-    with pytest.raises(ValueError, match=rf"^'{text}' is no log level; give one of debug, info, warn, error$"):
+    with pytest.raises(ValueError, match=rf"^'{text}' is not a valid log level; use one of debug, info, warn, error$"):
         parse_log_level(text)
 
 

@@ -1,13 +1,12 @@
 """The agent's sandbox, and what it allows.
 
-    files    the state file; the control socket, only to remove it at the end; the resolver's files, only to read them;
-             with `--routes`, the verdicts of `wesher gateway`, only to read them
-    TCP      connections to the cluster port, which all members have, to the ports of `--join` and `--routes`, and to
-             53, because the resolver gets long answers over TCP
+    files    write the state file, remove the control socket on exit, and read the resolver's files;
+             with --routes, read the verdicts of `wesher gateway`
+    TCP      connect to the cluster port, to the ports in --join and --routes, and to 53 for long DNS answers
 
-The agent may read all of /etc, as far as its uid may. The reason is that the resolver's files are replaced by rename
-when the network changes, but landlock's rules are for files, not for names. The real resolv.conf is often under /run,
-so the agent may also read the directory in which it is.
+The agent may read as much of /etc as its uid may, because the resolver's files are replaced by rename when the network
+changes, and landlock's rules follow files rather than names. The real resolv.conf is often under /run, so its directory
+is readable too.
 """
 
 from __future__ import annotations
@@ -32,7 +31,6 @@ _DNS_PORT: Final = 53
 
 
 def build_grants(config: AgentConfig) -> Grants:
-    """Return what the sandbox allows for this configuration."""
     ports = {contact.port for contact in config.join if contact.port} | {route.port for route in config.routes}
     resolver = os.path.dirname(_RESOLV_CONF), os.path.dirname(os.path.realpath(_RESOLV_CONF))
     return Grants(
@@ -44,7 +42,7 @@ def build_grants(config: AgentConfig) -> Grants:
 
 
 def prepare_agent_sandbox(config: AgentConfig) -> PreparedSandbox:
-    """Make the agent's sandbox. Raises NoSandbox."""
+    """Raises NoSandbox."""
     if config.routes:  # landlock can only grant what exists, and `wesher gateway` may run later
         with suppress(OSError), umask(0o022):
             os.mkdir(GATEWAY_DIR)
@@ -52,8 +50,8 @@ def prepare_agent_sandbox(config: AgentConfig) -> PreparedSandbox:
 
 
 def add_sandbox_to_config(config: AgentConfig, prepared: PreparedSandbox, socket_count: int) -> AgentConfig:
-    """Return the configuration with the agent's sandbox, whose descriptors follow `socket_count` sockets. If the helper
-    is separate, also add the sandbox's remark, which the agent then logs itself."""
+    """Return `config` with the sandbox, whose file descriptors follow `socket_count` sockets. An agent with a separate
+    helper also gets the sandbox's warning, which it then logs itself."""
     return replace(
         config,
         socket_count=socket_count,

@@ -1,8 +1,8 @@
-"""The files that a process may open, and the TCP ports to which it may connect: a landlock ruleset.
+"""Build a landlock ruleset: the files that a process may open, and the TCP ports that it may connect to.
 
-Open descriptors stay usable. The ruleset does not restrict stat(2) or UDP, and restricts connections to unix sockets
-with a path only from ABI 9 on. `list_missing_features` returns what else an older kernel cannot restrict. ABI 1 is
-Linux 5.13, 2 is 5.19, 3 is 6.2 (truncate), 4 is 6.7 (TCP), 5 is 6.10 (device ioctl), and 6 is 6.12 (scopes).
+Open file descriptors stay usable. stat(2) and UDP are not restricted, and neither are connections to Unix sockets with
+a path before ABI 9. ABI 1 is Linux 5.13, 2 is 5.19, 3 is 6.2 (truncate), 4 is 6.7 (TCP), 5 is 6.10 (device ioctl), and
+6 is 6.12 (scopes).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from wesher.launcher.sandbox.sonames import skip_library_search
 _TRUNCATE_MIN_ABI: Final = 3
 _TCP_MIN_ABI: Final = 4
 
-# UDP is not restricted, although ABI 10 could do it, because the members' addresses are not known before.
+# ABI 10 could restrict UDP too, but the other nodes' addresses aren't known in advance.
 _TCP: Final = AccessNet.BIND_TCP | AccessNet.CONNECT_TCP
 
 _READ: Final = AccessFS.READ_FILE
@@ -41,7 +41,7 @@ class Grants:
 
         read         read files
         execute      execute and read files
-        write        read, make, write, rename and remove files
+        write        read, create, write, rename and remove files
         remove       remove files
         tcp_ports    connect to these ports
         signals      send signals to processes outside the sandbox
@@ -62,7 +62,7 @@ def get_abi_version() -> int:
     with skip_library_search():
         try:
             return abi_version()
-        except OSError:  # none, switched off, or forbidden by a container's filter
+        except OSError:  # absent, disabled, or forbidden by a container's filter
             return 0
 
 
@@ -77,8 +77,8 @@ def list_missing_features(version: int) -> list[str]:
 
 
 def make_ruleset(grants: Grants) -> int:
-    """Return a descriptor of a ruleset that allows `grants`. Raises OSError. The ruleset denies all other files, TCP
-    ports and abstract unix sockets. Paths that do not exist are skipped."""
+    """Return the file descriptor of a ruleset that allows `grants` and denies all other files, TCP ports and abstract
+    Unix sockets. Paths that don't exist are skipped. Raises OSError."""
     scopes = Scope.ABSTRACT_UNIX_SOCKET | (Scope.NONE if grants.signals else Scope.SIGNAL)
     rights = (
         (grants.read, _READ),

@@ -1,11 +1,11 @@
 """The system calls that each process may make in its sandbox, as data.
 
-A call without a matching rule kills the process (SIGSYS). If libraries can work without a call, it gets an error number
-as its answer. The kernel compares arguments as 64-bit numbers, and does not read memory, so no rule can check what a
-pointer points to. `tests/hostile` tries every system call number.
+A call that matches no rule kills the process with SIGSYS. Calls that libraries can do without fail with an errno
+instead. The kernel compares arguments as 64-bit numbers and reads no memory, so no rule can check what a pointer points
+to. tests/hostile tries every system call number.
 
-wireguard-go, the shell and cat are other projects' programs, and each release makes other calls. So their calls without
-a rule get the answer ENOSYS. The program then works without the call, as on an older kernel.
+wireguard-go, the shell and cat belong to other projects, and their calls change with each release. For them, an
+unmatched call fails with ENOSYS, and the program carries on as it would on an older kernel.
 """
 
 from __future__ import annotations
@@ -29,20 +29,19 @@ from wesher.host.addresses import (
 )
 
 Comparison = Literal["==", "<", ">", "has", "lacks"]
-"""The comparison of an argument with a number. `has` requires all bits of the number to be set, `lacks` requires none
-of them."""
+"""How an argument is compared with a number. `has` requires all of the number's bits to be set, and `lacks` none."""
 
 ANY_OTHER: Final = "any other call"
-"""The `syscall` of a rule for all calls that no other rule allows. They get its answer, and kill no process."""
+"""The `syscall` of a default rule: unmatched calls fail with its errno instead of killing the process."""
 
 OWN_PID: Final = -1
-"""The number in a condition that stands for the process id of the process that makes the filter."""
+"""In a condition, this stands for the pid of the process that builds the filter."""
 
 
 @dataclass(frozen=True, slots=True)
 class SyscallRule:
-    """A system call, with conditions that must all be true: (position of the argument, comparison, number). If
-    `error_number` is not None, the kernel only answers with this number, and does not carry out the call."""
+    """A system call and the conditions that must all hold, each as (argument position, comparison, number). With an
+    `error_number`, the kernel returns that instead of making the call."""
 
     syscall: str
     conditions: tuple[tuple[int, Comparison, int], ...] = ()
@@ -52,8 +51,8 @@ class SyscallRule:
 Profile = tuple[SyscallRule, ...]
 
 
-def _make_rules(calls: str, *when: tuple[int, Comparison, int], answer: int | None = None) -> Profile:
-    return tuple(SyscallRule(call, when, answer) for call in calls.split())
+def _make_rules(calls: str, *when: tuple[int, Comparison, int], error_number: int | None = None) -> Profile:
+    return tuple(SyscallRule(call, when, error_number) for call in calls.split())
 
 
 def _make_rules_by_value(call: str, argument: int, numbers: tuple[int, ...]) -> Profile:
@@ -62,7 +61,7 @@ def _make_rules_by_value(call: str, argument: int, numbers: tuple[int, ...]) -> 
 
 _PROT_EXEC: Final = 4
 _PROT_READ_EXEC: Final = 5
-_PROT_BTI: Final = 16  # arm64: branches lead to marked instructions only
+_PROT_BTI: Final = 16  # arm64's branch target identification
 _IP_RECVERR: Final = 11
 _IPV6_RECVERR: Final = 25
 
@@ -76,19 +75,19 @@ _OWN_PROCESS: Final = _make_rules(
 
 _MEMORY: Final = (
     *_make_rules("mmap mprotect", (2, "lacks", _PROT_EXEC)),
-    *_make_rules("mmap mprotect", (2, "has", _PROT_EXEC), answer=errno.EACCES),  # as with MDWE: no new code
+    *_make_rules("mmap mprotect", (2, "has", _PROT_EXEC), error_number=errno.EACCES),  # as with MDWE: no new code
 )
 
 _STREAMS: Final = _make_rules("read readv write writev close lseek fstat")
-"""Calls that use an open descriptor, whichever process has opened it."""
+"""Calls on a file descriptor that is already open."""
 
-_NO_TERMINAL: Final = _make_rules("ioctl", (1, "==", termios.TCGETS), answer=errno.ENOTTY)  # for Python's open()
+_NO_TERMINAL: Final = _make_rules("ioctl", (1, "==", termios.TCGETS), error_number=errno.ENOTTY)  # for Python's open()
 _BLOCKING: Final = _make_rules_by_value("ioctl", 1, (termios.FIONBIO, termios.FIONREAD, termios.FIOCLEX))
 _FLAGS: Final = _make_rules_by_value("fcntl", 1, (fcntl.F_GETFD, fcntl.F_SETFD, fcntl.F_GETFL, fcntl.F_SETFL))
 
-_NO_SOCKET: Final = _make_rules("socket socketpair", answer=errno.EAFNOSUPPORT)
+_NO_SOCKET: Final = _make_rules("socket socketpair", error_number=errno.EAFNOSUPPORT)
 _NO_PATH: Final = _make_rules(
-    "open openat openat2 creat access faccessat faccessat2 readlink readlinkat", answer=errno.EPERM
+    "open openat openat2 creat access faccessat faccessat2 readlink readlinkat", error_number=errno.EPERM
 )
 
 HELPER_PROFILE: Final[Profile] = (
@@ -108,9 +107,9 @@ HELPER_PROFILE: Final[Profile] = (
     *_make_rules("stat lstat newfstatat statx"),  # whether the hosts file was replaced
     *_make_rules("pread64 pwrite64 ftruncate fsync fdatasync"),  # the hosts file
     *_make_rules_by_value("fcntl", 1, (fcntl.F_OFD_SETLK,)),
-    *_make_rules("wait4"),  # for its child processes, at the end
+    *_make_rules("wait4"),  # to reap its children on exit
 )
-"""The calls of the helper, for open sockets (netlink, UAPI, the agent) and the open hosts file."""
+"""The helper only uses what is already open: netlink, the UAPI socket, the agent's connection and the hosts file."""
 
 AGENT_PROFILE: Final[Profile] = (
     *_OWN_PROCESS,
@@ -125,9 +124,9 @@ AGENT_PROFILE: Final[Profile] = (
     *_make_rules("sendto", (3, "lacks", socket.MSG_FASTOPEN)),
     *_make_rules("sendmsg", (2, "lacks", socket.MSG_FASTOPEN)),
     *_make_rules("sendmmsg", (3, "lacks", socket.MSG_FASTOPEN)),
-    # asyncio calls listen(2) again for listening sockets, so this only reports success. With the real call, an attacker
-    # could get a port without asking landlock, or shorten the queue of the control socket.
-    *_make_rules("listen", answer=0),
+    # asyncio calls listen(2) again on listening sockets, so pretend that it succeeds. With the real call, an attacker
+    # could get a port past landlock, or shorten the control socket's backlog.
+    *_make_rules("listen", error_number=0),
     *(
         row
         for domain in (socket.AF_INET, socket.AF_INET6)
@@ -140,17 +139,17 @@ AGENT_PROFILE: Final[Profile] = (
         for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
     ),
     # All other domains. The resolver tries a netlink socket, and a unix socket to a cache, but works without them.
-    *_make_rules("socket", (0, "<", socket.AF_INET), answer=errno.EAFNOSUPPORT),
+    *_make_rules("socket", (0, "<", socket.AF_INET), error_number=errno.EAFNOSUPPORT),
     *(
         row
         for domain in range(socket.AF_INET + 1, socket.AF_INET6)
-        for row in _make_rules("socket", (0, "==", domain), answer=errno.EAFNOSUPPORT)
+        for row in _make_rules("socket", (0, "==", domain), error_number=errno.EAFNOSUPPORT)
     ),
-    *_make_rules("socket", (0, ">", socket.AF_INET6), answer=errno.EAFNOSUPPORT),
-    *_make_rules("socketpair", answer=errno.EAFNOSUPPORT),
+    *_make_rules("socket", (0, ">", socket.AF_INET6), error_number=errno.EAFNOSUPPORT),
+    *_make_rules("socketpair", error_number=errno.EAFNOSUPPORT),
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_ERROR)),
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_NODELAY)),
-    # For the question to a host in a network behind this node.
+    # For the health checks of --routes.
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_TCP), (2, "==", socket.TCP_QUICKACK)),
     *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_LINGER)),
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IP), (2, "==", _IP_RECVERR)),  # for the resolver
@@ -159,12 +158,12 @@ AGENT_PROFILE: Final[Profile] = (
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", IPV6_ADDR_PREFERENCES)),
     *_make_rules("open openat stat lstat newfstatat statx"),  # landlock restricts the files
     *_make_rules("rename renameat renameat2 unlink unlinkat fsync fdatasync"),  # the state file
-    *_make_rules("access faccessat faccessat2 readlink readlinkat", answer=errno.EPERM),
+    *_make_rules("access faccessat faccessat2 readlink readlinkat", error_number=errno.EPERM),
     # To find new addresses, and WireGuard's interface.
     *_make_rules_by_value("ioctl", 1, (SIOCGIFCONF, SIOCGIFFLAGS, SIOCGIFNETMASK, SIOCGIFINDEX)),
     *_make_rules("uname sysinfo sched_getaffinity"),  # for the resolver's search list and malloc's arenas
 )
-"""The calls of the agent: gossip, resolving names, the state file, and clients of the control socket."""
+"""The agent gossips, resolves names, writes the state file and serves the control socket."""
 
 _THREAD: Final = 0x00010000  # CLONE_THREAD
 _CLONE_FLAGS: Final = 1 if os.uname().machine == "s390x" else 0  # the position of clone(2)'s flags
@@ -201,7 +200,7 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
     *_make_rules("open", (1, "lacks", WRITE_FLAGS)),
     *_make_rules("openat", (2, "lacks", WRITE_FLAGS)),
     *_make_rules("pread64 stat lstat newfstatat statx"),
-    # It watches the path of its UAPI socket, and ends when the socket is gone.
+    # It watches its UAPI socket, and exits when that is removed.
     *_make_rules("inotify_init inotify_init1 inotify_add_watch inotify_rm_watch"),
     *_make_rules("bind getsockname getpeername accept4 shutdown"),
     *(
@@ -209,7 +208,7 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
         for domain, kind, protocols in (
             (socket.AF_INET, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
             (socket.AF_INET6, socket.SOCK_DGRAM, (0, socket.IPPROTO_UDP)),
-            (socket.AF_NETLINK, socket.SOCK_RAW, (0,)),  # rtnetlink: changes of its link, and routes to peers
+            (socket.AF_NETLINK, socket.SOCK_RAW, (0,)),  # rtnetlink: changes to its link, and routes to peers
         )
         for flags in (0, socket.SOCK_NONBLOCK, socket.SOCK_CLOEXEC, socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         for protocol in protocols
@@ -227,9 +226,11 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
         for row in _make_rules("setsockopt", (1, "==", level), (2, "==", option))
     ),
     *_make_rules_by_value("ioctl", 1, (TUNGETIFF, TUNSETOFFLOAD, SIOCGIFMTU, SIOCGIFINDEX)),
-    *_make_rules("ioctl", (1, "==", SIOCSIFMTU), answer=0),  # the helper sets the MTU, and this needs a capability
+    *_make_rules(
+        "ioctl", (1, "==", SIOCSIFMTU), error_number=0
+    ),  # the helper sets the MTU, and this needs a capability
 )
-"""The calls of wireguard-go: UDP, TUN device, UAPI socket and Go's threads. The filter is active before the exec."""
+"""wireguard-go needs UDP, the TUN device, its UAPI socket and Go's threads. The filter is loaded before the exec."""
 
 LOG_PROFILE: Final[Profile] = (
     SyscallRule(ANY_OTHER, error_number=errno.ENOSYS),
@@ -249,4 +250,4 @@ LOG_PROFILE: Final[Profile] = (
     *_make_rules("pread64 stat lstat newfstatat statx access faccessat faccessat2"),
     *_make_rules_by_value("ioctl", 1, (termios.FIONREAD,)),
 )
-"""The calls of the log process, a shell and cat. The filter is active before the exec."""
+"""The log process is a shell and cat. The filter is loaded before the exec."""

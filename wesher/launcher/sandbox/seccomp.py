@@ -1,7 +1,7 @@
-"""Make a filter for the kernel from a profile. libseccomp knows the numbers of the system calls.
+"""Compile a profile into a seccomp filter with libseccomp, which knows the system call numbers.
 
-If this architecture does not have a call (`open` on arm64), its rules are skipped. Calls of another architecture (i386,
-x32) kill the process. 32-bit architectures have other names for some calls, and those get the same rules.
+Rules for calls that this architecture lacks (`open` on arm64) are skipped, and calls through a foreign ABI (i386, x32)
+kill the process. Where 32-bit architectures have another name for a call, that gets the same rules.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ SYSCALL_NAMES_32_BIT: Final[Mapping[str, str]] = {
     "sendto": "send",
     "stat": "stat64",
 }
-"""System calls that 32-bit architectures have next to ours or instead of them. The arguments that profiles compare are
-in the same positions."""
+"""The calls that 32-bit architectures have besides or instead of ours. The arguments that profiles compare are in the
+same positions."""
 
 _SOCKETCALL_NUMBERS: Final = range(-120, -100)
 """libseccomp's numbers for calls through socketcall(2), on i386 and s390x. No filter can read their arguments."""
@@ -57,7 +57,7 @@ def is_available() -> bool:
 
 
 def make_filter(profile: Profile) -> int:
-    """Return a descriptor of the filter for `profile`, in the kernel's format. Raises OSError."""
+    """Return the file descriptor of the BPF program for `profile`. Raises OSError."""
     others = next((row.error_number for row in profile if row.syscall == ANY_OTHER), None)
     filters = pyseccomp.SyscallFilter(pyseccomp.KILL_PROCESS if others is None else pyseccomp.ERRNO(others))
     filters.set_attr(pyseccomp.Attr.ACT_BADARCH, pyseccomp.KILL_PROCESS)
@@ -73,7 +73,7 @@ def make_filter(profile: Profile) -> int:
 
 def make_rules(profile: Profile, architecture: int = _NATIVE) -> Iterator[tuple[int, int, tuple[pyseccomp.Arg, ...]]]:
     """Yield libseccomp's action, system call number and conditions for each rule of `profile` on `architecture`. A call
-    through socketcall(2) gets one rule without conditions. The call is allowed if any of its rules allows it."""
+    through socketcall(2) gets a single unconditional rule, which allows it if any of its rules does."""
     multiplexed: dict[int, int] = {}
     for row in profile:
         action = pyseccomp.ALLOW if row.error_number is None else pyseccomp.ERRNO(row.error_number)

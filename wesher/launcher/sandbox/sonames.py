@@ -16,7 +16,7 @@ _SONAMES: Final = {"c": "libc.so.6", "seccomp": "libseccomp.so.2"}
 
 @contextmanager
 def skip_library_search() -> Iterator[None]:
-    """Within this context, find_library knows only two names, and starts no program. There must be one thread."""
+    """Make find_library answer from a table, without starting a program. There must be only one thread."""
     search = ctypes.util.find_library
     ctypes.util.find_library = _SONAMES.get  # type: ignore[assignment]
     try:
