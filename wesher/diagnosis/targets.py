@@ -22,24 +22,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final
 
-from wesher.control.answers import (
-    ListedMember,
-    ListedRoute,
-    ListedSubnet,
-    MemberList,
-    NodeStatus,
-)
+from wesher.control.answers import ListedMember, ListedRoute, ListedSubnet, MemberList, NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.examiner import TunnelExaminer, resolve
 from wesher.diagnosis.proof import measure_round_trip
-from wesher.diagnosis.steps import (
-    Step,
-    StepState,
-    broken,
-    find_cause,
-    good,
-    unknown,
-)
+from wesher.diagnosis.steps import Step, StepState, broken, find_cause, good, unknown
 from wesher.faults import Fault
 from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError
@@ -141,7 +128,7 @@ def _examine_accepted_subnet(
     if gateway is None:
         problems = (one for one in status.problems if one.values.get("address") == str(network.network))
         problem = next(problems, None)
-        return steps | {"gateway": unknown("no node advertises it yet") if problem is None else broken(problem)}
+        return steps | {"gateway": unknown("no gateway for it yet") if problem is None else broken(problem)}
     failed = {peer.name for peer in status.peers if peer.state == "failed"}
     others = abbreviate_list([other.name for other in network.others if not other.silent and other.name not in failed])
     steps["gateway"] = good(f"routed through {gateway}" + (f", with {others} on standby" if others else ""))

@@ -89,7 +89,7 @@ class TopologyQuery:
                       node does not know it
         failure       the fault because of which it has not reported, or an empty text
         state         the state of the other member for it; None if it does not know that member
-        tunnel        the fields of `TunnelReport`. None if the member runs the Go wesher or an older version
+        tunnel        the fields of `TunnelReport`. None if the member runs the Go wesher
         """
         return {"ends": list(await asyncio.gather(self._query_end(name, other), self._query_end(other, name)))}
 
