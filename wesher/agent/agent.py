@@ -24,7 +24,7 @@ from wesher.agent.address.advertised import AddressGone
 from wesher.agent.api.routes import ControlApi
 from wesher.agent.config import AgentConfig
 from wesher.agent.core import Core
-from wesher.agent.discovery import MemberDiscovery
+from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
 from wesher.agent.leave import LeaveCommand, Signals

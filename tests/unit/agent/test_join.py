@@ -14,7 +14,8 @@ import pytest
 from tests.lab import bound
 from tests.unit.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.address.members import MemberAddresses
-from wesher.agent.discovery import MAX_CONCURRENT_CONTACTS, ClusterJoin, MemberDiscovery, _find_contact_fault
+from wesher.agent.discovery.discovery import MemberDiscovery
+from wesher.agent.discovery.join import MAX_CONCURRENT_CONTACTS, ClusterJoin, _find_contact_fault
 from wesher.mesh.backoff import Backoff
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta

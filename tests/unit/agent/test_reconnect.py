@@ -15,7 +15,7 @@ import pytest
 from privhelper.addressing import Address
 from tests.lab import bound
 from tests.unit.swim.virtual_network import START, endpoint, make_node
-from wesher.agent.discovery import MAX_CONCURRENT_EXCHANGES, Reconnector
+from wesher.agent.discovery.reconnect import MAX_CONCURRENT_EXCHANGES, Reconnector
 from wesher.mesh.backoff import RetrySchedule
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.saved_state import LastState, SavedNode

@@ -17,7 +17,7 @@ from typing import Final
 from privhelper.addressing import Address
 from wesher.agent.address.choice import Host, choose_address
 from wesher.agent.config import AgentConfig
-from wesher.agent.discovery import resolve
+from wesher.agent.discovery.join import resolve
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.faults import Fault

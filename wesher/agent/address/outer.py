@@ -34,7 +34,7 @@ from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.address.choice import is_same_link
 from wesher.agent.config import AgentConfig
-from wesher.agent.discovery import list_endpoints
+from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.waiting import wait_for_event

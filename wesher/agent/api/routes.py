@@ -22,7 +22,7 @@ from wesher.agent.api.metrics import MetricsPage, format_metrics
 from wesher.agent.api.server import CommandHandler, QueryHandler
 from wesher.agent.api.topology import TopologyQuery, build_graph
 from wesher.agent.core import Core
-from wesher.agent.discovery import list_endpoints
+from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.events import EventHistory
 from wesher.agent.keys.keys import Keys
 from wesher.agent.leave import LeaveCommand

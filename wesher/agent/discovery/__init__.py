@@ -1,0 +1,1 @@
+"""Finding the other nodes: joining through the contacts, and reconnecting to members that have gone missing."""

@@ -1,0 +1,154 @@
+"""The two searches for other nodes, which run side by side: for the contacts, and for remembered members.
+
+    with --join      try the contacts indefinitely, and from the start every remembered member that is missing
+    without --join   the same, with the last known members as contacts until one of them answers
+
+If the contacts are gone for good, the node still finds the mesh through the members it remembers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from ipaddress import ip_address
+from random import Random
+
+from privhelper.addressing import Address
+from wesher.agent.address.members import MemberAddresses
+from wesher.agent.config import AgentConfig
+from wesher.agent.core import Core
+from wesher.agent.discovery.join import ClusterJoin, list_endpoints
+from wesher.agent.discovery.reconnect import Reconnector
+from wesher.agent.local_node import LocalNode
+from wesher.faults import Fault, list_names
+from wesher.host.addresses import is_of_this_host
+from wesher.host.clock import seconds_since_2020
+from wesher.mesh.backoff import Backoff, RetrySchedule
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import decode_or_none, is_hidden
+from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.options import Contact
+from wesher.swim.event import (
+    Event,
+    MemberEvicted,
+    MemberForgotten,
+    MemberGone,
+    MemberJoined,
+    MemberUpdated,
+)
+from wesher.swim.io import Endpoint
+from wesher.swim.node import Node
+from wesher.text import escape_name
+
+
+class MemberDiscovery:
+    """Joins the mesh, and finds members again when they go missing."""
+
+    def __init__(
+        self,
+        config: AgentConfig,
+        node: Node,
+        local_node: LocalNode,
+        known_nodes: KnownNodes,
+        rng: Random,
+        addresses: MemberAddresses,
+        ask_address: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._is_bound_to_all = ip_address(config.bind_addr).is_unspecified
+        self._has_join_contacts = bool(config.join)
+        self._node = node
+        self._known_nodes = known_nodes
+        self._cluster_join = ClusterJoin(
+            node,
+            local_node,
+            lambda: config.join or list_last_known_contacts(known_nodes),
+            self._is_own,
+            rng,
+            Backoff(rng),
+            ask_address,
+        )
+        self._addresses = addresses
+        self._reconnector = Reconnector(
+            node, local_node, known_nodes, RetrySchedule(rng), seconds_since_2020, self._list_addresses
+        )
+
+    @classmethod
+    def from_core(cls, core: Core, ask_address: Callable[[], Awaitable[None]]) -> MemberDiscovery:
+        addresses = MemberAddresses(core.node.identity, core.local_node.session.pinned.accepted_subnets)
+        return cls(core.config, core.node, core.local_node, core.known_nodes, core.rng, addresses, ask_address)
+
+    def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
+        """Return the encoded faults of the contacts.
+
+        `is_refusal_explained` says that another fault already explains why the members don't accept this node.
+        """
+        joining = self._cluster_join
+        found = []
+        # Hidden members have to call this node, so it means nothing that they don't answer.
+        can_call = self._has_join_contacts or not all(map(_is_hidden_node, self._known_nodes.nodes))
+        is_explained = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
+        if joining.unanswered_contacts and can_call and not is_explained:
+            found.append(joining.contact_fault.encode(list_names(joining.unanswered_contacts)))
+        if self._has_join_contacts:
+            if joining.self_contacts:
+                found.append(Fault.JOINS_ITSELF.encode(list_names(joining.self_contacts)))
+            # A contact at the address of a remembered member already shows up as failed or left. That includes the
+            # private address of a cloud node, which a token for containers lists even if it is unreachable from here.
+            nodes = self._known_nodes.nodes
+            metas = [meta for node in nodes if (meta := decode_or_none(node.meta)) is not None]
+            known = {address for node in nodes for address in (node.gossip_addr, node.proven_addr)}
+            known |= {str(address) for meta in metas for address in (meta.local_addr, meta.alternate_addr)}
+            for host, ends in joining.missing_contacts.items():
+                if known.isdisjoint(str(end.ip) for end in ends):
+                    found.append(Fault.CONTACT_MISSING.encode(escape_name(host)))
+        return found
+
+    def on_event(self, event: Event) -> None:
+        """Wake the search for missing members after any change of membership."""
+        if isinstance(event, MemberJoined | MemberUpdated | MemberGone | MemberEvicted | MemberForgotten):
+            self._reconnector.on_members_changed()
+        if isinstance(event, MemberGone) and not self._cluster_join.resolved.isdisjoint(list_endpoints(event.member)):
+            self._cluster_join.retry_now()  # a contact resolved to this member, and its DNS name may have moved on
+
+    def retry_now(self) -> None:
+        """Try all contacts and missing members now, and reset their backoff."""
+        self._cluster_join.retry_now()
+        self._reconnector.retry_now()
+
+    async def run(self) -> None:
+        """Join the mesh, and look for missing members. Never return."""
+        await asyncio.gather(self._join_contacts(), self._reconnector.run())
+
+    async def _join_contacts(self) -> None:
+        await self._cluster_join.join()
+        if self._has_join_contacts:
+            await self._cluster_join.keep_retrying()
+
+    def _list_addresses(self, node: SavedNode) -> list[Address]:
+        """Return where to look for a missing node. A hidden one may still be reached through its tunnel."""
+        advertised = ip_address(node.gossip_addr)
+        found = self._addresses.list(advertised, node.meta, node.proven_ip)
+        return [advertised, *found] if is_hidden(advertised, node.meta) else found
+
+    def _is_own(self, endpoint: Endpoint) -> bool:
+        """Return whether `endpoint` is this node, at any address to which gossip is bound."""
+        own = self._node.identity
+        if endpoint.port != own.port or not self._is_bound_to_all:
+            return endpoint == own.endpoint
+        return endpoint == own.endpoint or is_of_this_host(endpoint.ip)
+
+
+def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
+    """Return remembered members as contacts, at this node's own port.
+
+    Members that left are used only if there are no others. So are hidden ones, which have to call this node themselves.
+    """
+    nodes = [node for node in known_nodes.nodes if node.last_state is not LastState.EVICTED]
+    public = [node for node in nodes if not _is_hidden_node(node)]
+    stayed = [node for node in public if node.last_state is not LastState.LEFT]
+    addresses = (address for node in stayed or public or nodes for address in (node.gossip_addr, node.proven_addr))
+    return [Contact(address, 0) for address in dict.fromkeys(addresses) if address]
+
+
+def _is_hidden_node(node: SavedNode) -> bool:
+    return is_hidden(ip_address(node.gossip_addr), node.meta)

@@ -1,0 +1,232 @@
+"""Joining the mesh: resolve the contacts, do a push/pull with each, and repeat until one of them answers.
+
+Every attempt resolves the names afresh and tries all their addresses. The node never gives up, because its contacts may
+simply start later.
+
+If another node joins this one first, the attempts go on quietly until a contact answers. Otherwise, nodes that start
+while their contact is slow could form a separate mesh among themselves. Even after the join, contacts from --join that
+aren't members are retried, since a partition may heal or a node may start there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from ipaddress import ip_address
+from random import Random
+from typing import Final
+
+from wesher.agent.keys.statements import REQUEST_INTERVAL_S
+from wesher.agent.local_node import LocalNode
+from wesher.agent.waiting import wait_for_event
+from wesher.faults import Fault
+from wesher.host.clock import monotonic
+from wesher.mesh.backoff import Backoff
+from wesher.mesh.metadata import decode_or_none
+from wesher.options import Contact
+from wesher.swim.event import (
+    PushPullFinished,
+)
+from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.member import Member
+from wesher.swim.node import Node
+from wesher.text import abbreviate_list
+
+MAX_CONCURRENT_CONTACTS: Final = 64
+"""Half of the streams that a node may dial at once. With more contacts, each attempt takes a random sample."""
+
+_MAX_LOGGED_FAILURES: Final = 5  # per log line
+
+log = logging.getLogger("agent")
+
+
+class ClusterJoin:
+    """Joins the mesh through the contacts that `get_contacts` returns, which may change between attempts.
+
+    is_own         tells whether an endpoint is this node
+    ask_address    asks the contacts how they reach this node; called before every attempt but the first
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        local_node: LocalNode,
+        get_contacts: Callable[[], Sequence[Contact]],
+        is_own: Callable[[Endpoint], bool],
+        rng: Random,
+        backoff: Backoff,
+        ask_address: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self._node = node
+        self._local_node = local_node
+        self._get_contacts = get_contacts
+        self._is_own = is_own
+        self._ask_address = ask_address
+        self._rng = rng
+        self._backoff = backoff
+        self._has_joined = False
+        self._self_contacts: dict[Contact, Endpoint] = {}
+        self._missing: dict[Contact, Sequence[Endpoint]] = {}
+        self.contact_fault = Fault.ACCEPTED  # why the last attempt left this node alone
+        self.resolved: set[Endpoint] = set()  # the contacts' endpoints as of the last attempt
+        self._attempted_at = monotonic()
+        self._retry_requested = asyncio.Event()
+
+    @property
+    def unanswered_contacts(self) -> list[str]:
+        """The contacts other than this node itself, for as long as the attempts to join fail."""
+        if self._has_joined or self._list_live_endpoints() or self.contact_fault is Fault.ACCEPTED:
+            return []
+        return [self._describe(contact) for contact in self._get_contacts() if contact not in self._self_contacts]
+
+    @property
+    def self_contacts(self) -> list[str]:
+        """The contacts' hosts, if this node is alone and all of them resolve to it.
+
+        Empty if one of several contacts is the advertised address, because then all nodes probably share one list.
+        """
+        is_shared_list = len(self._self_contacts) > 1 and self._node.identity.endpoint in self._self_contacts.values()
+        if (
+            self._list_live_endpoints()
+            or is_shared_list
+            or any(contact not in self._self_contacts for contact in self._get_contacts())
+        ):
+            return []
+        return [contact.host for contact in self._self_contacts]
+
+    @property
+    def missing_contacts(self) -> dict[str, Sequence[Endpoint]]:
+        """The contacts that didn't answer the last attempt although the mesh was found, each with its endpoints.
+
+        A contact whose name doesn't resolve has none.
+        """
+        members = self._list_live_endpoints()
+        return {
+            contact.host: found for contact, found in self._missing.items() if members and members.isdisjoint(found)
+        }
+
+    async def join(self) -> None:
+        """Try the contacts until another member is known and a contact has answered or is a member.
+
+        Also return if every contact turns out to be this node.
+        """
+        self.contact_fault = Fault.NO_ANSWER
+        while True:
+            answers, unresolved = await self._try_contacts()
+            if not answers and not unresolved:
+                break  # every contact is this node
+            self.contact_fault = _find_contact_fault(answers.values())
+            members = self._list_live_endpoints()
+            has_answer = any(not answer.failure for answer in answers.values())
+            if members and (has_answer or not members.isdisjoint(answers)):
+                break
+            wait = self._backoff.get_next_delay()
+            if has_answer and self._local_node.ownership.needs_approval:
+                wait = min(wait, REQUEST_INTERVAL_S)
+            if members:
+                log.debug("no contact has answered yet, retrying in %.1fs", wait)
+            elif has_answer and self._local_node.ownership.is_refused:
+                log.debug(
+                    "the other nodes ignore this one, retrying in %.1fs", wait
+                )  # keys/statements.py logs why
+            else:
+                refusals = [f"{endpoint}: {answer.failure}" for endpoint, answer in answers.items() if answer.failure]
+                why = (
+                    _summarize((*unresolved, *refusals))
+                    or "this node and the hosts that answer do not accept each other"
+                )
+                log.error("could not join cluster, retrying in %.1fs: %s", wait, why)
+            await self._pause(wait)
+            if self._ask_address is not None:
+                await self._ask_address()
+        self._has_joined = True
+
+    async def keep_retrying(self) -> None:
+        """Keep trying the contacts that aren't members. Return only if there are no contacts."""
+        while self._get_contacts():
+            await self._pause(self._backoff.get_next_delay())
+            await self._try_contacts(skip_members=True)
+
+    def retry_now(self) -> None:
+        """Start the next attempt as soon as the current one is over, and reset the backoff."""
+        self._backoff.reset()
+        self._retry_requested.set()
+
+    def _describe(self, contact: Contact) -> str:
+        """Format the contact as an argument for `wesher why`.
+
+        An unusual port is kept, because the same host may run another mesh on the usual one.
+        """
+        has_other_port = contact.port not in (0, self._node.identity.port) and ":" not in contact.host
+        return f"{contact.host}:{contact.port}" if has_other_port else contact.host
+
+    async def _pause(self, seconds: float) -> None:
+        """Wait until `seconds` after the last attempt began, so that a silent contact's timeout isn't added on top."""
+        await wait_for_event(self._retry_requested, max(0.0, self._attempted_at + seconds - monotonic()))
+        self._retry_requested.clear()
+
+    def _list_live_endpoints(self) -> set[Endpoint]:
+        """Return the endpoints of the other live members."""
+        members = self._node.get_live_others()
+        return {at for member in members for at in (*list_endpoints(member), self._node.locate(member))}
+
+    async def _try_contacts(self, *, skip_members: bool = False) -> tuple[dict[Endpoint, PushPullFinished], list[str]]:
+        """Resolve the contacts and do a push/pull with each, except with live members if `skip_members` is set.
+
+        Return the result for each endpoint, and an error message for each contact that didn't resolve.
+        """
+        self._attempted_at = monotonic()
+        resolved: dict[Contact, list[Endpoint]] = {}
+        unresolved: dict[Contact, str] = {}
+        for contact in self._sample_contacts():
+            try:
+                resolved[contact] = await resolve(contact.host, contact.port or self._node.identity.port)
+            except OSError as error:
+                unresolved[contact] = error.strerror or str(error)
+            except UnicodeError:  # a label is empty or too long, so no resolver was asked
+                unresolved[contact] = "not a valid host name"
+        members = self._list_live_endpoints() if skip_members else set()
+        others = dict.fromkeys(at for found in resolved.values() for at in found if not self._is_own(at))
+        self.resolved = set(others)
+        dialed = [at for at in others if at not in members]
+        answers = dict(zip(dialed, await asyncio.gather(*map(self._local_node.join, dialed)), strict=True))
+        for contact, found in resolved.items():
+            self._self_contacts.pop(contact, None)
+            self._missing.pop(contact, None)
+            if others.keys().isdisjoint(found):
+                self._self_contacts[contact] = found[0]
+            elif all(at in answers and answers[at].failure for at in found):
+                self._missing[contact] = found
+        self._missing |= dict.fromkeys(unresolved, ())
+        return answers, [f"{contact.host}: {why}" for contact, why in unresolved.items()]
+
+    def _sample_contacts(self) -> Sequence[Contact]:
+        contacts = self._get_contacts()
+        is_short = len(contacts) <= MAX_CONCURRENT_CONTACTS
+        return contacts if is_short else self._rng.sample(contacts, MAX_CONCURRENT_CONTACTS)
+
+
+def list_endpoints(member: Member) -> list[Endpoint]:
+    """Return a member's public endpoints: one, or one for each IP version."""
+    meta = decode_or_none(member.meta)
+    alternate = None if meta is None else meta.alternate_addr
+    return [member.endpoint] if alternate is None else [member.endpoint, Endpoint(alternate, member.port)]
+
+
+async def resolve(host: str, port: int) -> list[Endpoint]:
+    """Return the endpoints of `host`. Raise OSError, or UnicodeError if it is not a valid host name."""
+    answers = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    return [make_endpoint(ip_address(str(address[0]).partition("%")[0]).packed, port) for *_, address in answers]
+
+
+def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:
+    """Return why this node is still alone, judging by the most promising answer."""
+    if any(not answer.failure for answer in answers):
+        return Fault.NOT_ACCEPTED
+    return Fault.OTHER_KEY if any(answer.has_other_key for answer in answers) else Fault.NO_ANSWER
+
+
+def _summarize(reasons: Sequence[str]) -> str:
+    return abbreviate_list(reasons, _MAX_LOGGED_FAILURES, separator="; ", last="; and ")

@@ -1,0 +1,113 @@
+"""Reconnecting: every remembered member that isn't alive is tried at all its addresses until it answers or is
+forgotten.
+
+One answer is enough to heal the whole mesh, because a member that was wrongly declared failed refutes that by gossip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.agent.local_node import LocalNode
+from wesher.agent.waiting import wait_for_event
+from wesher.host.clock import monotonic
+from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
+from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.node import Node
+
+MAX_CONCURRENT_EXCHANGES: Final = 32
+"""A quarter of the streams that a node may dial at once, which leaves room for other work."""
+
+MIN_CHECK_INTERVAL_S: Final = 0.2
+"""Each check walks through all members, and the membership may change many times per second."""
+
+
+class Reconnector:
+    """Keeps `known_nodes` up to date, and tries the missing ones at the addresses from `list_addresses`."""
+
+    def __init__(
+        self,
+        node: Node,
+        local_node: LocalNode,
+        known_nodes: KnownNodes,
+        schedule: RetrySchedule[Endpoint],
+        seconds_since_2020: Callable[[], int],
+        list_addresses: Callable[[SavedNode], Iterable[Address]],
+    ) -> None:
+        self._node = node
+        self._local_node = local_node
+        self._known_nodes = known_nodes
+        self._schedule = schedule
+        self._seconds_since_2020 = seconds_since_2020
+        self._list_addresses = list_addresses
+        self._attempts: dict[Endpoint, asyncio.Task[None]] = {}
+        self._changed = asyncio.Event()
+
+    def on_members_changed(self) -> None:
+        self._changed.set()
+
+    def retry_now(self) -> None:
+        """Try all missing members now, and reset their backoff."""
+        self._schedule.retry_now(monotonic())
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Try the missing members when they are due. Never return."""
+        try:
+            while True:
+                self._changed.clear()
+                self._known_nodes.observe(
+                    self._node.members(), self._seconds_since_2020(), self._node.get_answered_keys()
+                )
+                room = MAX_CONCURRENT_EXCHANGES - len(self._attempts)
+                for to in self._schedule.take_due(self._find_targets(), self._attempts, room, monotonic()):
+                    self._attempts[to] = asyncio.create_task(self._try(to))
+                await self._wait_until_due()
+                await asyncio.sleep(MIN_CHECK_INTERVAL_S)
+        finally:
+            for task in self._attempts.values():
+                task.cancel()
+
+    def _find_targets(self) -> dict[Endpoint, float]:
+        """Return the endpoints of the missing nodes, each with its longest delay between attempts in seconds.
+
+        Endpoints that now belong to a live member or to this node are skipped. Nobody looks for a revoked node, and a
+        revoked node looks for nobody.
+        """
+        if self._local_node.ownership.is_evicted:
+            return {}
+        live = [member for member in self._node.members() if member.is_live]
+        names, endpoints = {member.name for member in live}, {member.endpoint for member in live}
+        targets: dict[Endpoint, float] = {}
+        for node in self._known_nodes.nodes:
+            if node.last_state is not LastState.EVICTED and node.name not in names:
+                for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
+                    if to not in endpoints:
+                        targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
+        return targets
+
+    def _get_longest_delay(self, node: SavedNode) -> float:
+        """A node leaves at every reboot and calls the others when it is back, so they can wait longer.
+
+        It can't call a hidden node, however, which therefore has to keep trying.
+        """
+        will_call = node.last_state is LastState.LEFT and not self._node.identity.is_hidden
+        return MAX_DELAY_AFTER_LEAVE_S if will_call else MAX_DELAY_S
+
+    async def _try(self, to: Endpoint) -> None:
+        await self._local_node.join(to)
+        del self._attempts[to]
+        self._changed.set()
+
+    async def _wait_until_due(self) -> None:
+        """Wait until a node is due or something changes. At the concurrency limit, wait for an attempt to finish."""
+        due = (
+            self._schedule.get_next_due_time(self._attempts) if len(self._attempts) < MAX_CONCURRENT_EXCHANGES else inf
+        )
+        await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
