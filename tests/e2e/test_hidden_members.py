@@ -165,7 +165,7 @@ def test_a_hidden_member_is_the_same_node_after_a_restart_of_its_agent(lab: Lab)
     until(lambda: announced(hidden) == "hidden", 10, "the new agent knows that the node is hidden")
     await_mesh(lab.nodes)
     assert count("two nodes have the name", lab.nodes) == 0
-    assert count(f"member '{hidden.name}' left", lab.nodes) == 0
+    assert count(f"node '{hidden.name}' left", lab.nodes) == 0
 
 
 def test_hidden_members_survive_each_restart_of_the_only_public_one(lab: Lab) -> None:

@@ -175,7 +175,7 @@ def test_a_node_drops_the_old_key_when_its_grace_is_over(make_lab: Callable[[int
     for node, other in ((first, second), (second, first)):
         until(lambda n=node, o=other: states(n)[o.name] == "alive", 10, "they have each other")
         until(lambda n=node, o=other: pings_by_name(n, o), 5, "and their tunnels")
-    assert "is dropped" in running[1].stderr_text()
+    assert "was dropped" in running[1].stderr_text()
 
     start(away, "--join", first.address)
     problem = f"not joined: a host in --join has a different cluster key ({first.address}); if both hosts belong"

@@ -44,7 +44,7 @@ def test_the_later_of_two_nodes_with_one_name_reports_the_problem(
     assert layout.leaves_no_trace(later)
     assert states(first) == {name: "alive"}
     assert peer_keys(first) == {key}
-    assert f"member '{name}' left" not in running.stderr_text()
+    assert f"node '{name}' left" not in running.stderr_text()
     assert pings_by_name(first, earlier)
     assert pings_by_name(earlier, first)
 

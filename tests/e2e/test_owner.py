@@ -171,7 +171,7 @@ def test_a_revocation_counts_although_the_disk_is_full_and_survives_a_kill(make_
     publish(first, OWNER.revoke(key))
 
     assert not knows(first, key, evicted.name)
-    log = "the helper cannot store a revocation: No space left on device; wesher will try again"
+    log = "the helper cannot store a revocation: No space left on device; will retry"
     until(lambda: log in daemon.stderr_text(), 5, "the log names the full disk")
     first.run("rm", f"{KEY_DIR}/rubbish", f"{STATE_DIR}/rubbish")
     until(lambda: key.hex().encode() in first.read(f"{KEY_DIR}/{INTERFACE}.revoked"), 10, "the helper has saved it")

@@ -518,7 +518,7 @@ def test_a_state_file_without_valid_content_never_leads_to_a_new_cluster(node: N
 
     assert found[0] == 1
     assert found[1].startswith(f"state file {STATE_FILE}: not JSON: ")
-    assert found[1].endswith("; run `sudo wesher join`, or give --cluster-key, or --init for a new cluster")
+    assert found[1].endswith("; run `sudo wesher join`, or pass --cluster-key, or --init to start a new mesh")
 
 
 def test_a_node_with_a_given_key_keeps_a_copy_of_a_broken_state_file(node: Node) -> None:

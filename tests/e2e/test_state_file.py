@@ -118,7 +118,7 @@ def test_a_state_file_of_version_0_2_6_is_read_once_for_any_interface(node: Node
     assert node.read(OF_026) == GO_026
     assert owner_and_mode(node, OF_026) == (AGENT_UID, 0o600)
     assert said(daemon, node) == [
-        f"state file …/{interface}.json: missing, so wesher has read …/state.json",
+        f"state file …/{interface}.json: missing, so wesher fell back to …/state.json",
     ]
     again = node.start("--user", USERS, "--interface", interface)
     until(lambda: cluster_key(node, interface) == KEY_TEXT, 10, "up again")
@@ -288,7 +288,9 @@ def test_a_state_file_that_ends_after_the_key_loses_only_the_members(node: Node)
     assert cluster_key(node) == KEY_TEXT
     (line,) = said(daemon, node)
     assert line.startswith("state file …/wgoverlay.json: not JSON: ")
-    assert line.endswith("; only its cluster key can be used; the former file is kept as …/wgoverlay.json.old-1")
+    assert line.endswith(
+        "; only its cluster key can be used; the previous file was backed up to …/wgoverlay.json.old-1"
+    )
     assert node.read(f"{FILE}.old-1") == GO_MASTER[:200]
     assert json.loads(node.read(FILE))["ClusterKey"] == KEY_TEXT
     assert owner_and_mode(node, f"{FILE}.old-1") == (AGENT_UID, 0o600)
@@ -315,7 +317,7 @@ def test_a_state_file_without_a_complete_key_prevents_a_start_and_stays_as_it_is
     assert daemon.wait(15) == 1
     (line,) = daemon.stderr_text().splitlines()
     assert line.startswith(f"wesher: error: state file {FILE}: {reason}")
-    assert line.endswith("; run `sudo wesher join`, or give --cluster-key, or --init for a new cluster")
+    assert line.endswith("; run `sudo wesher join`, or pass --cluster-key, or --init to start a new mesh")
     assert (node.read(FILE), names(node)) == (content, ["wgoverlay.json"])
 
     daemon = start(node)
@@ -334,8 +336,8 @@ def test_a_state_file_of_a_newer_version_is_used_and_copied_once(node: Node) -> 
 
     assert cluster_key(node) == KEY_TEXT
     assert said(daemon, node) == [
-        "state file …/wgoverlay.json: wesher ignores a part that this version does not know; the former file is kept "
-        "as …/wgoverlay.json.old-1"
+        "state file …/wgoverlay.json: wesher ignores a part that this version does not know; the previous file was "
+        "backed up to …/wgoverlay.json.old-1"
     ]
     assert node.read(f"{FILE}.old-1") == newer_text
     stop(daemon)
@@ -353,8 +355,8 @@ def test_another_given_key_does_not_destroy_the_saved_one(node: Node) -> None:
     until(lambda: status(node), 10, "up")
 
     assert said(daemon, node) == [
-        "state file …/wgoverlay.json: the given cluster key replaces the saved one; the former file is kept as "
-        "…/wgoverlay.json.old-1"
+        "state file …/wgoverlay.json: the configured cluster key replaces the saved one; the previous file was "
+        "backed up to …/wgoverlay.json.old-1"
     ]
     assert node.read(f"{FILE}.old-1") == GO_MASTER
     assert json.loads(node.read(FILE))["ClusterKey"] == CLUSTER_KEY_TEXT
@@ -411,7 +413,7 @@ def test_a_node_that_cannot_write_its_state_starts_with_the_saved_key(node: Node
     daemon = run(node)
 
     assert cluster_key(node) == KEY_TEXT
-    line = f"state file …/wgoverlay.json: cannot be written: {why}; wesher will try again"
+    line = f"state file …/wgoverlay.json: cannot be written: {why}; will retry"
     assert said(daemon, node) == [line]
     stop(daemon)
     assert said(daemon, node) == [line]
@@ -420,7 +422,7 @@ def test_a_node_that_cannot_write_its_state_starts_with_the_saved_key(node: Node
     daemon = run(node)
     make_writable(node, why)
     stop(daemon)
-    assert said(daemon, node) == [line, "state file …/wgoverlay.json: can be written again"]
+    assert said(daemon, node) == [line, "state file …/wgoverlay.json: writable again"]
     assert (json.loads(node.read(FILE))["ClusterKey"], saved_nodes(node)) == (KEY_TEXT, NODES)
     assert "Own" in json.loads(node.read(FILE))["Wesher"]
 
@@ -437,7 +439,7 @@ def test_a_node_that_cannot_write_its_state_generates_no_key(node: Node, why: st
     (line,) = daemon.stderr_text().splitlines()
     assert line == (
         f"wesher: error: state file {FILE} cannot be written: {why}, so the cluster key would be lost; make it "
-        "writable, or give a key"
+        "writable, or pass a key"
     )
     assert "key generated" not in daemon.stdout_text()
     assert names(node) == before
@@ -452,7 +454,7 @@ def test_a_node_that_cannot_write_its_state_starts_with_a_given_key(node: Node, 
     until(lambda: status(node), 10, "up")
 
     assert cluster_key(node) == CLUSTER_KEY_TEXT
-    assert said(daemon, node) == [f"state file …/wgoverlay.json: cannot be written: {why}; wesher will try again"]
+    assert said(daemon, node) == [f"state file …/wgoverlay.json: cannot be written: {why}; will retry"]
     make_writable(node, why)
     stop(daemon)
     assert json.loads(node.read(FILE))["ClusterKey"] == CLUSTER_KEY_TEXT
@@ -468,13 +470,16 @@ def test_a_damaged_state_file_is_not_overwritten_before_it_is_copied(node: Node,
 
     assert cluster_key(node) == KEY_TEXT
     (line,) = said(daemon, node)
-    assert line.endswith(f"; only its cluster key can be used; cannot be written: {why}; wesher will try again")
+    assert line.endswith(f"; only its cluster key can be used; cannot be written: {why}; will retry")
     assert node.read(FILE) == damaged
     if why == FULL:
         node.run("mount", "-o", "remount,size=64k", DIRECTORY)
     make_writable(node, why)
     stop(daemon)
-    assert said(daemon, node)[-1] == "state file …/wgoverlay.json: the former file is kept as …/wgoverlay.json.old-1"
+    assert (
+        said(daemon, node)[-1]
+        == "state file …/wgoverlay.json: the previous file was backed up to …/wgoverlay.json.old-1"
+    )
     assert node.read(f"{FILE}.old-1") == damaged
     assert json.loads(node.read(FILE))["ClusterKey"] == KEY_TEXT
 

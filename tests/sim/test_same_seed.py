@@ -43,4 +43,4 @@ def test_a_replay_prints_its_log(capsys):
     log_lines: list[str] = []
     run("one_is_cut_off", 3, report=log_lines.append, level=20)
     assert any("cut off" in line for line in log_lines)
-    assert any("n1: info: member 'n2' joined" in line for line in log_lines)
+    assert any("n1: info: node 'n2' joined" in line for line in log_lines)

@@ -1,1 +1,1 @@
-"""The agent: the process without privileges that talks to the other members, and asks the helper for tunnels."""
+"""The agent: the unprivileged process that gossips with the other nodes and asks the helper for tunnels."""

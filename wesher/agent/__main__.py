@@ -3,12 +3,12 @@
 import gc
 import sys
 
-gc.disable()  # imports make many objects that stay, and each collection would look at them
+gc.disable()  # imports create many long-lived objects, which every collection would scan in vain
 
-# asyncio would import it, and the agent uses no TLS. This saves 4 MB of memory, and a part of the start.
+# Keep asyncio from importing ssl, which the agent never uses. This saves 4 MB of memory and some startup time.
 sys.modules["ssl"] = None  # type: ignore[assignment]
 
-from wesher.agent.process import main  # noqa: E402 - asyncio comes with it
+from wesher.agent.process import main  # noqa: E402 - this imports asyncio
 
 gc.enable()
 main()

@@ -118,7 +118,7 @@ class Agent:
             self.tunnels.start_relay()
         self.addresses.outer.restore(self._saved_own)
         await core.save_new_claim()
-        await self.subnets.probe.ask_all()  # so that the first message already advertises the subnets
+        await self.subnets.probe.check_all()  # so that the first message already advertises the subnets
         # Members ping a hidden node through its tunnels, but one that has lost its state doesn't know yet that it is
         # hidden. If it answered, they would see its underlay address and take it for another node with the same name.
         core.gossip.ignored_ip = core.local_node.session.address
@@ -179,7 +179,7 @@ class Agent:
 
     async def _announce_leave(self) -> None:
         if self.monitor.name_problem:  # members would believe that the other node with this name is leaving
-            log.debug("leaving without an announcement, because another member has this name")
+            log.debug("leaving silently, because another node has this name")
             return
         await self.leave.announce_leave()
 

@@ -1,4 +1,4 @@
-"""The configuration that the launcher passes to the agent."""
+"""What the launcher hands to the agent: its configuration, and the numbers of its file descriptors."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from typing import Any, Final
 from wesher.options import Contact, Route
 
 HELPER_FD: Final = 3
-"""The number of the agent's connection to the helper."""
+"""The connection to the helper."""
 
 CONFIG_FD: Final = 4
 
 FIRST_SOCKET_FD: Final = 5
-"""The number of the agent's first socket. The sockets of gossip come first, and the descriptors of the sandbox last."""
+"""Gossip's sockets come first, and the sandbox's file descriptors last."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgentConfig:
-    """The configuration that the agent reads from an inherited descriptor at its start. Most fields have the value of
-    the option with their name. `cluster_key` is None if no key was given."""
+    """The configuration that the agent reads from CONFIG_FD at startup.
+
+    Most fields hold the value of the option with the same name. `cluster_key` is None if no option provides a key.
+    """
 
     cluster_key: bytes | None = field(repr=False)
     join: tuple[Contact, ...]
@@ -30,13 +32,13 @@ class AgentConfig:
     bind_addr: str
     advertised_addr: bytes
     is_advertised_addr_automatic: bool
-    """Whether wesher chose `advertised_addr` itself. If so, the agent may announce another address later."""
+    """Whether wesher chose `advertised_addr` itself, in which case the agent may change it later."""
     guest_interfaces: Mapping[str, bool]
-    """For each interface of this host, whether it leads only to containers and virtual machines (host/addresses.py)."""
+    """For each of the host's interfaces, whether only containers and VMs are behind it (host/addresses.py)."""
     is_relay: bool
-    """Whether this node forwards traffic between hidden members, unless it is hidden itself."""
+    """Whether this node relays traffic between hidden nodes. It never does while it is hidden itself."""
     bind_iface: str
-    """The interface given by `--bind-iface`, whose address gossip binds. Empty if none was given."""
+    """The interface whose address gossip binds to, or empty without `--bind-iface`."""
     cluster_port: int
     profile: str
     meta_format: str
@@ -49,38 +51,35 @@ class AgentConfig:
     log_format: str
     sandbox: str
     show_key: bool
-    """Whether the agent may print a key that it generates. The launcher decides this, because the agent has no access
-    to the operator's terminal."""
+    """Whether the agent may print a key that it generates. Only the launcher can see the operator's terminal."""
     has_separate_helper: bool
-    """Whether the helper is a separate service, which continues when this agent ends."""
+    """Whether the helper is a separate service, which outlives this agent."""
     watchdog_interval: float
-    """The service manager restarts the service if it hears nothing for so many seconds. 0 means that it does not."""
+    """Seconds of silence after which the service manager restarts the service, or 0 without a watchdog."""
     expected_pinned_options: tuple[tuple[str, str], ...]
-    """Options of the helper that were given to the agent, too, by name. The helper must have the same values."""
+    """Helper options that were also passed to the agent, as (name, value). The helper's values must match."""
     has_owner: bool = False
-    """Whether the mesh has an owner. The agent then needs a library that it must load before it enters its sandbox."""
+    """Whether the mesh has an owner. If so, the agent must load PyNaCl before it enters its sandbox."""
     is_service: bool = False
     """Whether the agent is a service of its own, whose readiness other units may be waiting for."""
     no_address_error: str = ""
     """If set, the network didn't come up. The agent only sets the overlay address, and exits with this error."""
     routes: tuple[Route, ...] = ()
-    """The networks behind this node."""
+    """The subnets that this node is a gateway for."""
     socket_count: int = 2
-    """The number of sockets that the launcher has opened: two for gossip, and perhaps one for `--metrics`."""
+    """How many sockets the launcher has opened: two for gossip, and one more with `--metrics`."""
     has_metrics_for_overlay: bool = False
-    """Whether only members and this host may read the metrics. Their socket is then bound to all addresses."""
+    """Whether the metrics are restricted to the mesh and this host. Their socket is then bound to all addresses."""
     prepared_sandbox: Mapping[str, Any] = field(default_factory=dict)
-    """The sandbox that the launcher has prepared: the fields of `privhelper.sandbox.Sandbox`."""
+    """The fields of the `privhelper.sandbox.Sandbox` that the launcher has prepared."""
     sandbox_remark: str | None = None
-    """A warning about the sandbox, which the agent logs."""
+    """A warning about the sandbox, for the agent to log."""
 
     def to_json(self) -> bytes:
-        """Return the text for the inherited descriptor. `from_json` reads it."""
-        return json.dumps(asdict(self), default=_convert).encode("ascii")
+        return json.dumps(asdict(self), default=_to_json_string).encode("ascii")
 
     @classmethod
     def from_json(cls, data: bytes) -> AgentConfig:
-        """Return the configuration that `to_json` wrote."""
         values = json.loads(data)
         key = values["cluster_key"]
         values["cluster_key"] = None if key is None else bytes.fromhex(key)
@@ -94,6 +93,6 @@ class AgentConfig:
         return cls(**values)
 
 
-def _convert(value: object) -> str:
-    """Return bytes as hex, and an address or a network as text, because JSON has no such types."""
+def _to_json_string(value: object) -> str:
+    """Encode what JSON has no type for: bytes as hex, and addresses and networks as text."""
     return value.hex() if isinstance(value, bytes) else str(value)

@@ -1,13 +1,11 @@
-"""Requests to stop or to reload this process: from the helper, by a signal, or by `wesher leave`.
+"""Stopping the agent: the requests that ask for it, and the steps of leaving the mesh.
 
-Leaving the mesh, and the answer to `wesher leave`.
+    1   the node announces that it is leaving, until that has spread or five seconds have passed (swim/leaving.py)
+    2   gossip stops, and the state is saved
+    3   on BYE, the helper takes everything down and reports whether it succeeded
+    4   a waiting `wesher leave` gets its answer
 
-    1   the node announces its leave, often enough or for five seconds (swim/leaving.py)
-    2   gossip ends, and the state is saved
-    3   after BYE, the helper takes everything down, and reports whether that worked
-    4   the operator who gave the command gets the answer
-
-An agent that detaches only saves its state. Its tunnels stay with the helper, and a waiting operator gets an error.
+An agent that detaches only saves its state. The helper keeps the tunnels, and a waiting `wesher leave` fails.
 """
 
 from __future__ import annotations
@@ -27,6 +25,8 @@ from wesher.swim.event import Event, LeaveFinished
 from wesher.swim.node import Node
 
 _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+log = logging.getLogger("agent")
 
 
 class Signals:
@@ -63,11 +63,8 @@ class Signals:
         self.notices.put_nowait(HelperEvent.RELOAD)
 
 
-log = logging.getLogger("agent")
-
-
 class LeaveCommand:
-    """Takes `node` out of the mesh, once."""
+    """Takes `node` out of the mesh, once, and reports the outcome to `wesher leave`."""
 
     def __init__(self, node: Node, gossip: GossipTransport, helper: HelperClient, signals: Signals) -> None:
         self._node = node
@@ -75,20 +72,20 @@ class LeaveCommand:
         self._helper = helper
         self._signals = signals
         self._is_announced = asyncio.Event()
-        self._ended = asyncio.Event()
+        self._stopped = asyncio.Event()
         self._failure: str | None = Fault.LEAVE_INTERRUPTED.encode()
 
     async def handle_request(self, _: Mapping[str, Any]) -> dict[str, bool]:
-        """Leave the mesh for `wesher leave`, and return when that is done. Raise CommandRefused if it fails."""
-        log.info("leaving the mesh after wesher leave")
+        """Handle `wesher leave`: return once the node has left, or raise CommandRefused."""
+        log.info("leaving the mesh, as requested by wesher leave")
         self._signals.request_leave()
-        await self._ended.wait()
+        await self._stopped.wait()
         if self._failure is not None:
             raise CommandRefused(self._failure)
         return {"left": True}
 
     async def announce_leave(self) -> None:
-        """Announce the leave, and return when gossip has sent it. Raise HelperGone if the helper ends first."""
+        """Announce the leave, and return once gossip has spread it. Raise HelperGone if the helper exits first."""
         log.debug("leaving")
         self._node.leave(monotonic())
         self._gossip.process_output()
@@ -102,8 +99,10 @@ class LeaveCommand:
             self._is_announced.set()
 
     async def take_down_tunnels(self) -> None:
-        """Let the helper take everything down. If it cannot, log that, and let a waiting `wesher leave` fail. Raise
-        HelperGone if the helper ends without an answer."""
+        """Have the helper take everything down. If it can't, log that and make a waiting `wesher leave` fail.
+
+        Raise HelperGone if the helper exits without answering.
+        """
         try:
             await self._helper.bye()
         except HelperRefused as refusal:
@@ -113,10 +112,10 @@ class LeaveCommand:
             self._failure = None
 
     def detach(self) -> None:
-        """Record that the agent stops without a leave, so that a waiting `wesher leave` fails. Change no tunnel."""
+        """Record that the agent is stopping without leaving, so that a waiting `wesher leave` fails."""
         self._failure = Fault.DETACHED.encode()
-        log.debug("stopping without a leave; the helper keeps the tunnels")
+        log.debug("stopping without leaving the mesh; the helper keeps the tunnels")
 
     def on_agent_stopped(self) -> None:
-        """Answer a waiting `wesher leave`, because the agent stops."""
-        self._ended.set()
+        """Let a waiting `wesher leave` have its answer."""
+        self._stopped.set()

@@ -1,10 +1,10 @@
-"""This node: its name, overlay address, WireGuard key and cluster keys, and the format of its metadata.
+"""What this node says about itself: its name, overlay address, WireGuard key, cluster keys and subnets.
 
-Members get these values with the metadata, and the next run gets them from the state file. Both are made here and
-nowhere else. A change is saved first and announced then, because members rely on what is on this node's disk.
+Members learn these values from its metadata, and the next run reads them from the state file. Both are produced here
+and nowhere else. A change is saved before it is advertised, because members rely on it surviving a restart.
 
-The format depends on the Go members (mesh/metadata_format_selection.py). If no format is known yet, the node looks at
-the members before it joins them, because a Go member logs an error for metadata that it cannot read.
+The format of the metadata depends on the Go nodes in the mesh (mesh/metadata_format_selection.py). They log an error
+for metadata they can't read, so a node that doesn't know the format yet looks at the members before it joins them.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ from wesher.swim.node import Node
 from wesher.version import VERSION
 
 MIN_SAVE_INTERVAL_S: Final = 1.0
-"""Seconds between two writes while membership changes quickly."""
+"""Limits the writes while the membership changes quickly."""
 
 RETRY_INTERVAL_S: Final = 10.0
-"""Seconds until the next try after a failed write."""
+"""The delay after a failed write."""
 
 MAX_SAVE_INTERVAL_S: Final = 3600.0
-"""Seconds between two writes if nothing happens. The file also has the time when each member was last seen."""
+"""The file is written even if nothing happens, because it records when each member was last seen."""
 
 log = logging.getLogger("agent")
 
@@ -63,32 +63,31 @@ def encode_own_metadata(
     fingerprints: Sequence[bytes],
     certificate: bytes | None,
     local_ip: Address | None = None,
-    networks: Sequence[AdvertisedSubnet] = (),
+    subnets: Sequence[AdvertisedSubnet] = (),
     alternate_ip: Address | None = None,
     *,
     is_relay: bool,
 ) -> bytes:
-    """Return this node's metadata with as many of the keys' `fingerprints` as have room.
+    """Return this node's metadata, with as many of the keys' `fingerprints` as fit.
 
-    The first fingerprints are the most important: those of the primary key and of a new key.
+    Pass the most important fingerprints first: those of the primary key and of a pending one.
     """
     keys = tuple(fingerprints[:MAX_ANNOUNCED_KEYS])
     version = VERSION[:MAX_VERSION_CHARS]
     claim = replace(session.claim, flags=RELAY_FLAG * is_relay | CHOOSY_FLAG * session.pinned.chooses_peers)
     own = session.address, session.pinned.public_key, meta_format, claim
-    return encode(NodeMeta(*own, keys, version, certificate, local_ip, tuple(networks), alternate_ip))
+    return encode(NodeMeta(*own, keys, version, certificate, local_ip, tuple(subnets), alternate_ip))
 
 
 class LocalNode:
-    """This node's present values.
+    """This node's current values, which `node` and `gossip` advertise and `file` stores along with `known_nodes`.
 
-    session      the name, the WireGuard key, and the overlay address with the claim
+    session      the name, the WireGuard key, and the overlay address with its claim
     keys         the cluster keys
-    ownership    this node's certificate, and the statements of the owners
-    networks     the networks behind this node
+    ownership    this node's certificate, and the owners' statements
+    subnets      the subnets that this node is a gateway for
 
-    `node` and `gossip` announce all this. `file` stores it, together with `known_nodes`. In a mesh with an
-    owner, `fetch_key` asks a node for the newest cluster key and returns whether it got one (keys/exchange.py).
+    In a mesh with an owner, `fetch_key` asks a node for the newest cluster key and returns whether it got one.
     """
 
     def __init__(
@@ -106,8 +105,8 @@ class LocalNode:
         self.session = session
         self.ownership = ownership
         self.keys = keys
-        self.networks: Sequence[AdvertisedSubnet] = ()
-        self._announced_fingerprints = keys.fingerprints
+        self.subnets: Sequence[AdvertisedSubnet] = ()
+        self._advertised_fingerprints = keys.fingerprints
         self._meta_format = meta_format
         self._node = node
         self._gossip = gossip
@@ -122,12 +121,12 @@ class LocalNode:
 
     @property
     def members_unable_to_read(self) -> list[str]:
-        """The names of the live members that cannot read the announced metadata."""
+        """The names of the live members that can't read the format of this node's metadata."""
         return self._meta_format.get_members_unable_to_read(self._node.members())
 
     @property
     def problems(self) -> list[str]:
-        """The faults of the metadata and of the state file."""
+        """The encoded faults of the metadata and the state file."""
         unread_by, path, error = self.members_unable_to_read, self._file.path, self._file.write_error
         found = [Fault.UNREAD_BY.encode(list_names(unread_by))] if unread_by else []
         return found if error is None else [*found, Fault.STATE_NOT_WRITTEN.encode(path, error)]
@@ -135,27 +134,27 @@ class LocalNode:
     async def change(
         self, *, session: HelperSession | None = None, keys: ClusterKeys | None = None, encryption_key: bytes = b""
     ) -> bool:
-        """Save a new `session` or new `keys`, and then announce them. Return whether they are saved. If the ring has
-        `encryption_key`, this key encrypts, else the primary key.
+        """Save a new `session` or new `keys`, then advertise them. Return whether they were saved.
 
-        A new overlay address is announced even if the disk is full, because the helper uses it already. New keys are
-        then used, but not announced.
+        Gossip encrypts with `encryption_key` if that is one of the keys, and with the primary key otherwise. If the
+        disk is full, a new overlay address is advertised anyway, because the helper already uses it; new keys are used
+        but not advertised.
         """
         self.session = session or self.session
         raw_keys = sorted(keys.open_keys, key=lambda key: key != encryption_key) if keys is not None else []
         fingerprints = tuple(map(fingerprint, raw_keys))
-        is_saved = (keys is not None and fingerprints == self._announced_fingerprints) or await self.save(keys)
+        is_saved = (keys is not None and fingerprints == self._advertised_fingerprints) or await self.save(keys)
         if keys is not None:
             self._set_keys(keys, raw_keys)
             if is_saved:
-                self._announced_fingerprints = fingerprints
+                self._advertised_fingerprints = fingerprints
         if self._node.identity.is_hidden and self._node.identity.endpoint.ip != self.session.address:
             self.change_address(self.session.address, local_ip=self._node.identity.local_ip, is_hidden=True)
-        self.announce()
+        self.advertise()
         return is_saved
 
     def change_address(self, address: Address, *, local_ip: Address | None = None, is_hidden: bool = False) -> None:
-        """Announce another gossip address. `local_ip` is this host's own address if `address` is not one of it."""
+        """Advertise another gossip address. If it isn't one of this host's, `local_ip` is the host's own address."""
         self._node.change_address(
             encode_address(address),
             monotonic(),
@@ -170,11 +169,11 @@ class LocalNode:
         self._changed.set()
 
     def _set_keys(self, keys: ClusterKeys, open_keys: Sequence[bytes]) -> None:
-        """Let the node use the keys. In a mesh with an owner, no member gets a record of a key."""
+        """Hand the keys to gossip. In a mesh with an owner, it gets no key records to pass on."""
         self._node.set_keys(open_keys, () if self.ownership.has_owner else keys.records, keys.closed_keys)
 
     async def save(self, keys: ClusterKeys | None = None) -> bool:
-        """Write the state file, with new `keys` or with the present ones. Return whether this succeeded."""
+        """Write the state file, with `keys` in place of the current ones if given. Return whether that succeeded."""
         keys = keys or self.keys
         self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
         # An address that still counts as working must not replace one at which the member has answered since.
@@ -202,23 +201,25 @@ class LocalNode:
         return await self._write(state)
 
     async def _write(self, state: SavedState) -> bool:
-        """Write `state` in a worker thread, because a slow disk must not delay an ack. Return whether this succeeded.
-        An error is logged once, not with each try."""
-        file, former_error = self._file, self._file.write_error
+        """Write `state` in the worker thread, because a slow disk must not delay an ack. Return whether that succeeded.
+
+        An error is logged once, not on every retry.
+        """
+        file, previous_error = self._file, self._file.write_error
         try:
             backup_path = await asyncio.get_running_loop().run_in_executor(None, file.save, state)
         except OSError as error:
-            if error.errno != former_error:
-                log.error("state file %s: cannot be written: %s; wesher will try again", file.path, error.strerror)
+            if error.errno != previous_error:
+                log.error("state file %s: cannot be written: %s; will retry", file.path, error.strerror)
             return False
-        if former_error is not None and file.write_error is None:
-            log.warning("state file %s: can be written again", file.path)
+        if previous_error is not None and file.write_error is None:
+            log.warning("state file %s: writable again", file.path)
         if backup_path is not None:
-            log.warning("state file %s: the former file is kept as %s", file.path, backup_path)
+            log.warning("state file %s: the previous file was backed up to %s", file.path, backup_path)
         return True
 
     async def keep_saving(self) -> None:
-        """Save soon after each change of the members, but not too often. Never return."""
+        """Save soon after every change of membership, at a limited rate. Never return."""
         while True:
             interval = RETRY_INTERVAL_S if self._file.write_error else MAX_SAVE_INTERVAL_S
             await wait_for_event(self._changed, interval)
@@ -227,13 +228,14 @@ class LocalNode:
             await asyncio.sleep(MIN_SAVE_INTERVAL_S)
 
     async def join(self, endpoint: Endpoint) -> PushPullFinished:
-        """Do a push/pull with the node at `endpoint`, and return its result.
+        """Do a push/pull with the node at `endpoint`, and return the result.
 
-        If the other node cannot read the request, it may have missed a change of the cluster key. Then the request is
-        repeated with each other key of this node. In a mesh with an owner, this node may have missed the change.
+        If that node can't decrypt the request, it may have missed a key rotation, so the request is repeated with each
+        of this node's other keys. In a mesh with an owner, this node may be the one that missed it, and asks for the
+        new key.
 
-        A node that waits for its certificate first looks for its own name among the members. An attacker may announce
-        it there with this certificate, and then the members do not pass that on any more.
+        A node that awaits approval first looks for its own name among the members. An attacker may be advertising its
+        certificate under that name, in which case the members no longer pass the certificate on.
         """
         if not self._meta_format.is_known or self.ownership.needs_approval:
             view = await self._gossip.query_view(endpoint, request=None)
@@ -242,7 +244,7 @@ class LocalNode:
             self._choose_format([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
             own = next((entry.meta for entry in view.nodes if entry.name == self._node.me.name), b"")
             self.ownership.recover_certificate(own)
-            self.announce()
+            self.advertise()
         result = await self._gossip.push_pull(endpoint)
         for key in self._node.keyring.keys()[1:]:
             if not result.is_unreadable:
@@ -253,7 +255,7 @@ class LocalNode:
         return result
 
     def on_members_changed(self) -> None:
-        """Save soon, and check the format of the metadata. Many changes at the same time cause only one check."""
+        """Save soon, and check the metadata format. A burst of changes causes only one check."""
         self._changed.set()
         self._check_format_in(0.0)
 
@@ -263,7 +265,7 @@ class LocalNode:
         self._format_timer = asyncio.get_running_loop().call_later(seconds, self._check_format)
 
     def _check_format(self) -> None:
-        """Use the format that the Go members can read. If a change must wait, check again when it is due."""
+        """Switch to the format that the Go nodes can read. If the switch has to wait, check again when it is due."""
         self._choose_format(self._node.members())
         due = self._meta_format.next_change()
         if due is not None:
@@ -272,20 +274,20 @@ class LocalNode:
     def _choose_format(self, members: Iterable[Member]) -> None:
         before = self._meta_format.requested_format
         if self._meta_format.observe(members, monotonic()):
-            log.info("announcing metadata in the format of Go wesher %s", self._meta_format.current.value)
-            self.announce()
+            log.info("advertising metadata in the format of Go wesher %s", self._meta_format.current.value)
+            self.advertise()
         self._node.set_reply_deferred(is_deferred=not self._meta_format.is_known)
         self._gossip.process_output()
         if before is not self._meta_format.requested_format:
             self._changed.set()
 
-    def set_networks(self, networks: Sequence[AdvertisedSubnet]) -> None:
-        """Announce the networks behind this node."""
-        self.networks = networks
-        self.announce()
+    def set_subnets(self, subnets: Sequence[AdvertisedSubnet]) -> None:
+        """Advertise routes to these subnets."""
+        self.subnets = subnets
+        self.advertise()
 
-    def announce(self) -> None:
-        """Announce the metadata if a part of them has changed."""
+    def advertise(self) -> None:
+        """Advertise the metadata again if any of it has changed."""
         identity = self._node.identity
         meta = self._encode_metadata(identity.local_ip, is_hidden=identity.is_hidden)
         if meta != self._node.me.meta:
@@ -296,10 +298,10 @@ class LocalNode:
         return encode_own_metadata(
             self.session,
             self._meta_format.current,
-            self._announced_fingerprints,
+            self._advertised_fingerprints,
             self.ownership.certificate,
             local_ip,
-            self.networks,
+            self.subnets,
             None if is_hidden else self._node.identity.alternate_ip,
             is_relay=self._gossip.relay is not None and not is_hidden,
         )

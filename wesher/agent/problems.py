@@ -1,19 +1,13 @@
-"""Whether this node and the other members reach each other.
+"""Problems that a node can only infer from gossip: it is unreachable, its name is taken, or a clock is wrong.
 
-A node that others do not reach can reach them, and everything looks well to it. But they suspect it. It refutes that,
-and then they suspect it again. If the node chooses its address itself, it finds out that it is hidden, and the problem
-is solved.
+Reachability. To a node that can reach the others but can't be reached, everything looks fine, except that they keep
+suspecting it and it keeps refuting that. If it chooses its own address, it goes on to detect that it is hidden, which
+solves the problem. Hidden nodes in turn reach each other only through a public one.
 
-Hidden members reach each other only through public ones.
-
-Problems with clocks: a clock that is behind the last run, and members whose clocks are ahead.
-
-WireGuard refuses a handshake that is older than the last one with the same key. So if a node keeps its key, and its
-clock was set back, members may refuse its tunnels until the clock has caught up.
-
-This node ignores members whose incarnations are more than a day ahead of its clock. A node takes its first incarnation
-from its clock. So one of the two clocks is wrong, and only an operator can find out which. A machine without a battery
-for its clock may ignore all members at first. Only a few are named, because an attacker can invent names for ever.
+Clocks. A node takes its first incarnation from its clock, and ignores members whose incarnation is more than a day
+ahead of it. One of the two clocks is then wrong, and only an operator can tell which; a host without a battery-backed
+clock may ignore every member at first. Also, WireGuard rejects a handshake that is older than the last one with the
+same key, so a node that keeps its key while its clock is set back may have no tunnels until the clock catches up.
 """
 
 from __future__ import annotations
@@ -43,20 +37,28 @@ from wesher.swim.member import Identity, Member
 from wesher.text import escape_name
 from wesher.wire.messages import NodeState
 
-SUSPICION_EXPIRY_S: Final = 120.0  # seconds for which a suspicion counts
+SUSPICION_EXPIRY_S: Final = 120.0
 
 MAX_TUNNEL_SILENCE_S: Final = 20.0
-"""Seconds after the last suspicion for which the tunnels of a hidden node count as broken. Those of a laptop come back
-in another network."""
+"""How long after the last suspicion a hidden node's tunnels count as broken. A laptop's recover on the next network."""
 
 MIN_SUSPICIONS: Final = 3
-"""The number of suspicions that show a problem. A node is suspected once or twice after a crash or a short stop."""
+"""One or two suspicions are normal after a crash or a brief stop."""
 
-MIN_SUSPICION_SPAN_S: Final = 10.0  # seconds between the first and the last of these suspicions
+MIN_SUSPICION_SPAN_S: Final = 10.0
+"""The time from the first of these suspicions to the last."""
 
 MIN_ABSENCE_S: Final = 10.0
-"""Seconds after which a missing public member or relay is a problem. A restart takes less."""
+"""How long a public node or a relay must be missing to count as a problem. A restart takes less."""
 
+SKEW_EXPIRY_S: Final = 60.0
+"""How long a member is reported after its last ignored message. Push/pulls are usually more frequent."""
+
+MAX_NAMES: Final = 3
+"""Only the first few members with a skewed clock are reported, because an attacker can invent names forever."""
+
+MIN_LAG_MINUTES: Final = 2
+"""A shorter lag would be over before anyone had read about it."""
 
 log = logging.getLogger("agent")
 
@@ -99,7 +101,7 @@ class ProblemMonitor:
     def on_event(self, event: Event) -> None:
         match event:
             case MemberSuspected(member):
-                log.debug("member %s does not answer", ascii(member.name))
+                log.debug("node %s does not answer", ascii(member.name))
             case LocalNodeSuspected():
                 self._reachability.on_local_node_suspected(self._node.identity.endpoint, monotonic())
             case NamesakeRefuted():
@@ -117,8 +119,7 @@ class ProblemMonitor:
                 self.clock_skew.on_clock_skew_detected(name, monotonic())
                 if self._may_log(("ahead", name)):
                     log.warning(
-                        "member %s is ignored, because its clock is more than a day ahead of this node's; set the "
-                        "wrong clock",
+                        "ignoring node %s, whose clock is more than a day ahead; correct whichever clock is wrong",
                         ascii(name),
                     )
 
@@ -134,15 +135,15 @@ class ProblemMonitor:
 
 
 class ReachabilityMonitor:
-    """The recent suspicions against this node. `now` is in seconds of a monotonic clock."""
+    """Tracks the recent suspicions against this node. `now` is monotonic, in seconds."""
 
     def __init__(self) -> None:
         self._suspected_at: list[float] = []
         self._namesakes_at: list[float] = []
-        self._endpoint: Endpoint | None = None  # the address at which members did not reach this node
+        self._endpoint: Endpoint | None = None  # the address at which members failed to reach this node
 
     def on_local_node_suspected(self, endpoint: Endpoint, now: float) -> None:
-        """Note that members suspected this node, which announces `endpoint`, and that it has refuted that."""
+        """Record that this node was suspected while it advertised `endpoint`, and has refuted that."""
         if endpoint != self._endpoint:
             self._endpoint, self._suspected_at = endpoint, []
         self._suspected_at = _add_time(self._suspected_at, now)
@@ -151,7 +152,7 @@ class ReachabilityMonitor:
         self._namesakes_at = _add_time(self._namesakes_at, now)
 
     def describe_problem(self, identity: Identity, now: float) -> str:
-        """Return the code of the fault, or an empty string if the members reach this node."""
+        """Return the encoded fault, or an empty string if the members can reach this node."""
         if _is_recurring(self._namesakes_at, now):
             return Fault.NAME_SHARED.encode(escape_name(identity.name))
         if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
@@ -162,7 +163,7 @@ class ReachabilityMonitor:
 
 
 def _add_time(times: list[float], now: float) -> list[float]:
-    """Return the recent `times` and `now`. Events within a second count once."""
+    """Return the unexpired `times` plus `now`. Events less than a second apart count as one."""
     if times and now - times[-1] < 1.0:
         return times
     return [at for at in times if now - at < SUSPICION_EXPIRY_S] + [now]
@@ -174,8 +175,10 @@ def _is_recurring(times: list[float], now: float) -> bool:
 
 
 def find_missing_public_peer(identity: Identity, members: Iterable[Member], active_names: Collection[str]) -> str:
-    """Return the code of the fault if this node is hidden, and --peers leaves out all public members; else an empty
-    string. Gossip reaches a hidden node only through its tunnels. `active_names` are the peers with a tunnel."""
+    """Return an encoded fault if this node is hidden and --peers excludes every public member, else "".
+
+    Gossip reaches a hidden node only through its tunnels. `active_names` are the members that have one.
+    """
     others = [member for member in members if member.is_live and member.name != identity.name]
     public = {member.name for member in others if not is_hidden(member.endpoint.ip, member.meta)}
     is_cut_off = identity.is_hidden and bool(public) and public.isdisjoint(active_names)
@@ -183,8 +186,10 @@ def find_missing_public_peer(identity: Identity, members: Iterable[Member], acti
 
 
 def find_missing_relay(identity: Identity, members: Iterable[Member], neighbours: Collection[str], now: float) -> str:
-    """Return the code of the fault because of which hidden members do not reach this hidden node; else an empty
-    string. They reach it if they are `neighbours`."""
+    """Return an encoded fault if this node is hidden and other hidden members can't reach it, else "".
+
+    `neighbours` are the members that reach it over a local path, and so need no relay.
+    """
     if not identity.is_hidden:
         return ""
     others = [member for member in members if member.name != identity.name]
@@ -205,42 +210,33 @@ def find_missing_relay(identity: Identity, members: Iterable[Member], neighbours
     return Fault.NO_RELAY.encode(list_names(missing), escape_name(identity.name))
 
 
-SKEW_EXPIRY_S: Final = 60.0
-"""Seconds for which a member is named after its last ignored message. Push/pulls are usually more frequent."""
-
-MAX_NAMES: Final = 3  # members that are named; the first ones count
-
-MIN_LAG_MINUTES: Final = 2  # a shorter time passes before the user has read about it
-
-
 def find_last_run(saved: SavedState) -> int:
-    """Return when the last run saw a live member, in seconds since 2020, or 0 if it saw none."""
+    """Return when the previous run last saw a live member, in seconds since 2020, or 0 if it never did."""
     return max((node.last_alive_at or 0 for node in saved.nodes), default=0)
 
 
 def describe_lag(last_run: int, now: int) -> str:
-    """Return the problem of a clock that is behind the last run. Both times are in seconds since 2020."""
+    """Return an encoded fault if the clock is behind the last run, else "". Both times are in seconds since 2020."""
     minutes = (last_run - now) // 60
     return Fault.CLOCK_BEHIND.encode(minutes) if minutes >= MIN_LAG_MINUTES else ""
 
 
 class ClockSkewMonitor:
-    """The members that are ignored because of the clocks. `now` is in seconds of a monotonic clock."""
+    """Tracks the members that are ignored because of clock skew. `now` is monotonic, in seconds."""
 
     def __init__(self) -> None:
         self._detected_at: dict[str, float] = {}
 
     def on_clock_skew_detected(self, name: str, now: float) -> None:
-        """Note that a message about the member `name` was ignored."""
+        """Record that a message about the member `name` was ignored."""
         self._detected_at = {known: at for known, at in self._detected_at.items() if now - at < SKEW_EXPIRY_S}
         if name in self._detected_at or len(self._detected_at) < MAX_NAMES:
             self._detected_at[name] = now
 
     def list_names(self, now: float) -> list[str]:
-        """Return the members that were ignored recently."""
         return [name for name, at in self._detected_at.items() if now - at < SKEW_EXPIRY_S]
 
     def describe_problem(self, now: float) -> str:
-        """Return the problem and its remedy, or an empty string if there is none."""
+        """Return the encoded fault, or an empty string if no member was ignored recently."""
         names = self.list_names(now)
         return Fault.CLOCK_AHEAD.encode(list_names(names)) if names else ""

@@ -1,12 +1,12 @@
-"""The agent's entry into its sandbox, with two threads: the main one, and a worker for the resolver and the disk.
+"""The agent's process, `python -I -m wesher.agent`, which the launcher starts without privileges.
 
-The agent's process, `python -I -m wesher.agent`. The launcher starts it without privileges.
+It opens everything it needs, enters its sandbox, and only then reads anything from the helper. It has two threads: the
+event loop, and one worker for the resolver and the disk.
 
-descriptors   0 /dev/null; 1 and 2 the log; 3 the connection to the helper; 4 the configuration, which is read and
-              closed; 5 and 6 the bound UDP and TCP sockets of gossip; then perhaps the socket of `--metrics`; then the
-              prepared sandbox
-order         open everything, enter the sandbox with one worker thread, and only then read from the helper
-exit status   0 after a leave or a detach; 1 after an error; 2 if options contradict the helper's
+file descriptors   0 /dev/null; 1 and 2 the log; 3 the connection to the helper; 4 the configuration, which is read and
+                   closed; 5 and 6 gossip's bound UDP and TCP sockets; then the socket of `--metrics`, if any; then
+                   those of the prepared sandbox
+exit status        0 after leaving or detaching; 1 after an error; 2 if the options contradict the helper's
 """
 
 from __future__ import annotations
@@ -39,44 +39,14 @@ from wesher.host.addresses import InterfaceReader
 from wesher.mesh.saved_state import SavedState
 from wesher.wire.keyring import Keyring
 
-
-def enter_sandbox(config: AgentConfig) -> list[str]:
-    """Enter the sandbox, and return what to log about it. Raise NoSandbox or OSError if that fails. The running loop
-    gets one worker thread for all its blocking calls, because the sandbox forbids new threads."""
-    sandbox = Sandbox(**config.prepared_sandbox)
-    _warm_up()
-    if config.has_owner:
-        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports
-
-    drop_privileges()
-    remarks = [config.sandbox_remark, sandbox.restrict_files()]
-    worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")
-    # Start the thread now: after landlock, which it inherits, and before new threads are forbidden.
-    worker.submit(int).result()
-    asyncio.get_running_loop().set_default_executor(worker)
-    if sandbox.program is not None:
-        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
-    remarks.append(sandbox.restrict_calls())
-    return [remark for remark in remarks if remark is not None]
-
-
-def _warm_up() -> None:
-    """Call the functions that load code or files at their first use, because the sandbox forbids that later."""
-    with suppress(OSError):  # without a hosts file, the name may be unknown
-        socket.getaddrinfo("localhost", None)  # loads NSS and Python's codec for names
-    "é".encode("idna")
-    Keyring([bytes(16)]).encrypt(b"", b"", bytes(12))  # loads OpenSSL
-
-
 log = logging.getLogger("agent")
 
 
 def main() -> NoReturn:
-    """Read the configuration, run the agent, and exit."""
     config = _read_config()
     use_interface(config.interface)
     logs.configure(config.log_level, config.log_format)
-    logging.getLogger("asyncio").setLevel(logging.ERROR)  # it warns of errors that the agent handles
+    logging.getLogger("asyncio").setLevel(logging.ERROR)  # its warnings are about errors that the agent handles
     asyncio.run(_run_and_exit(config))
     raise AssertionError("unreachable")
 
@@ -87,7 +57,7 @@ def _read_config() -> AgentConfig:
 
 
 async def _run_and_exit(config: AgentConfig) -> NoReturn:
-    """Run the agent, and exit here: asyncio.run would start a thread at its end, which the sandbox forbids."""
+    """Exit from inside the loop, because asyncio.run starts a thread to shut down, which the sandbox forbids."""
     status = 1
     try:
         await _run(config)
@@ -107,7 +77,7 @@ async def _run_and_exit(config: AgentConfig) -> NoReturn:
 async def _run(config: AgentConfig) -> None:
     """Open everything, enter the sandbox, and then run the agent."""
     connection = socket.socket(fileno=HELPER_FD)
-    notify = ServiceManager(os.environ)
+    service_manager = ServiceManager(os.environ)
     for name in ServiceManager.VARIABLES:
         os.environ.pop(name, None)
     udp, tcp, *metrics_listeners = (socket.socket(fileno=FIRST_SOCKET_FD + i) for i in range(config.socket_count))
@@ -116,7 +86,7 @@ async def _run(config: AgentConfig) -> None:
     try:
         listener = control.listen()
     except OSError as error:
-        raise StartError(f"control socket in {config.runtime_dir} cannot be made: {error.strerror}") from None
+        raise StartError(f"cannot create the control socket in {config.runtime_dir}: {error.strerror}") from None
     interfaces = InterfaceReader(config.guest_interfaces, config.interface)
     signals = Signals()
     try:
@@ -134,11 +104,11 @@ async def _run(config: AgentConfig) -> None:
         if session is None:
             return
         state = prepare_state(config, file, saved)
-        agent = Agent(config, file, state, helper, session, signals, notify, (udp, tcp), interfaces)
+        agent = Agent(config, file, state, helper, session, signals, service_manager, (udp, tcp), interfaces)
         routes = agent.api.get_routes()
         control.add_handlers(routes, agent.api.get_commands())
         for metrics_listener in metrics_listeners:
-            # It has a server of its own, because strangers must not use up the connections of the control socket.
+            # A separate server, so that strangers can't use up the control socket's connections.
             targets = partial(agent.api.get_metrics_targets, metrics_listener.getsockname()[1])
             server = ControlServer("", {"/metrics": routes["/metrics"], "/targets": targets})
             await server.start(metrics_listener, session.pinned.overlay_net if config.has_metrics_for_overlay else None)
@@ -151,8 +121,10 @@ async def _run(config: AgentConfig) -> None:
 async def _open_session_unless_stopped(
     config: AgentConfig, saved: SavedState, helper: HelperClient, signals: Signals
 ) -> HelperSession | None:
-    """Return the session with the helper. Return None if a signal stops this process before a separate helper has
-    answered. If the helper is not separate, always wait for its answer."""
+    """Open the session with the helper, or return None if a signal stops this process first.
+
+    Only a separate helper that keeps running is abandoned like this. Any other is always waited for.
+    """
     opening = asyncio.create_task(open_session(config, saved, helper))
     stopping = asyncio.create_task(signals.stop_requested.wait())
     await asyncio.wait((opening, stopping), return_when=asyncio.FIRST_COMPLETED)
@@ -161,3 +133,33 @@ async def _open_session_unless_stopped(
         opening.cancel()
         return None
     return await opening
+
+
+def enter_sandbox(config: AgentConfig) -> list[str]:
+    """Enter the sandbox, and return warnings about it for the log. Raise NoSandbox or OSError on failure.
+
+    Since the sandbox forbids new threads, the running loop gets a single worker thread for all its blocking calls.
+    """
+    sandbox = Sandbox(**config.prepared_sandbox)
+    _warm_up()
+    if config.has_owner:
+        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports
+
+    drop_privileges()
+    remarks = [config.sandbox_remark, sandbox.restrict_files()]
+    worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="worker")
+    # Start the thread now: after Landlock, which it inherits, and before new threads are forbidden.
+    worker.submit(int).result()
+    asyncio.get_running_loop().set_default_executor(worker)
+    if sandbox.program is not None:
+        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+    remarks.append(sandbox.restrict_calls())
+    return [remark for remark in remarks if remark is not None]
+
+
+def _warm_up() -> None:
+    """Call the functions that load code or files on first use, while that is still allowed."""
+    with suppress(OSError):  # without a hosts file, the name may be unknown
+        socket.getaddrinfo("localhost", None)  # loads NSS and Python's IDNA codec
+    "é".encode("idna")
+    Keyring([bytes(16)]).encrypt(b"", b"", bytes(12))  # loads OpenSSL

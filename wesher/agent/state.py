@@ -1,19 +1,14 @@
-"""The state file on disk, which is read and written as a whole. It belongs to the agent's user and has mode 0600.
+"""The state file on disk, and the state that a run starts with.
 
-A new version is written to a second file, synced, and renamed to the name of the first. So there is always a complete
-file under that name. This matters because a start without a file makes a new cluster.
+The file belongs to the agent's user, has mode 0600, and is always replaced atomically. That matters because a node that
+starts without one founds a new mesh. Before a write would lose a cluster key or data that this version can't read, the
+old file is backed up; a rotated key whose grace period is over doesn't count. A file too large to be a state file is
+left alone, and nothing is written. If an interface has no file yet, the `state.json` of Go wesher 0.2.6 is read
+instead, but never modified.
 
-If the new file would lack a cluster key of the old one, or data that this version cannot read, the old file is copied
-first. A replaced key whose grace is over is not copied. If the old file is too large for a state file, it stays, and no
-new file is written.
-
-If an interface has no file yet, `state.json` of the Go wesher 0.2.6 is read instead. It is not changed.
-
-The saved state at the start of the daemon. It is read first, and changed only when nothing else can fail.
-
-A cluster key in the options replaces the saved one, unless key rotation has replaced the key in the options since. If
-the file cannot be read and no key is given, the start fails. A new cluster is made only if there never was one, or with
-`--init`.
+At startup the file is read first, and written only once nothing else can fail. A cluster key in the options replaces
+the saved one, unless it has since been rotated out. If the file is unreadable and the options have no key, the agent
+refuses to start: it founds a new mesh only if there never was one, or with `--init`.
 """
 
 from __future__ import annotations
@@ -38,7 +33,15 @@ from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState, StateError
 from wesher.messages import explain_open_error
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
-_LEGACY_FILE_NAME: Final = "state.json"  # wesher/launcher/directories.py gives the agent access to it
+_LEGACY_FILE_NAME: Final = "state.json"  # launcher/directories.py gives the agent access to it
+
+log = logging.getLogger("agent")
+
+EMPTY_STATE = SavedState(cluster_key=None, nodes=(), local_node=None)
+
+
+class StartError(Exception):
+    """The agent can't start. The message says why, in one line."""
 
 
 class StateFile:
@@ -50,10 +53,10 @@ class StateFile:
         self._key_on_disk: bytes | None = None  # None if there is none, or if it is unknown
         self._has_unread_content = False
         self._last_content: bytes | None = None
-        self._unreported_backup: str | None = None  # the copy that `save` has not returned yet
+        self._unreported_backup: str | None = None  # a backup whose path `save` has yet to return
 
     def load(self) -> SavedState | None:
-        """Return the saved state, or that of the Go wesher 0.2.6. Return None if there is no file. Raise StateError."""
+        """Return the saved state, falling back to Go wesher 0.2.6's, or None if there is no file. Raise StateError."""
         try:
             state = _read_state(self.path)
         except StateError:
@@ -69,16 +72,18 @@ class StateFile:
         try:
             state = _read_state(path)
         except StateError as error:
-            raise StateError(f"missing, and {path}, read instead, cannot be used: {error}") from None
+            raise StateError(f"missing, and the fallback {path} is unusable: {error}") from None
         if state is None:
             return None
         state = replace(state, meta_format=state.meta_format or MetaFormat.V02)
-        taken_over = f"missing, so wesher has read {path}"
+        taken_over = f"missing, so wesher fell back to {path}"
         return replace(state, remark=f"{taken_over}; {state.remark}" if state.remark else taken_over)
 
     def save(self, state: SavedState) -> str | None:
-        """Write `state` to the file, if it changed. If this raises OSError, the old file stays. If the old file was
-        copied first, the next save that succeeds returns the path of the copy, otherwise None."""
+        """Write `state` unless it is unchanged. On OSError, the old file stays in place.
+
+        If the old file was backed up, the next successful save returns the backup's path. Otherwise return None.
+        """
         content = render_state(state)
         if content == self._last_content and self.write_error is None:
             return None
@@ -89,25 +94,21 @@ class StateFile:
         except OSError as error:
             self.write_error = error.errno
             raise
-        self._key_on_disk, self._has_unread_content, self._last_content, self.write_error = (
-            state.cluster_key,
-            False,
-            content,
-            None,
-        )
+        self._key_on_disk, self._has_unread_content, self._last_content = state.cluster_key, False, content
+        self.write_error = None
         backup_path, self._unreported_backup = self._unreported_backup, None
         return backup_path
 
     def back_up(self) -> str | None:
-        """Copy the file before it is overwritten. Return the copy's path, None if there is no file. Raise OSError."""
+        """Copy the file to a new name and return that, or None if there is no file. Raise OSError."""
         try:
-            former = _open(self.path)
+            old = _open(self.path)
         except FileNotFoundError:
             return None
-        with former:
-            content = former.read(MAX_STATE_FILE_BYTES + 1)
+        with old:
+            content = old.read(MAX_STATE_FILE_BYTES + 1)
         if len(content) > MAX_STATE_FILE_BYTES:  # perhaps a sparse file that is larger than the disk
-            raise OSError(EFBIG, "the former file is larger than 16 MiB, so move it away")
+            raise OSError(EFBIG, "the existing file is larger than 16 MiB, so move it away")
         backup_path = self._reserve_backup_path()
         try:
             self._write_atomically(content, backup_path)
@@ -119,7 +120,7 @@ class StateFile:
         return backup_path
 
     def _reserve_backup_path(self) -> str:
-        """Create an empty file under a free name, and return its path. A test without creating it would be a race."""
+        """Create an empty file under an unused name and return its path. Merely testing the name would be a race."""
         for number in count(1):
             path = f"{self.path}.old-{number}"
             with suppress(FileExistsError):
@@ -137,7 +138,7 @@ def _list_keys(state: SavedState) -> tuple[bytes | None, ...]:
 
 
 def _read_state(path: str) -> SavedState | None:
-    """Return the state in the file at `path`, None if there is none. Raise StateError."""
+    """Parse the file at `path`, or return None if there is none. Raise StateError."""
     try:
         file = _open(path)
     except FileNotFoundError:
@@ -152,7 +153,7 @@ def _read_state(path: str) -> SavedState | None:
 
 
 def _open(path: str) -> BinaryIO:
-    """Open a regular file for reading. Raise OSError for a link, and for a FIFO, which could block forever."""
+    """Open a regular file for reading. Raise OSError for a symlink, and for a FIFO, which could block forever."""
     return open(path, "rb", opener=_open_regular)
 
 
@@ -164,40 +165,35 @@ def _open_regular(path: str, flags: int) -> int:
     return fd
 
 
-log = logging.getLogger("agent")
-
-EMPTY_STATE = SavedState(cluster_key=None, nodes=(), local_node=None)
-
-
-class StartError(Exception):
-    """The agent cannot run. The text is the reason, in one line."""
-
-
 def read_state(config: AgentConfig, file: StateFile) -> SavedState:
-    """Return the saved state. It is empty with --init, or without a usable file. Raise StartError if there is a file
-    without a usable cluster key, and the options have no key either."""
+    """Return the saved state, which is empty with --init or without a usable file.
+
+    Raise StartError if there is a file, but neither it nor the options provide a cluster key.
+    """
     if config.init:
         return EMPTY_STATE
     try:
         saved = file.load()
     except StateError as error:
         if config.cluster_key is None:
-            raise _build_no_key_error(file, str(error)) from None
+            raise _no_key_error(file, str(error)) from None
         return replace(EMPTY_STATE, remark=str(error))
     if saved is not None and saved.cluster_key is None and config.cluster_key is None:
-        raise _build_no_key_error(file, "it has no cluster key")
+        raise _no_key_error(file, "it has no cluster key")
     return saved or EMPTY_STATE
 
 
-def _build_no_key_error(file: StateFile, reason: str) -> StartError:
-    fix = "run `sudo wesher join`, or give --cluster-key, or --init for a new cluster"
+def _no_key_error(file: StateFile, reason: str) -> StartError:
+    fix = "run `sudo wesher join`, or pass --cluster-key, or --init to start a new mesh"
     return StartError(f"state file {file.path}: {reason}; {fix}")
 
 
 def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> SavedState:
-    """Return the state to continue with, and write it. Its key is the given, the saved, or a new one. Raise StartError
-    if a new key cannot be written, because only this node has it, or if `--init` cannot copy the old file.
-    Other write errors are only logged. A new key is printed if `config.show_key` is set."""
+    """Settle on a cluster key (from the options, saved, or newly generated), save the state, and return it.
+
+    Raise StartError if `--init` can't back up the old file, or if a new key can't be saved, since nobody else has it.
+    Other write errors are only logged. A new key is printed if `config.show_key` is set.
+    """
     if config.init:
         _back_up_file(file)
     known = config.cluster_key or saved.cluster_key
@@ -207,14 +203,14 @@ def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> Sa
     state = replace(saved, cluster_key=key, keys=keys, remark=None)
     try:
         if (backup_path := file.save(state)) is not None:
-            remarks.append(f"the former file is kept as {backup_path}")
+            remarks.append(f"the previous file was backed up to {backup_path}")
     except OSError as error:
         reason = f"cannot be written: {error.strerror}"
         if known is None:
             raise StartError(
-                f"state file {file.path} {reason}, so the cluster key would be lost; make it writable, or give a key"
+                f"state file {file.path} {reason}, so the cluster key would be lost; make it writable, or pass a key"
             ) from None
-        remarks.append(f"{reason}; wesher will try again")
+        remarks.append(f"{reason}; will retry")
     if remarks:
         log.warning("state file %s: %s", file.path, "; ".join(remarks))
     if known is None and config.show_key:
@@ -223,7 +219,7 @@ def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> Sa
 
 
 def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> ClusterKeys:
-    """Return the keys to continue with. Add remarks about the state file to `remarks`, and log others."""
+    """Return the keys to run with. Append warnings about the state file to `remarks`, and log any others."""
     if saved.cluster_key is None:
         return ClusterKeys.from_key(config.cluster_key or secrets.token_bytes(CLUSTER_KEY_SIZE))
     keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
@@ -232,13 +228,13 @@ def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> 
     new, remark = apply_configured_key(keys, config.cluster_key)
     if remark is not None:
         log.warning(
-            "the cluster key of --cluster-key, --cluster-key-file or WESHER_CLUSTER_KEY %s; give the newer one "
-            "(wesher key show%s), or no key",
+            "the cluster key of --cluster-key, --cluster-key-file or WESHER_CLUSTER_KEY %s; set it to the newer "
+            "key (wesher key show%s), or remove it",
             remark,
             get_interface_option(),
         )
     elif new.primary.key != saved.cluster_key:
-        remarks.append("the given cluster key replaces the saved one")
+        remarks.append("the configured cluster key replaces the saved one")
     return new
 
 
@@ -248,4 +244,4 @@ def _back_up_file(file: StateFile) -> None:
     except OSError as error:
         raise StartError(f"--init: state file {file.path} cannot be copied: {error.strerror}") from None
     if backup_path is not None:
-        log.warning("--init: the former state is kept as %s", backup_path)
+        log.warning("--init: the previous state was backed up to %s", backup_path)

@@ -1,16 +1,14 @@
-"""The networks behind this node, and whether each of them is there.
+"""Subnet routes: the health checks that this node runs as a gateway, and the reports about every subnet it deals with.
 
-The agent asks a host in each network once a second, by a TCP connection. A refusal is an answer, too. If the host is
-silent, the node announces that, and members use another gateway. It does the same while `wesher gateway` doesn't
-confirm that this host forwards to the network (gateway/verdicts.py).
+Once per second, a gateway opens a TCP connection to one host in each of its subnets. A refused connection counts as an
+answer. If the host stays silent, the gateway advertises the subnet as unhealthy, and the other nodes switch to another
+gateway. It does the same while `wesher gateway` doesn't confirm that packets are forwarded (gateway/verdicts.py).
 
-A service of that host never sees the connection, so it logs nothing. The kernel delays its last packet of the handshake
-if TCP_QUICKACK is off. Before that, the agent resets the connection. No end keeps a trace of it.
+The service on that host never sees the connection, and so logs nothing. With TCP_QUICKACK off, the kernel delays the
+last packet of the handshake, and the agent resets the connection before it is sent. Neither end keeps any state.
 
     agent    SYN  ->           ->  RST
     host           <-  SYN+ACK
-
-The reports about networks behind members: for `wesher status`, as problems and events, and in the log.
 """
 
 from __future__ import annotations
@@ -37,7 +35,11 @@ from wesher.options import Route
 from wesher.swim.node import Node
 from wesher.text import escape_name
 
-INTERVAL_S: Final = 1.0  # seconds between two questions to a host, and the longest time for an answer
+INTERVAL_S: Final = 1.0
+"""The time between health checks, and also their timeout."""
+
+MISSING_AFTER_S: Final = 10.0
+"""How long a subnet must lack a gateway to count as a problem. This node or a gateway may just be starting."""
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)  # struct linger
 
@@ -54,22 +56,23 @@ class Subnets:
 
     def __init__(self, core: Core, history: EventHistory) -> None:
         pinned, routes = core.local_node.session.pinned, core.config.routes
-        self.probe = SubnetProbe(pinned.interface, routes, core.local_node.set_networks)
+        self.probe = SubnetProbe(pinned.interface, routes, core.local_node.set_subnets)
         self.gateways = SubnetGateways(core.node, core.known_nodes, pinned.accept_routes, routes, self._on_switched)
         self.report = SubnetReport(core.node, self.gateways, self.probe, history)
 
-    def _on_switched(self, subnet: Network, former: str | None, present: str | None) -> None:
-        self.report.on_switched(subnet, former, present)
+    def _on_switched(self, subnet: Network, old: str | None, new: str | None) -> None:
+        self.report.on_switched(subnet, old, new)
 
 
 class SubnetProbe:
-    """Asks a host in each of `routes`. `announce` gets the networks to announce when they have changed.
+    """Checks the health of `routes`, and calls `advertise` whenever the result changes.
 
-    `silent_since` has the silent networks, each with the time of the change, on the node's monotonic clock.
-    `unforwarded` has those that this host does not forward to from `interface`, each with the reason."""
+    silent_since   the subnets whose host has stopped answering, each with the monotonic time at which it did
+    unforwarded    the subnets that this host doesn't forward to from `interface`, each with the reason
+    """
 
     def __init__(
-        self, interface: str, routes: Sequence[Route], announce: Callable[[Sequence[AdvertisedSubnet]], None]
+        self, interface: str, routes: Sequence[Route], advertise: Callable[[Sequence[AdvertisedSubnet]], None]
     ) -> None:
         self.routes = routes
         self.silent_since: dict[Network, float] = {}
@@ -77,32 +80,32 @@ class SubnetProbe:
         self._interface = interface
         # A firewall reload may block packets for a moment, which is not worth resetting all connections.
         self._forwarding = {route.network: SubnetHealth(answers_until_good=1) for route in routes}
-        self._asked = {route: SubnetHealth() for route in routes if route.address is not None}
-        self._announce = announce
-        self._announced: Sequence[AdvertisedSubnet] = []
+        self._health = {route: SubnetHealth() for route in routes if route.address is not None}
+        self._advertise = advertise
+        self._advertised: Sequence[AdvertisedSubnet] = []
 
-    async def ask_all(self) -> None:
-        """Ask all hosts once, and announce the networks if something has changed. The first call announces all."""
-        answers = await asyncio.gather(*map(_is_answered, self._asked))
-        for (route, health), is_answered in zip(self._asked.items(), answers, strict=True):
+    async def check_all(self) -> None:
+        """Check every subnet once, and advertise them if anything has changed or this is the first call."""
+        answers = await asyncio.gather(*map(_is_answered, self._health))
+        for (route, health), is_answered in zip(self._health.items(), answers, strict=True):
             if not health.on_result(is_answered=is_answered):
                 continue
             if health.is_silent:
                 self.silent_since[route.network] = monotonic()
                 log.warning(
-                    "network %s: %s does not answer, so members use another gateway if there is one",
+                    "subnet %s: health check to %s failed; other nodes switch to another gateway if there is one",
                     route.network,
                     route.address,
                 )
             else:
                 del self.silent_since[route.network]
-                log.info("network %s: %s answers again", route.network, route.address)
+                log.info("subnet %s: health check to %s succeeds again", route.network, route.address)
         self._check_forwarding()
         unhealthy = {*self.silent_since, *self.unforwarded}
-        networks = [AdvertisedSubnet(route.network, route.network in unhealthy) for route in self.routes]
-        if networks != self._announced:
-            self._announced = networks
-            self._announce(networks)
+        subnets = [AdvertisedSubnet(route.network, route.network in unhealthy) for route in self.routes]
+        if subnets != self._advertised:
+            self._advertised = subnets
+            self._advertise(subnets)
 
     def _check_forwarding(self) -> None:
         for network, health in self._forwarding.items():
@@ -110,17 +113,17 @@ class SubnetProbe:
             health.on_result(is_answered=verdict is Fault.ACCEPTED)
             if health.is_silent and verdict is not self.unforwarded.get(network):
                 self.unforwarded[network] = verdict
-                log.warning("network %s", verdict(address=network))
+                log.warning("subnet %s", verdict(address=network))
             elif not health.is_silent and network in self.unforwarded:
                 del self.unforwarded[network]
-                log.info("network %s is forwarded again", network)
+                log.info("subnet %s is being forwarded again", network)
 
     async def run(self) -> None:
-        """Ask again and again. Return at once if there is no network behind this node."""
+        """Repeat the health checks. Return at once if this node is not a gateway."""
         while self.routes:
-            asked_at = monotonic()
-            await self.ask_all()
-            await asyncio.sleep(max(0.0, asked_at + INTERVAL_S - monotonic()))
+            checked_at = monotonic()
+            await self.check_all()
+            await asyncio.sleep(max(0.0, checked_at + INTERVAL_S - monotonic()))
 
 
 def _read_verdict(interface: str, network: Network) -> Fault:
@@ -134,47 +137,44 @@ def _read_verdict(interface: str, network: Network) -> Fault:
 
 
 async def _is_answered(route: Route) -> bool:
-    """Return whether the host of `route` answers in time. If there is no way to it, the kernel reports that at once."""
-    with socket.socket(socket.AF_INET if route.network.version == 4 else socket.AF_INET6, socket.SOCK_STREAM) as asked:
-        asked.setblocking(False)
-        asked.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-        asked.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
+    """Return whether the health-check host of `route` answers in time. Without a route to it, fail at once."""
+    with socket.socket(socket.AF_INET if route.network.version == 4 else socket.AF_INET6, socket.SOCK_STREAM) as sock:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_AT_CLOSE)
         try:
             async with asyncio.timeout(INTERVAL_S):
-                await asyncio.get_running_loop().sock_connect(asked, (str(route.address), route.port))
+                await asyncio.get_running_loop().sock_connect(sock, (str(route.address), route.port))
         except ConnectionRefusedError:
             return True
-        except OSError:  # TimeoutError is one, too
+        except OSError:  # includes TimeoutError
             return False
         return True
 
 
-MISSING_AFTER_S: Final = 10.0
-"""Seconds without a gateway after which this is a problem. A start of this node or of a gateway is none."""
-
-
 class SubnetReport:
-    """Reports the gateways of the accepted networks, and the networks of `probe`, which are behind this node."""
+    """Describes the accepted subnets with their `gateways`, and this node's own subnets as `probe` sees them."""
 
-    def __init__(self, node: Node, gateways: SubnetGateways, probe: SubnetProbe, events: EventHistory) -> None:
+    def __init__(self, node: Node, gateways: SubnetGateways, probe: SubnetProbe, history: EventHistory) -> None:
         self._node = node
         self._gateways = gateways
         self._probe = probe
-        self._events = events
+        self._history = history
         self._started_at = monotonic()
         self._lost_at: dict[Network, float] = {}
 
-    def on_switched(self, network: Network, former: str | None, present: str | None) -> None:
-        names = [escape_name(name) for name in (former, present) if name is not None]
-        fault = Fault.NETWORK_SWITCHED if len(names) > 1 else Fault.NETWORK_LOST if former else Fault.NETWORK_REACHED
-        detail = fault.encode(network, *names)
-        if present is None:
-            self._lost_at[network] = monotonic()
-        self._events.add("network", detail=detail)
-        log.info("network %s", read_fault(detail))
+    def on_switched(self, subnet: Network, old: str | None, new: str | None) -> None:
+        """Report that `subnet` has moved from one gateway to another. None stands for no gateway."""
+        names = [escape_name(name) for name in (old, new) if name is not None]
+        fault = Fault.NETWORK_SWITCHED if len(names) > 1 else Fault.NETWORK_LOST if old else Fault.NETWORK_REACHED
+        detail = fault.encode(subnet, *names)
+        if new is None:
+            self._lost_at[subnet] = monotonic()
+        self._history.add("network", detail=detail)
+        log.info("subnet %s", read_fault(detail))
 
-    def list_networks(self) -> list[dict[str, Any]]:
-        """Return the accepted networks, for `wesher status`."""
+    def list_accepted(self) -> list[dict[str, Any]]:
+        """Return the subnets that this node accepts, as `networks` in `wesher status --json`."""
         return [
             {
                 "network": str(one.network),
@@ -186,7 +186,7 @@ class SubnetReport:
         ]
 
     def list_routes(self) -> list[dict[str, Any]]:
-        """Return the networks behind this node, for `wesher status`."""
+        """Return the subnets that this node is a gateway for, as `routes` in `wesher status --json`."""
         ages = {network: round(monotonic() - at, 1) for network, at in self._probe.silent_since.items()}
         return [
             {
@@ -199,7 +199,7 @@ class SubnetReport:
 
     @property
     def problems(self) -> list[str]:
-        """The faults of the networks behind this node, and of the accepted ones."""
+        """The encoded faults of this node's own subnets, then those of the accepted ones."""
         unforwarded = [fault.encode(network) for network, fault in self._probe.unforwarded.items()]
         silent = [
             Fault.NETWORK_SILENT.encode(route.network, route.address)
@@ -209,7 +209,7 @@ class SubnetReport:
         return [*unforwarded, *silent, *self._find_missing()]
 
     def _find_missing(self) -> Iterator[str]:
-        """Yield a fault for each accepted network that cannot be reached."""
+        """Yield an encoded fault for each accepted subnet that is unreachable."""
         own = [route.network for route in self._probe.routes]
         for one, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True):
             lost_at = self._lost_at.get(one.network, self._started_at)
@@ -219,16 +219,16 @@ class SubnetReport:
                 yield self._explain_missing(one)
 
     def _explain_missing(self, accepted: AcceptedSubnet) -> str:
-        """Return the reason why no member leads to this network."""
+        """Return the encoded fault that explains why this subnet has no gateway."""
         metas = {member.name: decode_or_none(member.meta) for member in self._node.get_live_others()}
-        announced = {name: [one.network for one in meta.networks] for name, meta in metas.items() if meta is not None}
-        network, there = accepted.network, [name for name, found in announced.items() if accepted.network in found]
+        advertised = {name: [one.network for one in meta.networks] for name, meta in metas.items() if meta is not None}
+        network, there = accepted.network, [name for name, found in advertised.items() if accepted.network in found]
         trusted = [name for name in there if matches_name(accepted.gateways, name)]
         if trusted:
             return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
         if there:
             return Fault.NETWORK_NOT_TRUSTED.encode(network, list_names(there))
-        for name, found in announced.items():
+        for name, found in advertised.items():
             for other in found:
                 if network.overlaps(other):
                     return Fault.NETWORK_DIFFERS.encode(network, escape_name(name), other)

@@ -43,7 +43,7 @@ class Program:
     def notices_failure(self, node: Node, name: str) -> bool:
         """Return whether the daemon of `node` considers a member failed. Ours keeps the member's name for a while."""
         if self.is_ours:
-            return f"member {name!a} failed" in node.daemons[-1].stderr_text()
+            return f" {name!a} failed" in node.daemons[-1].stderr_text()
         return name not in managed_names(node)
 
 

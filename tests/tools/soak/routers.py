@@ -28,8 +28,8 @@ from tests.lab import Kind, Lab, Node, Router, make_public, until
 PATIENCE_S: Final = 120.0
 """Seconds in which all members outside must reach those behind a router that has moved."""
 
-SUSPICION: Final = re.compile(r"member '\S+' does not answer")
-LOSS: Final = re.compile(r"member '\S+' (failed|left|returned|forgotten)")
+SUSPICION: Final = re.compile(r"node '\S+' does not answer")
+LOSS: Final = re.compile(r"node '\S+' (failed|left|returned|forgotten)")
 
 
 def main() -> int:

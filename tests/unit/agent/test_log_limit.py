@@ -18,7 +18,7 @@ def test_only_some_warnings_are_logged_in_a_minute(caplog: pytest.LogCaptureFixt
     limit = LogRateLimit()
     assert sum(limit.allow(number, number / 1000) for number in range(10_000)) == MAX_WARNINGS_PER_MINUTE
     assert limit.allow("later", 61.0)
-    assert f"{10_000 - MAX_WARNINGS_PER_MINUTE} more warnings about members were left out" in caplog.text
+    assert f"{10_000 - MAX_WARNINGS_PER_MINUTE} more warnings about other nodes were suppressed" in caplog.text
 
 
 def test_the_number_of_remembered_warnings_is_limited() -> None:

@@ -44,14 +44,14 @@ def test_each_change_of_a_member_is_one_line_and_one_event(caplog: pytest.LogCap
     history, at = EventHistory(list), str(member("a").endpoint.ip)
     forgotten = MemberForgotten("a")
     assert log_events(caplog, history, THERE, FAILED, THERE, LEFT, THERE, FAILED, forgotten, THERE) == [
-        ("INFO", f"member 'a' joined at {at}"),
-        ("WARNING", f"member 'a' failed at {at}"),
-        ("INFO", f"member 'a' returned at {at}"),
-        ("INFO", f"member 'a' left at {at}"),
-        ("INFO", f"member 'a' joined at {at}"),
-        ("WARNING", f"member 'a' failed at {at}"),
-        ("INFO", "member 'a' forgotten"),
-        ("INFO", f"member 'a' joined at {at}"),
+        ("INFO", f"node 'a' joined at {at}"),
+        ("WARNING", f"node 'a' failed at {at}"),
+        ("INFO", f"node 'a' returned at {at}"),
+        ("INFO", f"node 'a' left at {at}"),
+        ("INFO", f"node 'a' joined at {at}"),
+        ("WARNING", f"node 'a' failed at {at}"),
+        ("INFO", "node 'a' forgotten"),
+        ("INFO", f"node 'a' joined at {at}"),
     ]
     seen = [event and (event["kind"], event["member"], event["address"]) for event in history.read(new=False)]
     kinds = ["joined", "failed", "returned", "left", "joined", "failed", "forgotten", "joined"]
@@ -64,8 +64,8 @@ def test_only_a_few_of_a_thousand_joins_are_logged(caplog: pytest.LogCaptureFixt
     crowd = [MemberJoined(member(f"n{number}")) for number in range(1000)]
     lines = log_events(caplog, history, *crowd, FAILED)
     assert len(lines) == MAX_LINES_PER_MINUTE + 2
-    assert lines[-2][1].startswith("member 'a' failed")
-    assert lines[-1] == ("INFO", f"{1000 - MAX_LINES_PER_MINUTE} more members joined; see wesher members")
+    assert lines[-2][1].startswith("node 'a' failed")
+    assert lines[-1] == ("INFO", f"{1000 - MAX_LINES_PER_MINUTE} more nodes joined; see wesher members")
     assert len(list(history.read(new=False))) == 1001
 
 

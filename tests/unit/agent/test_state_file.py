@@ -417,7 +417,7 @@ def test_a_file_that_is_too_large_for_a_state_is_neither_copied_nor_overwritten(
     file = StateFile(str(path))
     with pytest.raises(StateError, match=r"^larger than 16 MiB$"):
         file.load()
-    before, reason = path.stat(), "^.Errno 27. the former file is larger than 16 MiB, so move it away$"
+    before, reason = path.stat(), "^.Errno 27. the existing file is larger than 16 MiB, so move it away$"
     with limit_file_size(MAX_STATE_FILE_BYTES):
         for write in (file.back_up, lambda: file.save(NEW), lambda: file.save(NEW)):
             with pytest.raises(OSError, match=reason):
@@ -503,7 +503,7 @@ def test_the_file_of_wesher_0_2_6_is_read_if_the_interface_has_none(tmp_path, in
     state = file.load()
 
     assert state == replace(OLD, meta_format=MetaFormat.V02)
-    assert state.remark == f"missing, so wesher has read {former}"
+    assert state.remark == f"missing, so wesher fell back to {former}"
     assert file.save(NEW) is None
     assert former.read_bytes() == GO_0_2_6
     assert StateFile(file.path).load() == NEW
@@ -518,7 +518,7 @@ def test_the_cluster_key_in_a_damaged_file_of_wesher_0_2_6_is_used(tmp_path):
     state = StateFile(str(tmp_path / "wgoverlay.json")).load()
 
     assert state == SavedState(KEY, (), None, MetaFormat.V02)
-    assert state.remark.startswith(f"missing, so wesher has read {former}; not JSON: ")
+    assert state.remark.startswith(f"missing, so wesher fell back to {former}; not JSON: ")
     assert state.remark.endswith("; only its cluster key can be used")
 
 
@@ -529,7 +529,7 @@ def test_an_unusable_file_of_wesher_0_2_6_is_an_error_that_names_it(tmp_path):
     former.write_bytes(GO_0_2_6[:50])
     file = StateFile(str(tmp_path / "wgoverlay.json"))
 
-    with pytest.raises(StateError, match=f"^missing, and {former}, read instead, cannot be used: not JSON: "):
+    with pytest.raises(StateError, match=f"^missing, and the fallback {former} is unusable: not JSON: "):
         file.load()
 
     assert file.save(NEW) is None

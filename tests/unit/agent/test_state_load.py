@@ -44,8 +44,8 @@ def test_a_node_with_a_key_starts_although_its_state_file_is_too_large(path, cap
         EMPTY_STATE, cluster_key=KEY, keys=ClusterKeys.from_key(KEY)
     )
     assert caplog.messages == [
-        f"state file {path}: larger than 16 MiB; cannot be written: the former file is larger than 16 MiB, so move it "
-        "away; wesher will try again"
+        f"state file {path}: larger than 16 MiB; cannot be written: the existing file is larger than 16 MiB, so move "
+        "it away; will retry"
     ]
     assert is_untouched(path)
 
@@ -63,7 +63,7 @@ def test_the_key_in_a_file_that_is_too_large_is_used(path):
 def test_without_a_key_a_file_that_is_too_large_ends_the_start(path):
     """The key of the cluster may be in this file."""
     config = agent_config(cluster_key=None, init=False, state_file=str(path))
-    with pytest.raises(StartError, match=r"larger than 16 MiB; run `sudo wesher join`, or give --cluster-key"):
+    with pytest.raises(StartError, match=r"larger than 16 MiB; run `sudo wesher join`, or pass --cluster-key"):
         read_state(config, StateFile(str(path)))
     assert is_untouched(path)
 
@@ -72,7 +72,7 @@ def test_init_is_refused_if_the_old_file_is_too_large_to_copy(path):
     """`--init` never destroys an old state."""
     config = agent_config(cluster_key=KEY, init=True, state_file=str(path))
     file = StateFile(str(path))
-    reason = f"^--init: state file {path} cannot be copied: the former file is larger than 16 MiB, so move it away$"
+    reason = f"^--init: state file {path} cannot be copied: the existing file is larger than 16 MiB, so move it away$"
     with pytest.raises(StartError, match=reason):
         prepare_state(config, file, read_state(config, file))
     assert is_untouched(path)
@@ -110,4 +110,4 @@ def test_a_given_key_of_another_cluster_replaces_the_saved_keys(tmp_path, caplog
     config = agent_config(cluster_key=other, init=False, state_file=file.path)
     state = prepare_state(config, file, read_state(config, file))
     assert (state.cluster_key, state.keys) == (other, ClusterKeys.from_key(other))
-    assert any("the given cluster key replaces the saved one" in line for line in caplog.messages)
+    assert any("the configured cluster key replaces the saved one" in line for line in caplog.messages)

@@ -46,14 +46,14 @@ def test_a_refusal_is_an_answer_and_a_service_notices_no_question(version: int) 
 
         def ask() -> bool:
             """Return whether the service has noticed the question."""
-            asyncio.run(SubnetProbe("wg0", [route], announced.append).ask_all())
+            asyncio.run(SubnetProbe("wg0", [route], announced.append).check_all())
             try:
                 service.accept()[0].close()
             except BlockingIOError:
                 return False
             return True
 
-        asyncio.run(SubnetProbe("wg0", [route], announced.append).ask_all())
+        asyncio.run(SubnetProbe("wg0", [route], announced.append).check_all())
         service.listen()
         assert not all(ask() for _ in range(20))
     assert [AdvertisedSubnet(route.network)] == announced[0] == announced[-1]
@@ -68,7 +68,7 @@ def test_a_host_without_a_way_to_it_is_silent_at_once_and_each_change_is_announc
     async def ask() -> None:
         async with asyncio.timeout(0.9):
             for _ in range(4):
-                await probe.ask_all()
+                await probe.check_all()
 
     asyncio.run(ask())
     assert announced == [[AdvertisedSubnet(asked, is_silent=True), AdvertisedSubnet(other)]]
@@ -77,7 +77,7 @@ def test_a_host_without_a_way_to_it_is_silent_at_once_and_each_change_is_announc
 
 def test_a_node_without_networks_announces_nothing() -> None:
     announced = []
-    asyncio.run(SubnetProbe("wg0", (), announced.append).ask_all())
+    asyncio.run(SubnetProbe("wg0", (), announced.append).check_all())
     assert announced == []
 
 
@@ -96,12 +96,12 @@ def test_a_network_is_withdrawn_after_a_lasting_bad_verdict_and_returns_with_the
 ) -> None:
     announced, good = [], verdicts.read_text()
     probe = SubnetProbe("wg0", [Route(PODS)], announced.append)
-    asyncio.run(probe.ask_all())
+    asyncio.run(probe.check_all())
     verdicts.write_text(text)
     for _ in range(FAILURES_UNTIL_SILENT):
         assert announced == [[AdvertisedSubnet(PODS)]]
-        asyncio.run(probe.ask_all())
+        asyncio.run(probe.check_all())
     assert (announced[-1], probe.unforwarded) == ([AdvertisedSubnet(PODS, is_silent=True)], {PODS: reason})
     verdicts.write_text(good)
-    asyncio.run(probe.ask_all())
+    asyncio.run(probe.check_all())
     assert (announced[-1], probe.unforwarded) == ([AdvertisedSubnet(PODS)], {})

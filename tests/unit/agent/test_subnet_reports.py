@@ -91,7 +91,7 @@ def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatc
     reporting = Reporting(monkeypatch)
     reporting.gateways.ranked = [[good, silent]]
     assert reporting.get_problems() == []
-    assert reporting.report.list_networks() == [
+    assert reporting.report.list_accepted() == [
         {"network": str(OFFICE), "gateway": "gw2", "silent": False, "others": [{"name": "gw1", "silent": True}]}
     ]
     reporting.gateways.ranked = [[silent]]

@@ -38,7 +38,7 @@ def test_a_damaged_state_is_an_error_without_a_key_and_a_warning_with_one(get_fi
     ((level, text),) = get_findings("state file")
     assert level == "error"
     assert text.startswith(f"state file {path}: not JSON: ")
-    assert text.endswith("; run `sudo wesher join`, or give --cluster-key, or --init for a new cluster")
+    assert text.endswith("; run `sudo wesher join`, or pass --cluster-key, or --init to start a new mesh")
     key_file = directory / "key"
     key_file.write_text(KEY_TEXT)
     key_file.chmod(0o600)

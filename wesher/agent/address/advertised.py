@@ -206,7 +206,7 @@ class AddressAdvertiser:
             found = known if is_translated else None
         if found != known:
             identity.alternate_ip = found
-            self._local_node.announce()
+            self._local_node.advertise()
 
     def _discover_on_link(self) -> None:
         """While no member is live, look for some on the local link, with backoff. They may all have new addresses."""
@@ -243,6 +243,6 @@ class AddressAdvertiser:
             self._local_node.change_address(address)
         else:
             identity.local_ip = address
-            self._local_node.announce()
+            self._local_node.advertise()
         self._check_alternate()
         self._on_changed()

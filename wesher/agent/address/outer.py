@@ -231,7 +231,7 @@ class OuterAddress:
             report.source for _, report in other_version if report.is_reached and not is_private(report.source)
         ]:
             identity.alternate_ip = reached[0]
-            self._local_node.announce()
+            self._local_node.advertise()
         if answers:
             decisive = choose_answer(answers, identity.own_ip)
             self._witness = decisive.asked

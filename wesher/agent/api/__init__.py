@@ -1,1 +1,1 @@
-"""The control socket, over which commands such as `wesher status` talk to the running agent."""
+"""The control socket, through which commands such as `wesher status` talk to the running agent."""

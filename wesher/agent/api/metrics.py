@@ -1,10 +1,10 @@
 """The answer to `GET /metrics`, in Prometheus' text format 0.0.4.
 
-Prometheus' client library is not used, because every agent would load it for life, and only this page would need it.
+Prometheus' client library isn't used, because every agent would keep it in memory for the sake of this one page.
 
-Members choose their names, so names are limited:
+Members choose their own names, so the labels are bounded:
 
-    length     a name is a label only if a peer can have it: up to 64 printable ASCII characters
+    length     a name becomes a label only if it is valid for a peer: up to 64 printable ASCII characters
     number     a page has at most `--max-peers` names, those with a tunnel first
     reasons    a reason never contains a name
 """
@@ -23,15 +23,15 @@ from wesher.host.clock import monotonic
 from wesher.mesh.peer_selection import is_valid_peer_name
 
 MIN_UPDATE_INTERVAL_S: Final = 1.0
-"""Seconds for which a page is used again, because strangers may ask for it, and must not keep agent and helper busy."""
+"""How long a page is cached, so that strangers who request it can't keep the agent and the helper busy."""
 
 _Sample = tuple[Mapping[str, str], float]
 _Metric = tuple[str, str, str, Iterable[_Sample]]
-"""Name, type, description, and samples. A sample has labels and a value."""
+"""Name, type, help text and samples. A sample is its labels and its value."""
 
 
 class MetricsPage:
-    """The page that `make_page` returns, made again at most once in MIN_UPDATE_INTERVAL_S."""
+    """Caches the page that `make_page` returns for MIN_UPDATE_INTERVAL_S."""
 
     def __init__(self, make_page: Callable[[], Awaitable[bytes]]) -> None:
         self._make_page = make_page
@@ -40,7 +40,7 @@ class MetricsPage:
         self._made_at = -inf
 
     async def get(self) -> bytes:
-        """Return the page. Clients that ask at the same time share it."""
+        """Return the page. Concurrent requests share one."""
         async with self._lock:
             if monotonic() - self._made_at >= MIN_UPDATE_INTERVAL_S:
                 self._page = await self._make_page()
@@ -64,21 +64,15 @@ def format_metrics(
 ) -> bytes:
     """Return the page.
 
-    status                  the answer of `build_status`, which was made at `unix_time`
-    active_names            the names of the members that have a tunnel
-    max_peers               the value of `--max-peers`
-    queued_broadcasts       number of messages that wait to be gossiped
-    gossip_errors           number of messages that gossip dropped, and of other errors, by reason
-    helper_requests         number of requests to the helper
-    helper_request_bytes    number of bytes in these requests
-    relayed_packets         number of packets that this node forwarded between hidden members
-    relayed_bytes           number of bytes in these packets
-    ignored_nodes           number of nodes that announce themselves, and that no owner has signed
+    status                  the result of `build_status` at `unix_time`
+    active_names            the members that have a tunnel
+    gossip_errors           the counts of dropped messages and other errors, by reason
+    ignored_nodes           how many nodes are trying to join without approval
     """
     cluster = status["cluster"]
     names = [peer for peer in status["peers"] if is_valid_peer_name(peer["name"])]
     peers = sorted(names, key=lambda peer: peer["name"] not in active_names)[:max_peers]
-    # A member that chooses its peers may not have chosen this node. Then there is no handshake, and that is no fault.
+    # A member with --peers may have left this node out, in which case a missing handshake is not a fault.
     tunnels = [
         peer
         for peer in peers
@@ -88,33 +82,33 @@ def format_metrics(
     metrics: tuple[_Metric, ...] = (
         ("wesher_info", "gauge", "Name and version of this node.",
             [({"node": status["node"]["name"], "version": status["version"]}, 1)]),
-        ("wesher_members", "gauge", "Members by their state in gossip, with this node.",
+        ("wesher_members", "gauge", "Number of nodes in each gossip state, including this one.",
             [({"state": state}, cluster[state]) for state in STATE_NAMES.values()]),
-        ("wesher_problems", "gauge", "Problems of this node, which wesher status describes.",
+        ("wesher_problems", "gauge", "Number of problems that wesher status reports for this node.",
             [({}, len(status["problems"]))]),
-        ("wesher_hidden", "gauge", "1 if other members cannot open connections to this node.",
+        ("wesher_hidden", "gauge", "1 if this node is behind NAT or a firewall and cannot accept connections.",
             [({}, int(status["node"]["hidden"]))]),
-        ("wesher_refused_members", "gauge", "Members without a tunnel (peer) or a hosts line (hosts), by reason.",
+        ("wesher_refused_members", "gauge", "Nodes refused a tunnel (peer) or a hosts entry (hosts), by reason.",
             _count_refusals(status["refused"])),
-        ("wesher_gossip_health_score", "gauge", "0 is good. From 4 on, this node gets too few answers.",
+        ("wesher_gossip_health_score", "gauge", "0 is healthy. 4 or more means too many probes go unanswered.",
             [({}, cluster["health_score"])]),
-        ("wesher_gossip_queued_messages", "gauge", "Messages that wait to be gossiped.",
+        ("wesher_gossip_queued_messages", "gauge", "Messages waiting to be gossiped.",
             [({}, queued_broadcasts)]),
-        ("wesher_gossip_errors_total", "counter", "Messages that gossip dropped, and other errors, by reason.",
+        ("wesher_gossip_errors_total", "counter", "Dropped gossip messages and other errors, by reason.",
             [({"reason": reason}, count) for reason, count in sorted(gossip_errors.items())]),
-        ("wesher_helper_requests_total", "counter", "Requests to the helper.",
+        ("wesher_helper_requests_total", "counter", "Requests sent to the helper.",
             [({}, helper_requests)]),
-        ("wesher_helper_request_bytes_total", "counter", "Bytes of the requests to the helper.",
+        ("wesher_helper_request_bytes_total", "counter", "Bytes sent to the helper in requests.",
             [({}, helper_request_bytes)]),
-        ("wesher_relayed_packets_total", "counter", "Packets forwarded between members that cannot reach each other.",
+        ("wesher_relayed_packets_total", "counter", "Packets relayed between nodes that have no direct path.",
             [({}, relayed_packets)]),
-        ("wesher_relayed_bytes_total", "counter", "Bytes of these packets.",
+        ("wesher_relayed_bytes_total", "counter", "Bytes relayed between nodes that have no direct path.",
             [({}, relayed_bytes)]),
-        ("wesher_peer_state", "gauge", "1 for the state of the member in gossip: alive, suspect, failed or left.",
+        ("wesher_peer_state", "gauge", "1 for the peer's gossip state: alive, suspect, failed or left.",
             [({"peer": peer["name"], "state": peer["state"]}, 1) for peer in peers]),
-        ("wesher_peer_round_trip_seconds", "gauge", "Round-trip time of the last ping by gossip.",
+        ("wesher_peer_round_trip_seconds", "gauge", "Round-trip time of the last gossip ping.",
             [({"peer": peer["name"]}, peer["rtt_ms"] / 1000) for peer in peers if peer["rtt_ms"] is not None]),
-        ("wesher_peer_last_handshake_timestamp_seconds", "gauge", "Time of the tunnel's last handshake. 0: none yet.",
+        ("wesher_peer_last_handshake_timestamp_seconds", "gauge", "Unix time of the last handshake, or 0 if none.",
             [({"peer": peer["name"]}, _get_handshake_time(peer, unix_time)) for peer in tunnels]),
         ("wesher_peer_received_bytes_total", "counter", "Bytes received through the tunnel.",
             [({"peer": peer["name"]}, peer["rx_bytes"]) for peer in tunnels]),
@@ -124,22 +118,22 @@ def format_metrics(
     if status["node"]["signed"] is not None:
         unsigned = [peer for peer in status["peers"] if peer["state"] in ("alive", "suspect") and not peer["signed"]]
         metrics += (
-            ("wesher_signed", "gauge", "1 if an owner has signed this node.", [({}, int(status["node"]["signed"]))]),
-            ("wesher_unsigned_members", "gauge", "Other live members that no owner has signed, such as Go nodes.",
+            ("wesher_signed", "gauge", "1 if an owner has approved this node.", [({}, int(status["node"]["signed"]))]),
+            ("wesher_unsigned_members", "gauge", "Other live nodes without an owner's approval, such as Go nodes.",
                 [({}, len(unsigned))]),
-            ("wesher_ignored_nodes", "gauge", "Nodes that try to join, and that no owner has signed; at most 3.",
+            ("wesher_ignored_nodes", "gauge", "Nodes trying to join without an owner's approval (at most 3).",
                 [({}, ignored_nodes)]),
         )
     if status["networks"]:
         gone = {None, *(peer["name"] for peer in status["peers"] if peer["state"] == "failed")}
         metrics += (
-            ("wesher_network_gateway", "gauge", "1 for the member that leads to the network; 0 if it has failed.",
+            ("wesher_network_gateway", "gauge", "1 if the subnet's gateway is up, 0 if it has failed or there is none.",
                 [({"network": one["network"], "gateway": one["gateway"] or ""}, int(one["gateway"] not in gone))
                  for one in status["networks"]]),
         )
     if status["routes"]:
         metrics += (
-            ("wesher_network_answers", "gauge", "1 if the asked host in the network behind this node answers.",
+            ("wesher_network_answers", "gauge", "1 if the health check for a subnet behind this node succeeds.",
                 [({"network": one["network"]}, int(one["silent_since_s"] is None))
                  for one in status["routes"] if one["asked"] is not None]),
         )
@@ -148,24 +142,29 @@ def format_metrics(
 
 
 def _count_refusals(refused: Iterable[Mapping[str, str]]) -> list[_Sample]:
-    """Return the refusals by reason, without those that --peers causes. If a member has no tunnel, the missing hosts
-    line is not counted."""
+    """Count the refusals by reason, except those due to --peers.
+
+    A member without a tunnel isn't counted a second time for its missing hosts entry.
+    """
     found = Counter(
-        ("peer" if refusal["peer_reason"] else "hosts", _describe(refusal["peer_reason"] or refusal["hosts_reason"]))
+        (
+            "peer" if refusal["peer_reason"] else "hosts",
+            _describe_reason(refusal["peer_reason"] or refusal["hosts_reason"]),
+        )
         for refusal in refused
         if refusal["peer_reason"] != Fault.PEER_NOT_IN_PEERS.name
     )
     return [({"part": part, "reason": reason}, count) for (part, reason), count in sorted(found.items())]
 
 
-def _describe(reason: str) -> str:
-    """Return the text of a reason, without the name of a member."""
+def _describe_reason(reason: str) -> str:
+    """Return the text of an encoded fault, with any node name removed."""
     found = read_fault(reason)
     return found.fault(**{**found.values, "name": "another member"}).cause
 
 
 def _get_handshake_time(peer: Mapping[str, Any], unix_time: float) -> int:
-    """Return the Unix time of the last handshake. WireGuard has it in whole seconds, and the status has its age."""
+    """Return the Unix time of the last handshake, in WireGuard's whole seconds. The status only has its age."""
     age = peer["last_handshake_s"]
     return 0 if age is None else round(unix_time - age)
 

@@ -1,11 +1,12 @@
-"""The requests that the control socket of a running agent serves: queries and commands.
+"""The requests that a running agent serves on its control socket.
 
     GET   /status /members /graph /key /keys /invitation /metrics
           /events /events/old /events/new, which are streams
     POST  /leave /forget /key/rotate /key/use /key/order /key/replace /statements /tunnel
 
-Every user who can connect to the socket can send all of them. Reading the cluster key needs no further permission,
-because such a user can already take the node out of the mesh."""
+Anyone who can connect to the socket may send all of them. Reading the cluster key needs no further permission, because
+such a user can already take the node out of the mesh.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +18,9 @@ from functools import partial
 from typing import Any, Final
 
 from privhelper.addressing import Address
-from wesher.agent.api import status as report
 from wesher.agent.api.metrics import MetricsPage, format_metrics
 from wesher.agent.api.server import CommandHandler, QueryHandler
+from wesher.agent.api.status import build_members, build_status
 from wesher.agent.api.topology import TopologyQuery, build_graph
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import list_endpoints
@@ -40,7 +41,7 @@ from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.text import escape_name
 from wesher.wire.messages import NodeState
 
-MAX_CONTACTS: Final = 5  # addresses in a token, which must fit into one line
+MAX_CONTACTS: Final = 5  # a token has to fit on one line
 MAX_DNS_NAMES: Final = 2
 
 log = logging.getLogger("agent")
@@ -74,7 +75,7 @@ class ControlApi:
         self._started_at = monotonic()
 
     def get_routes(self) -> dict[str, QueryHandler]:
-        """Return the handler of each query by its path."""
+        """Return the handlers for GET, by path."""
         return {
             "/status": self.get_status,
             "/members": self.get_members,
@@ -89,7 +90,7 @@ class ControlApi:
         }
 
     def get_commands(self) -> dict[str, CommandHandler]:
-        """Return the handler of each command by its path."""
+        """Return the handlers for POST, by path."""
         return {
             "/leave": self._leave.handle_request,
             "/forget": self.forget_member,
@@ -106,7 +107,7 @@ class ControlApi:
         return await self._build_status(time.time())
 
     async def _build_status(self, unix_time: float) -> dict[str, Any]:
-        return report.build_status(
+        return build_status(
             session=self._local_node.session,
             me=self._node.me,
             uptime=monotonic() - self._started_at,
@@ -119,7 +120,7 @@ class ControlApi:
             failed_dials=self._core.gossip.failed_dials,
             unix_time=unix_time,
             problems=self._list_problems(),
-            networks=self._subnets.report.list_networks(),
+            networks=self._subnets.report.list_accepted(),
             routes=self._subnets.report.list_routes(),
         )
 
@@ -129,7 +130,7 @@ class ControlApi:
 
     def _list_members(self) -> list[dict[str, Any]]:
         ownership = self._local_node.ownership
-        return report.build_members(
+        return build_members(
             me=self._node.me,
             members=self._node.members(),
             now=monotonic(),
@@ -141,7 +142,7 @@ class ControlApi:
         )
 
     async def get_graph(self) -> dict[str, Any]:
-        """Return the answer to `wesher graph --json`. Ask members which members they see. This changes nothing."""
+        """Return the answer to `wesher graph --json`, after asking the members whom they can see."""
         own = await self._tunnels.status.read_handshakes()
         views = await self._topology.query_members()
         return build_graph(me=self._node.me, members=self._node.members(), own_handshakes=own, views=views)
@@ -151,8 +152,11 @@ class ControlApi:
         return {"cluster_key": base64.b64encode(self._node.keyring.keys()[0]).decode("ascii")}
 
     async def get_invitation(self) -> dict[str, Any]:
-        """Return the answer to `wesher invite`: the cluster key, the settings that all nodes share, and some members to
-        join. Those have a tunnel, because `wesher join` refuses a token with an invalid name."""
+        """Return the answer to `wesher invite`: the cluster key, the mesh-wide settings, and some nodes to join.
+
+        Only nodes with a tunnel are offered. Their names are known to be valid, and `wesher join` rejects a token
+        otherwise.
+        """
         pinned, identity, active = (
             self._local_node.session.pinned,
             self._node.identity,
@@ -176,9 +180,10 @@ class ControlApi:
         }
 
     async def get_tunnel_ends(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return how two members reach each other, for `wesher why`. By default, `other` is this node.
+        """Return the answer to `wesher why`: how `name` and `other` (by default this node) reach each other.
 
-        This is a command only because it has arguments. It changes nothing."""
+        It changes nothing, and is a POST only because it takes arguments.
+        """
         name, other = arguments.get("name"), arguments.get("other", self._node.identity.name)
         if not isinstance(name, str) or not isinstance(other, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
@@ -189,7 +194,7 @@ class ControlApi:
         return self._history.read(old=old, new=new)
 
     async def make_metrics(self) -> bytes:
-        """Return the metrics for Prometheus."""
+        """Return the metrics in Prometheus' text format."""
         unix_time = time.time()
         relay = self._core.gossip.relay
         return format_metrics(
@@ -207,8 +212,10 @@ class ControlApi:
         )
 
     async def get_metrics_targets(self, port: int) -> list[dict[str, Any]]:
-        """Return this node and its peers as targets for Prometheus (http_sd_configs). Their metrics are at the same
-        port as those of this node. Go nodes have none."""
+        """Return this node and its peers as Prometheus targets (http_sd_configs), all at this node's metrics `port`.
+
+        Go nodes are omitted, since they have no metrics.
+        """
         peers = self._tunnels.peer_sync.active_peers
         metas = {member.name: decode_or_none(member.meta) for member in self._node.members() if member.name in peers}
         addresses = {name: peers[name].overlay_addr for name, meta in metas.items() if meta and meta.claim}
@@ -219,9 +226,10 @@ class ControlApi:
         ]
 
     async def forget_member(self, arguments: Mapping[str, Any]) -> dict[str, str]:
-        """Forget a member in the whole mesh, for `wesher forget NAME`. Return when this node has forgotten it.
+        """Handle `wesher forget NAME`: have the whole mesh forget a member, and return once this node has.
 
-        Raise CommandRefused if the member is alive or unknown, or if this node's clock is not set."""
+        Raise CommandRefused if the member is alive or unknown, or if this node's clock is not set.
+        """
         name = arguments.get("name")
         if not isinstance(name, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
@@ -239,7 +247,7 @@ class ControlApi:
             raise CommandRefused(Fault.NOT_KNOWN.encode(escape_name(name)))
         if seconds_since_2020() < MIN_VALID_TIME_S:
             raise CommandRefused(Fault.CLOCK_NOT_SET.encode())
-        log.info("forgetting %s after wesher forget", ascii(name))
+        log.info("forgetting %s, as requested by wesher forget", ascii(name))
         self._node.forget(name, monotonic())
         self._core.gossip.process_output()
         await self._local_node.save()
@@ -247,11 +255,12 @@ class ControlApi:
 
 
 def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple[str, Address]]:
-    """Return the names and addresses for a token: this node first, then `members` with public addresses, then others.
+    """Return the names and addresses for a token: this node first, then public `members`, then private ones.
 
-    A hidden member is no contact, because a new machine has no tunnel to it yet. Only if there is no other member, a
-    hidden node gives the address in its own network. If a cloud translates this node's address, new machines in the
-    same cloud may need the private one, and machines with only the other IP version need its alternate one."""
+    Hidden nodes make no contacts, because a new node has no tunnel to them yet; only a hidden node that knows no other
+    offers its local address. Behind a cloud's NAT, this node also lists its private address for new nodes in the same
+    cloud, and its alternate address for those that have only the other IP version.
+    """
     visible = [one for one in members if not is_hidden(one.endpoint.ip, one.meta)]
     reachable = [(one.name, at.ip) for one in visible for at in list_endpoints(one)]
     others = sorted(reachable, key=lambda contact: is_private(contact[1]))

@@ -1,9 +1,8 @@
-"""The control socket: HTTP with JSON over a Unix socket, for wesher's own commands and for `curl --unix-socket`.
+"""The control socket: JSON over HTTP over a Unix socket, for wesher's own commands and for `curl --unix-socket`.
 
-The socket's file has the mode 0660 and the agent's group. Each connection has one request. A GET is a query and changes
-nothing. A POST is a command, with its arguments in a JSON object, and is answered when it has been carried out.
-
-If the result of a query is an iterator, the answer is a stream with a line of JSON for each item.
+The socket has mode 0660 and the agent's group, and each connection carries one request. A GET is a query and changes
+nothing. A POST is a command: its arguments are a JSON object, and it is answered once it has been carried out. If a
+query returns an iterator, the response is a stream with one line of JSON per item.
 """
 
 from __future__ import annotations
@@ -23,38 +22,43 @@ from privhelper.addressing import Network
 from wesher.faults import CommandRefused, Fault
 from wesher.host.addresses import find_source_address
 
-_REQUEST_TIMEOUT_S: Final = 5.0  # seconds, so that no client can keep a connection open
+_REQUEST_TIMEOUT_S: Final = 5.0
+"""Keeps a client from holding a connection open."""
 
 _COMMAND_TIMEOUT_S: Final = 60.0
-"""Seconds for a command. A leave takes longest: 5 s to announce it, then the removal of thousands of peers."""
+"""Leaving takes longest: 5 s to announce it, and then the removal of thousands of peers."""
 
 _FINAL_ANSWER_TIMEOUT_S: Final = 0.5
-"""Seconds for which an ending agent waits until the last answer is sent. The helper waits only 1 s for the agent."""
+"""How long an exiting agent waits for its last answer to be sent. The helper gives it only 1 s."""
 
 _MAX_ARGUMENTS_BYTES: Final = 4096
-"""Bytes of a command's JSON. The longest name needs less than half, with each byte written as an escape."""
+"""The longest name needs less than half of this, even with every byte escaped."""
 
 MAX_CONNECTIONS: Final = 32
-"""Connections at once. A further one replaces the one that has waited longest for its client, which must send a request
-or read the answer. Strangers can connect to `--metrics`, and must not keep others out."""
+"""A further connection evicts the one that has waited longest for its client to send or read.
+
+Strangers can connect to `--metrics`, and must not be able to lock others out.
+"""
 
 MAX_STREAMS: Final = MAX_CONNECTIONS // 2
-"""Streams at once, so that forgotten ones leave room for other requests."""
+"""Streams that someone has left running must not crowd out other requests."""
 
 _STREAM_INTERVAL_S: Final = 1.0
-"""Seconds between two looks for new lines of a stream, and for a client that has disconnected."""
+"""How often a stream checks for new lines, and for a client that has disconnected."""
 
 _LISTEN_BACKLOG: Final = 100
-"""Connections that wait to be accepted. In the sandbox, listen() can no longer change this number."""
+"""Set before the sandbox is entered, since listen() can't change it afterwards."""
 
 QueryHandler = Callable[[], Awaitable[object]]
 CommandHandler = Callable[[Mapping[str, Any]], Awaitable[object]]
 
 
 class ControlServer:
-    """The server with the handlers of queries in `routes`, and those of commands in `commands`, by path. Both are empty
-    while the daemon starts. A command's handler gets the arguments, and raises CommandRefused if it refuses. `path` is
-    empty if the launcher has opened the socket."""
+    """Serves the queries in `routes` and the `commands`, both by path.
+
+    A command's handler takes the arguments, and raises CommandRefused to refuse. `path` is the socket file, or empty if
+    the launcher has opened the socket.
+    """
 
     def __init__(
         self, path: str, routes: Mapping[str, QueryHandler], commands: Mapping[str, CommandHandler] | None = None
@@ -66,16 +70,16 @@ class ControlServer:
         self._running_commands: set[asyncio.Task[Any]] = set()
         self._server: asyncio.Server | None = None
         self._open_connections = 0
-        self._waiting: dict[asyncio.StreamWriter, None] = {}  # connections that wait for their client, longest first
+        self._waiting: dict[asyncio.StreamWriter, None] = {}  # connections waiting for their client, oldest first
         self._open_streams = 0
 
     def add_handlers(self, routes: Mapping[str, QueryHandler], commands: Mapping[str, CommandHandler]) -> None:
-        """Start serving these paths. Until the first call, clients are told that the daemon is starting."""
+        """Start serving these paths. While there are no routes, clients are told that the daemon is starting."""
         self._routes.update(routes)
         self._commands.update(commands)
 
     def listen(self) -> socket.socket:
-        """Create the socket and return it, after removing an old one of the same name. Raise OSError."""
+        """Create and return the listening socket, replacing any stale one. Raise OSError."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._path)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
@@ -85,14 +89,16 @@ class ControlServer:
         return listener
 
     async def start(self, listener: socket.socket, served_net: Network | None = None) -> None:
-        """Start to answer requests to `listener`, which is a Unix socket or the TCP socket of `--metrics`. With
-        `served_net`, answer only at loopback and at the addresses of this network."""
+        """Start answering on `listener`, which is the Unix socket or the TCP socket of `--metrics`.
+
+        With `served_net`, answer only on loopback and on addresses in that network.
+        """
         self._served_net = served_net
         start_server = asyncio.start_unix_server if listener.family == socket.AF_UNIX else asyncio.start_server
         self._server = await start_server(self._handle_connection, sock=listener)
 
     async def finish_commands(self) -> None:
-        """Wait until all running commands are finished and answered, at most for `_FINAL_ANSWER_TIMEOUT_S`."""
+        """Wait briefly for the running commands to finish and be answered."""
         if self._running_commands:
             await asyncio.wait(self._running_commands, timeout=_FINAL_ANSWER_TIMEOUT_S)
 
@@ -104,7 +110,7 @@ class ControlServer:
             os.unlink(self._path)
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._served_net is not None and not _is_for_member(writer, self._served_net):
+        if self._served_net is not None and not _is_trusted_client(writer, self._served_net):
             writer.transport.abort()
             return
         self._open_connections += 1
@@ -114,7 +120,7 @@ class ControlServer:
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S) as deadline:
                     await self._handle_request(reader, writer, deadline)
         except (OSError, TimeoutError, h11.RemoteProtocolError):
-            pass  # the client caused it, and gets no answer
+            pass  # the client's fault, and it gets no answer
         finally:
             self._waiting[writer] = None
             await _close(writer)
@@ -122,7 +128,7 @@ class ControlServer:
             self._open_connections -= 1
 
     def _abort_longest_waiting(self) -> bool:
-        """Abort the connection that has waited longest for its client. Return False if none waits."""
+        """Abort the connection that has waited longest for its client. Return False if none is waiting."""
         writer = next(iter(self._waiting), None)
         if writer is None:
             return False
@@ -167,8 +173,10 @@ class ControlServer:
         writer: asyncio.StreamWriter,
         items: Iterator[object],
     ) -> None:
-        """Send each item as a line of JSON. None means that there is no item at present. While the client does not
-        read, take no further item."""
+        """Send each item as a line of JSON. None means that there is nothing to send yet.
+
+        No further item is taken while the client isn't reading.
+        """
         self._open_streams += 1
         try:
             headers = [("Content-Type", "application/x-ndjson"), ("Connection", "close")]
@@ -189,17 +197,17 @@ class ControlServer:
         if not self._routes:
             return 503, {"error": Fault.STARTING.encode()}
         if path in self._commands:
-            return 405, {"error": "only POST is answered here: it is a command"}
+            return 405, {"error": "this path only accepts POST"}
         handler = self._routes.get(path)
         if handler is None:
             return 404, {"error": "no such path"}
         if request.method != b"GET":
-            return 405, {"error": "only GET is answered here"}
+            return 405, {"error": "this path only accepts GET"}
         return 200, await handler()
 
     async def _run_command(self, path: str, arguments: Mapping[str, Any] | None) -> tuple[int, object]:
         if arguments is None:
-            return 400, {"error": "a command's words are a short JSON object"}
+            return 400, {"error": "the request body must be a short JSON object"}
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - a coroutine always runs in a task
         self._running_commands.add(task)
@@ -210,9 +218,12 @@ class ControlServer:
             return 409, {"error": str(why)}
 
 
-def _is_for_member(writer: asyncio.StreamWriter, overlay_net: Network) -> bool:
-    """Return whether the client is on this host, or behind a tunnel. A neighbour can also send packets to the overlay
-    address, but answers to the neighbour would leave from another address of this host."""
+def _is_trusted_client(writer: asyncio.StreamWriter, overlay_net: Network) -> bool:
+    """Return whether the client is on this host or came through a tunnel.
+
+    A host on the same link can also send packets to the overlay address, but replies to it would have a different
+    source address.
+    """
     ends = [writer.get_extra_info(name) for name in ("sockname", "peername")]
     if None in ends:  # the client has gone
         return False
@@ -221,14 +232,14 @@ def _is_for_member(writer: asyncio.StreamWriter, overlay_net: Network) -> bool:
 
 
 def _encode_answer(answer: object) -> tuple[str, bytes]:
-    """Return the content type and the body. The metrics are bytes already, and all other answers are JSON."""
+    """Return the content type and the body. Bytes are metrics; anything else is sent as JSON."""
     if isinstance(answer, bytes):
         return "text/plain; version=0.0.4", answer
     return "application/json", json.dumps(answer).encode("ascii") + b"\n"
 
 
 async def _close(writer: asyncio.StreamWriter) -> None:
-    """Close the connection when the answer is sent. Do not wait forever for a client that does not read it."""
+    """Close the connection once the answer is sent, or abort it if the client doesn't read."""
     writer.close()
     try:
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):
@@ -249,7 +260,7 @@ async def _read_request(connection: h11.Connection, reader: asyncio.StreamReader
 
 
 async def _read_arguments(connection: h11.Connection, reader: asyncio.StreamReader) -> dict[str, Any] | None:
-    """Return the JSON object in a request's body, {} for no body. Return None if it is too long or no object."""
+    """Return the JSON object in the request body, {} for an empty body, or None if it is too long or invalid."""
     body = bytearray()
     while not isinstance(event := connection.next_event(), h11.EndOfMessage):
         if event is h11.NEED_DATA:

@@ -1,8 +1,9 @@
-"""The answers to `wesher status` and `wesher members` as stable JSON: each member's state in gossip, and its tunnel.
+"""The stable JSON of `wesher status` and `wesher members`: each member's state in gossip, and the state of its tunnel.
 
-These are separate facts: a member can have failed for gossip while its tunnel works. `build_members` also shows the
-members that gossip has forgotten. `build_status` shows those of them that failed, but not those that left, or that an
-owner has evicted."""
+These are separate facts, since a member that gossip considers failed may still have a working tunnel. `build_members`
+also lists the members that gossip has dropped. Of those, `build_status` keeps the failed ones, but not those that left
+or were revoked.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ STATE_NAMES: Final[Mapping[NodeState, str]] = {
     NodeState.LEFT: "left",
 }
 
-_EVICTED: Final = "evicted"  # an owner has revoked the node's key, so gossip ignores it
+_REVOKED: Final = "evicted"  # an owner has revoked the node's key, so gossip ignores it
 
 _PEER_FIELDS: Final = (
     "name",
@@ -65,17 +66,17 @@ def build_status(
     networks: Sequence[Mapping[str, Any]] = (),
     routes: Sequence[Mapping[str, Any]] = (),
 ) -> dict[str, Any]:
-    """Return the answer to `wesher status`. Times are in seconds, but `rtt_ms` is in milliseconds.
+    """Return the answer to `wesher status`. Times are in seconds, except for `rtt_ms`.
 
-    members          the result of `build_members`; those that left are shown only while gossip knows them
-    unix_time        the time for the age of handshakes
-    missed_pings     pings in a row that the member has not answered itself over UDP, by name
-    failed_dials     TCP connections in a row that failed, by endpoint
-    problems         the codes of this node's faults that `wesher status` shows nowhere else
-    networks         the accepted networks, and the members that lead there
-    routes           the networks behind this node
+    members          the result of `build_members`
+    unix_time        the current time, for the age of handshakes
+    missed_pings     consecutive pings that a member hasn't answered directly over UDP, by name
+    failed_dials     consecutive failed TCP connections, by endpoint
+    problems         this node's encoded faults, where no other field shows them
+    networks         the accepted subnets, with their gateways
+    routes           the subnets that this node is a gateway for
     """
-    entries = [entry for entry in members if entry["in_gossip"] or entry["state"] not in ("left", _EVICTED)]
+    entries = [entry for entry in members if entry["in_gossip"] or entry["state"] not in ("left", _REVOKED)]
     own = next(entry for entry in entries if entry["name"] == me.name)
     states = Counter(entry["state"] for entry in entries)
     round_trip = {name: round(seconds * 1000, 2) for name, seconds in round_trips.items()}
@@ -133,10 +134,11 @@ def build_members(
     is_certified: Callable[[str, NodeMeta], bool] | None = None,
     revoked: Collection[bytes] = (),
 ) -> list[dict[str, Any]]:
-    """Return the members for `wesher members`: this node, all members that gossip knows, `retained` peers and
-    `known_nodes`. `now` is the time on the node's monotonic clock. Ages are in seconds, or None if unknown.
+    """Return the answer to `wesher members`: gossip's `members`, the `retained` peers and the `known_nodes`.
 
-    is_certified    whether an owner has signed the member with this name and these metadata; None without an owner
+    `now` is monotonic. Ages are in seconds, or None if unknown.
+
+    is_certified    tells whether an owner has approved a name with this metadata; None in a mesh without an owner
     revoked         the public keys that an owner has revoked
     """
     in_gossip = {member.name: member for member in members}
@@ -148,7 +150,7 @@ def build_members(
         is_live = member is not None and member.is_live
         last_alive_at = None if node is None else node.last_alive_at
         last_seen = None if last_alive_at is None else float(max(0, seconds_since_2020 - last_alive_at))
-        # If a member that gossip has forgotten was alive last, it has failed since.
+        # A member that gossip has dropped counts as failed, unless it is known to have left.
         has_left = peer is None and node is not None and node.last_state is LastState.LEFT
         state, meta, endpoint = NodeState.LEFT if has_left else NodeState.DEAD, None, None
         if member is not None:
@@ -156,16 +158,16 @@ def build_members(
         elif node is not None:
             meta, endpoint = node.meta, make_endpoint(ip_address(node.gossip_addr).packed, me.port)
         found = decode_or_none(meta)
-        is_evicted = found is not None and found.public_key in revoked
+        is_revoked = found is not None and found.public_key in revoked
         is_signed = found is not None and is_certified is not None and is_certified(name, found)
         return {
             "name": name,
-            "state": _EVICTED if is_evicted else STATE_NAMES[state],
+            "state": _REVOKED if is_revoked else STATE_NAMES[state],
             "retained": peer is not None and not is_live,
             "since_s": last_seen if member is None else round(max(0.0, now - member.state_changed_at), 1),
             "gossip_addr": None if endpoint is None else str(endpoint),
             **_build_meta_fields(found, peer),
-            "signed": None if is_certified is None else is_signed and not is_evicted,
+            "signed": None if is_certified is None else is_signed and not is_revoked,
             "chooses_peers": found is not None and found.chooses_peers,
             "networks": [] if found is None else [str(one.network) for one in found.networks],
             "certificate": _read_certificate(found),
@@ -178,10 +180,9 @@ def build_members(
 
 
 def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, str | None]:
-    """Return the values that a member announces. If its metadata are unknown or invalid, those of the retained `peer`
-    are used, or None.
+    """Return the values that a member advertises, or those of the retained `peer` if `meta` is unknown or invalid.
 
-    A Go node announces no version. Its metadata have the form of Go wesher 0.2 or 0.3, which is shown as its version.
+    A Go node advertises no version, so the format of its metadata (0.2 or 0.3) stands in for one.
     """
     source, form = meta or peer, None if meta is None else meta.meta_format.value
     return {
@@ -193,13 +194,12 @@ def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, st
 
 
 def _read_certificate(meta: NodeMeta | None) -> str | None:
-    """Return the owner's signature that a member announces. It is empty if an owner can still sign the member."""
+    """Return the owner's signature that a member advertises. It is empty if the member has yet to be approved."""
     return None if meta is None or meta.certificate is None else _encode_base64(meta.certificate)
 
 
 def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Mapping[str, str]) -> dict[str, Any]:
-    """Return the data of WireGuard. If the endpoint is one of the overlay addresses in `names`, the member with this
-    address relays the packets."""
+    """Return WireGuard's view of a tunnel. An endpoint among the overlay addresses in `names` is a relay."""
     if tunnel is None:
         return {"endpoint": None, "relay": None, "last_handshake_s": None, "rx_bytes": 0, "tx_bytes": 0}
     handshake = tunnel.last_handshake

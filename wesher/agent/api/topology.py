@@ -1,10 +1,10 @@
-"""The views that other members have of the mesh: of all members for `wesher graph`, and of two for `wesher why`.
+"""The mesh as other members see it: all of them for `wesher graph`, and two for `wesher why`.
 
-Queries are sent over gossip, outside the tunnels, and only if an operator asks. Members that are considered failed are
-asked too: they may be alive, and see this node. In a large mesh, `wesher graph` asks only some members, and other ones
-each time.
+The queries go over gossip rather than through the tunnels, and only when an operator asks. Failed members are asked
+too, since they may be alive and see this node. In a large mesh, `wesher graph` asks a different sample each time.
 
-Names, states and ages are copied as they come, because they cannot be verified. Only the number of names is limited."""
+Names, states and ages can't be verified, so they are passed on as received. Only the number of names is limited.
+"""
 
 from __future__ import annotations
 
@@ -26,23 +26,23 @@ from wesher.wire.extensions import Handshake, TunnelReport, TunnelRequest
 from wesher.wire.messages import NodeState
 
 MAX_CONCURRENT_QUERIES: Final = 32
-"""Queries at once: a quarter of the streams that a node may open at once. Reconnecting may use as many."""
+"""A quarter of the streams that a node may dial at once. Reconnecting may take another quarter."""
 
 QUERY_TIMEOUT_S: Final = 4.0
-"""Seconds for all queries together, because the control socket must answer a request within 5 s. A member may need
-REPORT_TIMEOUT_S (view_query.py)."""
+"""For all queries together. The control socket must answer within 5 s, and a member may need REPORT_TIMEOUT_S
+(swim/view_query.py)."""
 
 MAX_VIEW_ENTRIES: Final = 1 << 16
-"""Entries of all views together, enough for all views of 256 members. They cost a second of processor time."""
+"""For all views together: enough for a mesh of 256 members, at a cost of about a second of CPU time."""
 
 MAX_UNKNOWN_NAMES: Final = 256
-"""Names that other members see and this node does not. A partition causes some; an attacker can invent any number."""
+"""Names that other members see and this node doesn't. A partition causes some; an attacker can invent any number."""
 
 _LIVE_STATES: Final = (NodeState.ALIVE, NodeState.SUSPECT)
 
 
 class TopologyQuery:
-    """Asks the members of `node` for their views. `reporter` makes this node's own report about a tunnel."""
+    """Asks the members of `node` for their views. `reporter` provides this node's own report on a tunnel."""
 
     def __init__(self, node: Node, gossip: GossipTransport, reporter: TunnelReporter, rng: Random) -> None:
         self._node = node
@@ -52,8 +52,10 @@ class TopologyQuery:
         self._running_query: asyncio.Task[dict[str, ViewQueryFinished]] | None = None
 
     async def query_members(self) -> dict[str, ViewQueryFinished]:
-        """Ask members for their views, and return the results by name, after at most 4 s. If a member did not answer,
-        its result has a `failure`. Callers at the same time get the same results."""
+        """Return the members' views by name, within QUERY_TIMEOUT_S. Concurrent callers share one round of queries.
+
+        The view of a member that didn't answer has a `failure`.
+        """
         if self._running_query is None or self._running_query.done():
             self._running_query = asyncio.create_task(self._query_members())
         return await asyncio.shield(self._running_query)
@@ -61,10 +63,10 @@ class TopologyQuery:
     async def _query_members(self) -> dict[str, ViewQueryFinished]:
         chosen = self._select_members()
         found = {member.name: ViewQueryFinished(member.endpoint, "no answer in time") for member in chosen}
-        turns = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
+        slots = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
 
         async def query(member: Member) -> None:
-            async with turns:
+            async with slots:
                 found[member.name] = await self._gossip.query_view(member.endpoint)
 
         queries = [asyncio.create_task(query(member)) for member in chosen]
@@ -76,20 +78,19 @@ class TopologyQuery:
 
     def _select_members(self) -> list[Member]:
         """Return the members to ask: live ones first, then failed ones, and only as many as MAX_VIEW_ENTRIES allows."""
-        there = [member for member in self._node.members() if member.state is not NodeState.LEFT]
-        others = [member for member in there if member.name != self._node.identity.name]
+        present = [member for member in self._node.members() if member.state is not NodeState.LEFT]
+        others = [member for member in present if member.name != self._node.identity.name]
         self._rng.shuffle(others)
         others.sort(key=lambda member: not member.is_live)
-        return others[: MAX_VIEW_ENTRIES // max(1, len(there))]
+        return others[: MAX_VIEW_ENTRIES // max(1, len(present))]
 
     async def query_ends(self, name: str, other: str) -> dict[str, Any]:
-        """Return the answer to `wesher why`. `ends` has the view of the member `name`, then that of `other`:
+        """Return the answer to `wesher why`. `ends` holds the view of the member `name`, then that of `other`:
 
-        name, addr    the member that reports, and the address at which this node's gossip reaches it; None if this
-                      node does not know it
-        failure       the fault because of which it has not reported, or an empty text
-        state         the state of the other member for it; None if it does not know that member
-        tunnel        the fields of `TunnelReport`. None if the member runs the Go wesher
+        name, addr    the reporting member, and the address at which this node's gossip reaches it (None if unknown)
+        failure       the encoded fault if it didn't report, else an empty string
+        state         the state in which it sees the other member; None if it doesn't know that member
+        tunnel        the fields of `TunnelReport`; None for a Go node
         """
         return {"ends": list(await asyncio.gather(self._query_end(name, other), self._query_end(other, name)))}
 
@@ -125,26 +126,27 @@ def build_graph(
     own_handshakes: Iterable[Handshake],
     views: Mapping[str, ViewQueryFinished],
 ) -> dict[str, Any]:
-    """Return the answer to `wesher graph`; `views` are by the name of the member that was asked.
+    """Return the answer to `wesher graph`. `views` is keyed by the name of the member that was asked.
 
         from                the name of this node
         names               all names, sorted
-        observers           {name, failure, sees, handshakes} for each member that was asked, and for this node
-        not_asked           the number of members that were not asked
-        names_left_out      the number of names above MAX_UNKNOWN_NAMES
-        choosing            the names of members with --peers, which may have no tunnel to some others
+        observers           {name, failure, sees, handshakes} for this node and each member that was asked
+        not_asked           the number of members that weren't asked
+        names_left_out      the number of names beyond MAX_UNKNOWN_NAMES
+        choosing            the members with --peers, which may have no tunnel to some others
 
-    `sees` and `handshakes` have a value for each of `names`. A state in `sees` is None if the member does not know that
-    node. A handshake is its age in seconds. It is None if there is no tunnel, or was no handshake yet. If a member did
-    not send its states or handshakes, None replaces the whole list."""
+    `sees` and `handshakes` have one value for each of `names`. In `sees` it is a state, or None if the observer doesn't
+    know that node. In `handshakes` it is an age in seconds, or None if there is no tunnel or no handshake yet. Either
+    list is None as a whole if the observer didn't send it.
+    """
     known = list(members)
     mine = ViewQueryFinished(
         me.endpoint, "", tuple(member.as_push_pull_entry() for member in known), tuple(own_handshakes)
     )
     rows = dict(views) | {me.name: mine}
-    there = {member.name for member in known if member.state is not NodeState.LEFT}
+    present = {member.name for member in known if member.state is not NodeState.LEFT}
     choosing = {one.name for one in known if (meta := decode_or_none(one.meta)) is not None and meta.chooses_peers}
-    expected = there | rows.keys()
+    expected = present | rows.keys()
     seen = {entry.name for view in rows.values() for entry in view.nodes if entry.state in _LIVE_STATES}
     strangers = sorted(seen - expected)
     names = sorted({*expected, *strangers[:MAX_UNKNOWN_NAMES]})
@@ -152,9 +154,9 @@ def build_graph(
         "from": me.name,
         "names": names,
         "observers": [_build_row(name, rows[name], names) for name in sorted(rows)],
-        "not_asked": len(there - rows.keys()),
+        "not_asked": len(present - rows.keys()),
         "names_left_out": len(strangers[MAX_UNKNOWN_NAMES:]),
-        "choosing": sorted(there & choosing),
+        "choosing": sorted(present & choosing),
     }
 
 
@@ -182,5 +184,5 @@ def _build_tunnel(report: TunnelReport) -> dict[str, Any]:
 
 
 def _encode_failure(view: ViewQueryFinished) -> str:
-    """Return the fault because of which a member has not reported, or an empty text."""
+    """Return the encoded fault if a member didn't report, else an empty string."""
     return view.failure and (Fault.BAD_REPORT if view.is_unreadable else Fault.NO_REPORT).encode()

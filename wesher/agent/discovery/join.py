@@ -128,9 +128,7 @@ class ClusterJoin:
             if members:
                 log.debug("no contact has answered yet, retrying in %.1fs", wait)
             elif has_answer and self._local_node.ownership.is_refused:
-                log.debug(
-                    "the other nodes ignore this one, retrying in %.1fs", wait
-                )  # keys/statements.py logs why
+                log.debug("the other nodes ignore this one, retrying in %.1fs", wait)  # keys/statements.py logs why
             else:
                 refusals = [f"{endpoint}: {answer.failure}" for endpoint, answer in answers.items() if answer.failure]
                 why = (

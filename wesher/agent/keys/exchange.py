@@ -1,12 +1,12 @@
-"""The way of a new cluster key to the members of a mesh with an owner: they ask for it, and get it in a sealed box.
+"""How a new cluster key reaches the members of a mesh with an owner: they ask for it, and receive it in a sealed box.
 
-    the node knows an order, and lacks its key     it asks a member that announces the key, again and again
-    a node that it joins does not understand it    it asks that node under each of its keys, also the closed ones
-    a member asks this node                        it gets the owners' statements, and the key if it is still a member
-    a member with a newer key asks this node       it asks that member in turn, because it may not know its address
+    this node knows an order but lacks its key     it keeps asking members that advertise the key
+    a node that it joins doesn't understand it     it asks that node under each of its keys, even the closed ones
+    a member asks this node                        it gets the owners' statements, and the key unless it is revoked
+    a member with a newer key asks this node       this node asks back, since it may not know that member's address
 
-The answer brings the revocations together with the key. So a node that gets the key knows which nodes to refuse. A box
-has no sender, and anyone can make one. So its key counts only if the highest order names it (mesh/ordered_keys.py).
+The revocations travel with the key, so a node that has the key also knows whom to refuse. A box has no sender and
+anyone can make one, so its key counts only if the highest order names it (mesh/ordered_keys.py).
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class KeyExchange:
 
     @property
     def problem(self) -> str:
-        """The fault if an evicted node may have the key in use, or if this node does not get the ordered one."""
+        """The fault if a revoked node may have the key in use, or if this node does not get the ordered one."""
         order = self._missing_order
         if order is not None and monotonic() - self._order_seen_at > PENDING_KEY_WARNING_DELAY_S:
             return Fault.KEY_UNUSED.encode(order.digest[:FINGERPRINT_SIZE].hex())
@@ -92,7 +92,7 @@ class KeyExchange:
             self._changed.set()
 
     def on_key_requested(self, request: KeyRequest, source: IPv4Address | IPv6Address | None = None) -> None:
-        """Answer a member, or a node that was evicted. If the sender has a newer key, ask it in turn."""
+        """Answer a member, or a node that was revoked. If the sender has a newer key, ask it in turn."""
         statements = self._ownership.statements
         key = find_ordered_key(self._local_node.keys, statements.order)
         recipient = find_recipient(request, statements, self._ownership.is_signed)
@@ -122,7 +122,7 @@ class KeyExchange:
             await wait_for_event(self._changed, interval)
 
     async def _ask_holder(self, order: KeyOrder) -> None:
-        """Ask a random one of the members that announce the ordered key."""
+        """Ask a random one of the members that advertise the ordered key."""
         others = self._node.get_live_others()
         keys = find_key_holders(others, ()).fingerprints
         if holders := [one for one in others if order.digest[:FINGERPRINT_SIZE] in keys.get(one.name, ())]:

@@ -1,19 +1,18 @@
-"""Changes of the cluster keys while the agent runs. They come from members or from commands.
+"""Key rotation in a running agent. A change comes from a member or from a command, and is applied in four steps:
 
-    1   the rules decide which keys are held (mesh/cluster_keys.py)
-    2   the state file stores these keys
-    3   the node decrypts with them, sends their records, and encrypts with the primary key when all members have it
-    4   the metadata announce the keys: members rely on what is on this node's disk
+    1   the rules decide which keys the node holds (mesh/cluster_keys.py)
+    2   the state file stores them
+    3   gossip decrypts with them, passes on their records, and encrypts with the primary key once all members have it
+    4   the metadata advertises them, last of all because members rely on an advertised key surviving a restart
 
-If the disk is full, the node still understands the others. Only step 4 is left out, and the file is tried again.
+If the disk is full, only step 4 is skipped, so the node still understands the others while it retries the write.
 
-`wesher key rotate` calls `rotate_key`, waits until all members have the new key, and then calls `use_key`. Each does
-only what is still missing. So an interrupted change is continued by the same command, on any node. With `--key-file`,
-the command calls `replace_keys` instead.
+`wesher key rotate` calls `rotate_key`, waits until all members have the new key, and then calls `use_key`. Both are
+idempotent, so running the command again on any node resumes an interrupted rotation. With `--key-file`, it calls
+`replace_keys` instead.
 
-In a mesh with an owner, no member sends or believes records of keys. There the command calls `order_key`, and the owner
-signs the order for the new key. mesh/ordered_keys.py has the rules, and agent/keys/exchange.py brings the key to the
-members.
+In a mesh with an owner, nobody sends or trusts key records. There the command calls `order_key`, and the owner signs an
+order for the new key. mesh/ordered_keys.py has the rules, and keys/exchange.py delivers the key to the members.
 """
 
 from __future__ import annotations
@@ -50,27 +49,27 @@ from wesher.swim.node import Node
 from wesher.wire.extensions import KeyPhase, KeyRecord
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
-SAVE_RETRY_INTERVAL_S: Final = 5.0  # seconds until the agent tries again to write the state file
+SAVE_RETRY_INTERVAL_S: Final = 5.0
 
 MIN_APPLY_INTERVAL_S: Final = 1.0
-"""Seconds between two applied changes. Each raises the incarnation, which hostile members must not drive up."""
+"""Every applied change raises the incarnation, which a hostile member must not be able to drive up."""
 
 HOLDERS_CHECK_INTERVAL_S: Final = 0.5
-"""Seconds between two checks of which members have a key that is to be used."""
+"""How often to check whether all members have the new primary key, while waiting to encrypt with it."""
 
 PENDING_KEY_WARNING_DELAY_S: Final = 300.0
-"""Seconds after which `wesher status` reports that a new key is not used. `wesher key rotate` waits only 120 s."""
+"""How long a new key may stay unused before it is a problem. `wesher key rotate` waits only 120 s."""
 
 MAX_SWITCH_DELAY_S: Final = 30.0
-"""Seconds for which the node waits until all members have the new primary key. They keep the former one for longer."""
+"""How long to wait for all members to have the new primary key. They keep the old one for longer than that."""
 
-_MAX_LISTED_MEMBERS: Final = 5  # names in one line
+_MAX_LISTED_MEMBERS: Final = 5  # per message
 
 log = logging.getLogger("agent")
 
 
 class KeyRotation:
-    """Adds new cluster keys to those of `local_node`. `node` and `known_nodes` show whether all members have a key."""
+    """Maintains the cluster keys of `local_node`. `node` and `known_nodes` show which members hold each key."""
 
     def __init__(
         self,
@@ -78,14 +77,14 @@ class KeyRotation:
         local_node: LocalNode,
         known_nodes: KnownNodes,
         log_limit: LogRateLimit,
-        events: EventHistory,
+        history: EventHistory,
     ) -> None:
         self._node = node
         self._local_node = local_node
         self._ownership = local_node.ownership
         self._known_nodes = known_nodes
         self._log_limit = log_limit
-        self._events = events
+        self._history = history
         self._logged_keys = local_node.keys
         self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
         self._advanced_at = monotonic()
@@ -96,7 +95,7 @@ class KeyRotation:
 
     @property
     def problem(self) -> str:
-        """Text for `wesher status` if a new key is not used after PENDING_KEY_WARNING_DELAY_S; else empty."""
+        """An encoded fault if a new key is still unused after PENDING_KEY_WARNING_DELAY_S, else an empty string."""
         self._advance_time()
         key = self._local_node.keys.pending_key
         if (
@@ -108,7 +107,7 @@ class KeyRotation:
         return Fault.KEY_UNUSED.encode(key.fingerprint.hex())
 
     def on_key_record_received(self, record: KeyRecord) -> None:
-        """Add the key in a member's `record` to this node's keys, or update what this node knows about that key."""
+        """Merge a member's `record` into this node's keys, which either adds its key or updates it."""
         if self._ownership.has_owner:
             return
         self._advance_time()
@@ -130,7 +129,7 @@ class KeyRotation:
         return True
 
     async def run(self) -> None:
-        """Apply new keys, and drop keys when their time is over. Never return."""
+        """Apply changes, and drop keys as they expire. Never return."""
         while True:
             self._changed.clear()
             saved = await self._apply()
@@ -140,14 +139,14 @@ class KeyRotation:
                 due = HOLDERS_CHECK_INTERVAL_S
             elif due is not None:
                 due = max(due, MIN_APPLY_INTERVAL_S)
-            # The pause comes after a change, because other members may already encrypt with the new key.
+            # Pause after a change rather than before it, because other members may already be using the new key.
             await asyncio.sleep(MIN_APPLY_INTERVAL_S)
             await wait_for_event(self._changed, due)
 
     # --- commands
 
     async def list_keys(self) -> dict[str, Any]:
-        """Return this node's cluster keys, and for each key the members that do not have it, for `wesher key list`."""
+        """Handle `wesher key list`: return this node's cluster keys, each with the members that lack it."""
         self._advance_time()
         holders = self._find_holders()
 
@@ -178,8 +177,10 @@ class KeyRotation:
         }
 
     async def rotate_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Send a new key to all members, or continue with one that was sent and is not used yet. Return which key that
-        is. With `dry_run` in `arguments`, nothing changes. Raise CommandRefused if the key cannot be changed now."""
+        """Send a new key to all members, or resume with the pending one, and return which key that is.
+
+        With `dry_run` in `arguments`, change nothing. Raise CommandRefused if the key can't be rotated now.
+        """
         self._refuse_with_owner()
         grace = arguments.get("grace")
         if type(grace) is not int or not MIN_GRACE_S <= grace <= MAX_GRACE_S:
@@ -204,12 +205,14 @@ class KeyRotation:
         is_new = pending.key == key
         name = None if is_new and arguments.get("dry_run") else pending.fingerprint.hex()
         if is_new and name is not None:
-            log.info("cluster key %s: sent to all members", name)
+            log.info("cluster key %s: sent to all nodes", name)
         return {"new": is_new, "fingerprint": name, "grace": pending.grace, "absent": list(holders.failed_nodes)}
 
     async def use_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Let all members encrypt with the installed key that has this fingerprint. Raise CommandRefused if a member
-        does not have the key, unless the list `without` in `arguments` has its name."""
+        """Make all members encrypt with the installed key whose `fingerprint` is in `arguments`.
+
+        Raise CommandRefused if a member lacks the key, unless the list `without` in `arguments` names it.
+        """
         self._refuse_with_owner()
         key = next(
             (key for key in self._local_node.keys.held if key.fingerprint.hex() == arguments.get("fingerprint")), None
@@ -249,8 +252,10 @@ class KeyRotation:
         return {"epoch": epoch, "digest": digest_key(key).hex(), "revocations": len(revoked)}
 
     async def replace_keys(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Replace all keys by `cluster_key` from `arguments`, at once and only on this node. Raise CommandRefused if it
-        is no key, or if the state file cannot be written."""
+        """Replace all keys with `cluster_key` from `arguments`, immediately and on this node only.
+
+        Raise CommandRefused if that is not a valid key, or if the state file can't be written.
+        """
         try:
             key = base64.b64decode(str(arguments.get("cluster_key", "")), validate=True)
         except ValueError:  # also raised for text that is not ASCII
@@ -266,7 +271,7 @@ class KeyRotation:
             raise CommandRefused(Fault.OWNER_ORDERS_KEYS.encode())
 
     def _list_unsigned_members(self) -> list[str]:
-        """Return the members, live or remembered, that need no certificate and have none. They get no sealed key."""
+        """Return the live or remembered members that are admitted without a certificate. They get no sealed key."""
         found = []
         live = (member for member in self._node.members() if member.is_live)
         for name, meta in self._known_nodes.get_metadata(live).items():
@@ -280,18 +285,19 @@ class KeyRotation:
         if go := self._find_holders().go_nodes:
             raise CommandRefused(Fault.GO_MEMBERS.encode(list_names(go, _MAX_LISTED_MEMBERS)))
 
-    # --- parts
+    # --- applying changes
 
     def _set_keys(self, keys: ClusterKeys) -> None:
-        """Replace the keys, and wake up `run`. Call `_advance_time` before you make `keys`. Otherwise new keys are
-        dropped too early."""
+        """Replace the keys and wake `run`. Call `_advance_time` before deriving `keys`, or new keys expire early."""
         if keys is not self._local_node.keys:
             self._local_node.keys = keys
             self._changed.set()
 
     async def _save_and_apply(self, change: Callable[[ClusterKeys], ClusterKeys]) -> ClusterKeys:
-        """Make the `change` of a command. Return the new keys, or raise CommandRefused if the disk does not store them.
-        After the write, the change is made again, because members may have sent other keys in the meantime."""
+        """Apply a command's `change` and return the new keys. Raise CommandRefused if they can't be saved.
+
+        The change is applied again after the write, because members may have sent other keys in the meantime.
+        """
         async with self._applying:
             self._advance_time()
             keys = change(self._local_node.keys)
@@ -304,7 +310,7 @@ class KeyRotation:
         return keys
 
     async def _apply(self) -> bool:
-        """Apply the present keys to the state file, the node and the metadata. Return False if the write fails."""
+        """Bring the state file, gossip and the metadata in line with the keys. Return False if the write fails."""
         async with self._applying:
             self._advance_time()
             keys = self._local_node.keys
@@ -315,11 +321,12 @@ class KeyRotation:
             return saved
 
     def _choose_encryption_key(self, keys: ClusterKeys) -> bytes:
-        """Return the primary key, or the key that a live member needs which does not have the primary one.
+        """Return the primary key, unless a live member lacks it and needs an older one.
 
-        A member can send a new key to this node alone. The others must get it first, or they do not understand this
-        node. Go nodes never get it. Other nodes are not waited for any longer than MAX_SWITCH_DELAY_S, because a member
-        can invent them."""
+        A member may have sent a new key to this node alone, and the others won't understand this node until they have
+        it too. Go nodes never get it. Other nodes are waited for no longer than MAX_SWITCH_DELAY_S, because a member
+        can invent them.
+        """
         is_new = monotonic() < self._switch_until
         if self._ownership.has_owner:
             holders = find_key_holders(self._node.get_live_others(), ())
@@ -332,19 +339,20 @@ class KeyRotation:
         return next((key.key for key in keys.held if key.fingerprint in needed), keys.primary.key)
 
     def _find_holders(self) -> KeyHolders:
-        is_admitted = self._ownership.is_admitted  # an evicted node gets no key
+        is_admitted = self._ownership.is_admitted  # a revoked node gets no key
         known = [node for node in self._known_nodes.nodes if is_admitted(node.name, node.meta or b"")]
         return find_key_holders(self._node.members(), known)
 
-    def _allow_log(self, what: object) -> bool:
+    def _may_log(self, what: object) -> bool:
         return self._log_limit.allow(what, monotonic())
 
     def _is_kept(self, key: HeldKey) -> bool:
-        """Return whether a key has no time limit now: the primary key, and a key that a missing member needs."""
+        """Return whether `key` is exempt from expiry: it is the primary key, or a missing member needs it."""
         left = key.seconds_left
         return left is None or (left <= MIN_GRACE_S and key.fingerprint in self._needed_keys)
 
     def _advance_time(self) -> None:
+        """Age the keys by the time since the last call, and drop those that have expired."""
         now = monotonic()
         before = self._local_node.keys
         if self._ownership.has_owner:
@@ -364,29 +372,30 @@ class KeyRotation:
             self._changed.set()
 
     def _report_changes(self, keys: ClusterKeys) -> None:
-        """Report how `keys` differ from those of the last call. `on_key_record_received` logs nothing, because only the
-        last record of a push/pull shows which key is used."""
+        """Log and record how `keys` differ from those of the last call.
+
+        This isn't done as each record arrives, because only the last record of a push/pull shows which key is in use.
+        """
         before, self._logged_keys = self._logged_keys, keys
         new = keys.primary
         if new.key != before.primary.key:
-            self._events.add(
+            self._history.add(
                 "key", detail=Fault.KEY_CHANGED.encode(new.fingerprint.hex(), before.primary.fingerprint.hex())
             )
-            if self._allow_log(("sealing", new.fingerprint)):
+            if self._may_log(("sealing", new.fingerprint)):
                 log.warning(
-                    "cluster key %s replaces %s; if a node has a key in its options, give the new one there, see "
-                    "wesher key show",
+                    "cluster key %s replaces %s; update any option or file that has the old key (see wesher key show)",
                     new.fingerprint.hex(),
                     before.primary.fingerprint.hex(),
                 )
         known = {key.key for key in before.held}
         for key in keys.held:
             is_pending = key.key not in known and key.phase is KeyPhase.INSTALLED
-            if is_pending and self._allow_log(("coming", key.fingerprint)):
-                state = "waits for the owner's order" if self._ownership.has_owner else "received, and not used yet"
+            if is_pending and self._may_log(("coming", key.fingerprint)):
+                state = "waiting for the owner's order" if self._ownership.has_owner else "received, not in use yet"
                 log.info("cluster key %s: %s", key.fingerprint.hex(), state)
         for name in {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}:
-            if self._allow_log(("dropped", name)):
+            if self._may_log(("dropped", name)):
                 log.warning(
-                    "cluster key %s is dropped; this node no longer understands members without a newer key", name.hex()
+                    "cluster key %s was dropped; nodes without a newer key can no longer talk to this one", name.hex()
                 )

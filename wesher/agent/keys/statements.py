@@ -1,10 +1,10 @@
-"""The statements of the mesh's owners: they come from members and from commands, and this node passes them on.
+"""The owners' signed statements, such as approvals and revocations. They arrive from members or from commands.
 
-Gossip gets a new statement at once, and the helper gets each revocation. So an evicted member loses its tunnels even if
-the disk is full. The state file and the helper's own file keep the statements for the next run.
+A new statement goes to gossip at once, and a revocation to the helper as well, so a revoked node loses its tunnels even
+if the disk is full. The state file and the helper's own file keep the statements for the next run.
 
-Members ignore a node without a certificate. So it asks a random member every REQUEST_INTERVAL_S by a push/pull, and
-gets its certificate soon after an owner has signed it.
+Members ignore a node that has no certificate. It therefore polls a random member with a push/pull every
+REQUEST_INTERVAL_S, and picks up its certificate soon after an owner has approved it.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from wesher.wire.extensions import SignedStatement
 REQUEST_INTERVAL_S: Final = 5.0
 
 IGNORED_EXPIRY_S: Final = 60.0
-"""Seconds for which an ignored node is named after its last announcement. Push/pulls are usually more frequent."""
+"""How long an ignored node is reported after its last message. Push/pulls are usually more frequent."""
 
-MAX_IGNORED_NAMES: Final = 3  # an attacker with the cluster key can invent names for ever
+MAX_IGNORED_NAMES: Final = 3  # an attacker with the cluster key can invent names forever
 
 log = logging.getLogger("agent")
 
 
 class StatementExchange:
-    """The task that applies new statements to the state file, gossip and the helper. Each calls `on_changed`."""
+    """Applies new statements to gossip, the helper and the state file. `on_changed` is called when some arrive."""
 
     def __init__(
         self,
@@ -70,13 +70,13 @@ class StatementExchange:
         self._helper_error = 0  # the errno of the last revocation that the helper could not store
         self._logged_problem = ""
         self._ignored: dict[str, tuple[float, bytes | None]] = {}  # the time and the public key, by name
-        self._revoking = asyncio.Lock()  # a command and the task may have the same revocations
+        self._revoking = asyncio.Lock()  # a command and the task may be sending the same revocations
         self._changed = asyncio.Event()
         self._changed.set()
 
     @property
     def problems(self) -> list[str]:
-        """The faults that have to do with owners."""
+        """The encoded faults that concern ownership."""
         if not self._ownership.has_owner:
             metas = [decode_or_none(member.meta) for member in self._node.members() if member.is_live]
             return [Fault.OWNER_MISSING.encode()] * any(meta and meta.certificate for meta in metas)
@@ -86,15 +86,17 @@ class StatementExchange:
 
     @property
     def _own_problem(self) -> str:
-        """The reason why the members ignore this node, as a fault. The text is empty if they do not."""
+        """The encoded fault for which the members ignore this node, or an empty string if they don't."""
         if self._ownership.is_evicted:
             return Fault.EVICTED_HERE.encode()
         return Fault.NOT_SIGNED_HERE.encode() if self._ownership.needs_approval else ""
 
     @property
     def ignored_names(self) -> list[str]:
-        """The names of nodes that no owner has signed, and that announce themselves; at most MAX_IGNORED_NAMES. An
-        evicted node ignores everyone, which needs no further reason."""
+        """Up to MAX_IGNORED_NAMES nodes that are trying to join without approval.
+
+        Empty if this node is revoked, which is reason enough for it to ignore everyone.
+        """
         if self._ownership.is_evicted:
             return []
         others = {member.name for member in self._node.members()}
@@ -104,14 +106,14 @@ class StatementExchange:
         return [name for name, key in recent if name not in others and key not in revoked]
 
     def explain_absence(self, name: str) -> str:
-        """Return the fault that keeps the node `name` out of the mesh. It is empty if no owner is the reason."""
+        """Return an encoded fault if the node `name` is unapproved or revoked, else an empty string."""
         if name in self.ignored_names:
             return Fault.PEER_NOT_SIGNED.encode()
         key = read_public_key(self._known_nodes.get_metadata(self._node.members()).get(name))
         return Fault.PEER_REVOKED.encode() if key in self._ownership.revoked else ""
 
     def on_node_ignored(self, name: str, meta: bytes) -> None:
-        """Note that a node that is not admitted announces itself. An evicted node may do that for ever."""
+        """Record that an unapproved node tried to join. Revoked nodes don't count, since they may try forever."""
         key = read_public_key(meta)
         if key in self._ownership.revoked:
             return
@@ -121,16 +123,19 @@ class StatementExchange:
             self._ignored[name] = now, key
 
     def on_statements_received(self, statements: Sequence[SignedStatement]) -> None:
-        """Add the statements that a member has passed on. `Ownership` ignores the rest after many wrong signatures. So
-        the order is random, and each valid statement is found sooner or later."""
-        before, in_any_order = self._ownership.statements, self._rng.sample(statements, len(statements))
-        if self._ownership.merge(in_any_order, self._node.members()):
+        """Merge statements that a member has passed on.
+
+        `Ownership` gives up on a batch after too many bad signatures, so they are shuffled: every valid one gets
+        through eventually.
+        """
+        before, shuffled = self._ownership.statements, self._rng.sample(statements, len(statements))
+        if self._ownership.merge(shuffled, self._node.members()):
             self._changed.set()
             self._on_changed()
             self._report_changes(before, self._ownership.statements)
 
     def _report_changes(self, before: Statements, now: Statements) -> None:
-        """Report the nodes that an owner has signed or evicted."""
+        """Report the nodes that an owner has just approved or revoked."""
         for certificate in now.waiting:
             if certificate not in before.waiting:
                 self._member_log.report("signed", certificate.name)
@@ -140,8 +145,10 @@ class StatementExchange:
                 self._member_log.report("evicted", name)
 
     async def add_statements(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Add the statements that a command has signed. Return when this node has applied them. Raise CommandRefused if
-        one of them is not signed by an owner of this node."""
+        """Add statements that a command has signed, and return once this node has applied them.
+
+        Raise CommandRefused unless all of them are signed by one of this node's owners.
+        """
         try:
             found = [base64.b64decode(text, validate=True) for text in arguments["statements"]]
             statements = [*map(SignedStatement.from_bytes, found)]
@@ -168,19 +175,19 @@ class StatementExchange:
                     await self._ask_member()
 
     async def _apply(self) -> None:
-        """Give the statements to gossip and to the helper, and save them. Then announce this node's certificate."""
+        """Pass the statements to gossip and the helper, save them, and then advertise this node's certificate."""
         self._log_own_problem()
         self._node.set_statements(self._ownership.statements.signed, monotonic())
         self._gossip.process_output()
         await self._revoke_in_helper()
         self._peer_sync.request_sync()  # a peer without a member can be revoked too
         await self._local_node.save()
-        self._local_node.announce()
+        self._local_node.advertise()
 
     async def _revoke_in_helper(self) -> None:
-        """Give the helper the revocations that it does not have. If it cannot store one, it gets that again later."""
+        """Send the helper the revocations that it lacks. Any that it can't store are sent again later."""
         async with self._revoking:
-            former_error, self._helper_error = self._helper_error, 0
+            previous_error, self._helper_error = self._helper_error, 0
             for key, signed in self._ownership.statements.revocations.items():
                 if key not in self._revoked_in_helper:
                     try:
@@ -189,21 +196,23 @@ class StatementExchange:
                         self._helper_error = refusal.errno
                     else:
                         self._revoked_in_helper.add(key)
-            if self._helper_error not in (0, former_error):
+            if self._helper_error not in (0, previous_error):
                 reason = os.strerror(self._helper_error)
-                log.error("the helper cannot store a revocation: %s; wesher will try again", reason)
+                log.error("the helper cannot store a revocation: %s; will retry", reason)
 
     def _log_own_problem(self) -> None:
-        """Log once that the members ignore this node, and once that they do not any more."""
-        former, self._logged_problem = self._logged_problem, self._own_problem
-        if self._logged_problem and self._logged_problem != former:
+        """Log once when the members start ignoring this node, and once when they stop."""
+        previous, self._logged_problem = self._logged_problem, self._own_problem
+        if self._logged_problem and self._logged_problem != previous:
             log.warning("%s", read_fault(self._logged_problem))
-        elif former and not self._logged_problem:
-            log.info("an owner has signed this node")
+        elif previous and not self._logged_problem:
+            log.info("an owner has approved this node")
 
     async def _ask_member(self) -> None:
-        """If this node waits for its certificate, ask a random member, preferably a public one that it reaches:
-        without a certificate, it has no tunnels."""
+        """If this node awaits approval, poll a random member for its certificate.
+
+        It has no tunnels yet, so it prefers a public member that is known to answer.
+        """
         members = self._node.get_live_others()
         members = [member for member in members if not is_hidden(member.endpoint.ip, member.meta)] or members
         members = [member for member in members if member.name in self._node.working_addresses] or members

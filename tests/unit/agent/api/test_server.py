@@ -115,9 +115,9 @@ def test_a_get_is_answered_in_json(tmp_path, path):
         (request(path="/nothing"), b"404", {"error": "no such path"}),
         (request(path="/"), b"404", {"error": "no such path"}),
         (request(path="//status"), b"404", {"error": "no such path"}),
-        (request("POST"), b"405", {"error": "only GET is answered here"}),
-        (request("POST", headers="Content-Length: 3\r\n") + b"abc", b"405", {"error": "only GET is answered here"}),
-        (request("DELETE"), b"405", {"error": "only GET is answered here"}),
+        (request("POST"), b"405", {"error": "this path only accepts GET"}),
+        (request("POST", headers="Content-Length: 3\r\n") + b"abc", b"405", {"error": "this path only accepts GET"}),
+        (request("DELETE"), b"405", {"error": "this path only accepts GET"}),
     ],
 )
 def test_an_unknown_path_or_method_is_refused_in_json(tmp_path, sent, status, reply):
@@ -377,7 +377,7 @@ def test_only_a_post_runs_a_command(tmp_path, method):
     async def scenario(at: str) -> None:
         head, body = await answer(at, request(method, "/command"))
         assert head.split()[1] == b"405"
-        assert method == "HEAD" or json.loads(body) == {"error": "only POST is answered here: it is a command"}
+        assert method == "HEAD" or json.loads(body) == {"error": "this path only accepts POST"}
 
     serve(tmp_path, scenario, {"/command": command})
     assert command.calls == []
@@ -408,7 +408,7 @@ def test_a_command_with_an_invalid_body_is_refused(tmp_path, body):
             head, reply = await answer(at, command_request(body))
             assert (head.split()[1], json.loads(reply)["error"]) == (
                 b"400",
-                "a command's words are a short JSON object",
+                "the request body must be a short JSON object",
             )
 
     serve(tmp_path, scenario, {"/command": command})

@@ -171,12 +171,12 @@ def test_many_changes_of_the_keys_are_announced_slowly(monkeypatch):
     async def run(rotation: KeyRotation, disk: Disk, _now: list[float]) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        announced = [rotation._local_node._announced_fingerprints]
+        announced = [rotation._local_node._advertised_fingerprints]
         for epoch in range(30):
             rotation.on_key_record_received(KeyRecord((SECOND, THIRD)[epoch % 2], TODAY + epoch, 3600, KeyPhase.USED))
             await asyncio.sleep(0.11)
-            if rotation._local_node._announced_fingerprints != announced[-1]:
-                announced.append(rotation._local_node._announced_fingerprints)
+            if rotation._local_node._advertised_fingerprints != announced[-1]:
+                announced.append(rotation._local_node._advertised_fingerprints)
         assert 1 < len(announced) <= 3 + loop.time() - began
 
     run_with_rotation(monkeypatch, run)
@@ -214,7 +214,7 @@ def test_a_new_cluster_key_is_an_event_with_fingerprints_only(monkeypatch):
 
     async def run(rotation, _disk, _now):
         await rotation.replace_keys({"cluster_key": base64.b64encode(SECOND).decode()})
-        (event,) = rotation._events.read(new=False)
+        (event,) = rotation._history.read(new=False)
         expected = f"KEY_CHANGED {fingerprint(SECOND).hex()} {fingerprint(FIRST).hex()}"
         assert event | {"time": None} == {
             "time": None,
@@ -240,7 +240,7 @@ def test_a_node_encrypts_with_a_new_key_when_all_members_have_it(monkeypatch, is
         rotation.on_key_record_received(KeyRecord(SECOND, TODAY, 3600, KeyPhase.USED))
         await wait_until_saved(rotation, disk)
         assert ring.keys() == (FIRST, SECOND)
-        assert rotation._local_node._announced_fingerprints == (fingerprint(FIRST), fingerprint(SECOND))
+        assert rotation._local_node._advertised_fingerprints == (fingerprint(FIRST), fingerprint(SECOND))
         now[0] += module.MAX_SWITCH_DELAY_S
         await rotation._apply()
         assert ring.keys()[0] == (FIRST if is_waited_for_always else SECOND)
