@@ -35,17 +35,17 @@ wesher \- connect Linux servers into one encrypted network
 Each server gets a WireGuard tunnel to every other server, a private address, and the others' names in the hosts file.
 The servers find each other by gossip, and one cluster key admits them. Without a command, wesher starts the daemon.
 .PP
-The daemon has two processes. The agent talks to the network, and has no privilege. The helper,
+The daemon has two processes. The agent talks to the network, and has no privileges. The helper,
 .BR wesher\-privhelper (1),
 changes tunnels, routes and names. Without
 .BR \-\-helper\-socket ,
-wesher starts both, and both end together. With this option, it starts only the agent, and the helper continues when the
-agent ends.
+wesher starts both, and they exit together. With it, wesher starts only the agent, and the helper keeps running when the
+agent exits.
 .PP
-SIGTERM and Ctrl\-C end the daemon. If wesher has started the helper, the node then leaves the mesh. Otherwise the
-tunnels stay. After SIGHUP, the agent resolves the names in
+SIGTERM and Ctrl\-C stop the daemon. If wesher started the helper, the node then leaves the mesh. Otherwise the
+tunnels stay up. On SIGHUP, the agent resolves the names in
 .B \-\-join
-again, and tries to reach all missing members.
+again, and tries to reach all missing nodes.
 .SH EXAMPLES
 Start the first node of a mesh as a service, and show the new cluster key:
 .PP
@@ -80,28 +80,28 @@ COMMANDS = r"""
 Most commands ask a running daemon. If several daemons run on this host, choose one with
 .B \-\-interface
 .IR DEV .
-If its control socket is in another directory, also give
+If its control socket is in another directory, also pass
 .B \-\-runtime\-dir
 .IR DIR .
 """
 
 WESHER_END = r"""
 .SH EXIT STATUS
-0: success. 1: error. 2: wrong usage. 3: no daemon runs. 4:
+0: success. 1: error. 2: wrong usage. 3: no daemon is running. 4:
 .B status \-\-check
 has found a problem.
 .SH FILES
 .TP
 .I /etc/default/wesher
-Variables for the services. Each further cluster has /etc/default/wesher\-INTERFACE.
+Variables for the services. Each additional mesh has /etc/default/wesher\-INTERFACE.
 .TP
 .I /var/lib/wesher/INTERFACE.json
-The cluster key and the known members. With this file, a restart needs no option.
+The cluster key and the known nodes. With this file, a restart needs no option.
 .TP
 .I /run/wesher/INTERFACE.sock
 The control socket, for root and the agent's group. The commands connect to it.
 .SH NOTES
-These ports must be open on at least one member: 7946 TCP, 7946 UDP and 51820 UDP.
+These ports must be open on at least one node: 7946 TCP, 7946 UDP and 51820 UDP.
 .PP
 A systemd credential with the name
 .B cluster\-key
@@ -120,14 +120,14 @@ wesher\-privhelper \- change tunnels, routes and names for the agent of wesher
 .B wesher\-privhelper
 .RI [ option ...]
 .SH DESCRIPTION
-The helper makes the WireGuard interface with its address, peers and routes. It writes the names of the members to the
+The helper creates the WireGuard interface with its address, peers and routes, and writes the nodes' names to the
 hosts file. It needs CAP_NET_ADMIN, and reads nothing from the network. The agent,
 .BR wesher (1),
 can send it nine kinds of requests. The helper checks each of them against its own options.
 .PP
 The helper waits for one agent on the socket that a service manager passes, or on that of
 .BR \-\-listen .
-If the agent ends without leaving the mesh, the tunnels, routes and names stay for the time of
+If the agent exits without leaving the mesh, the tunnels, routes and names remain for the duration of
 .BR \-\-linger .
 .PP
 After SIGTERM, the agent leaves the mesh, and the helper removes everything. The helper passes SIGHUP on to the agent.

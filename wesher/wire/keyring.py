@@ -29,7 +29,7 @@ class Keyring:
     __slots__ = ("_ciphers", "_closed")
 
     def __init__(self, keys: Sequence[bytes]) -> None:
-        """Raise ValueError if there is no key, or if a key does not have 16, 24 or 32 bytes."""
+        """Raise ValueError unless there is at least one key, and each has 16, 24 or 32 bytes."""
         self._ciphers: dict[bytes, AESGCM] = {}
         self._closed: dict[bytes, AESGCM] = {}
         self.set_keys(keys)

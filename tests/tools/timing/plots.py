@@ -1,4 +1,4 @@
-"""The pictures for timing.py: how soon a crash is known, and how many healthy members seem failed.
+"""The pictures for __main__.py: how soon a crash is known, and how many healthy members seem failed.
 
 They are SVG files with real text and without a background. Their colours are clear on white and on black. The same runs
 and the same version of matplotlib give the same bytes. Only this file needs matplotlib, from the extra `figures`.

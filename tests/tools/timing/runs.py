@@ -1,4 +1,4 @@
-"""The runs that measure timing profiles. timing.py explains them.
+"""The runs that measure timing profiles. __main__.py explains them.
 
 Each run takes a seed and a profile. It makes a complete mesh, waits for some time on the bad line, and then measures.
 The failed and the starved nodes do not depend on the random numbers of the network, so they are the same for all
@@ -271,7 +271,7 @@ def starved(
     share: float = STARVED_SHARE,
     seconds: float = STARVED_FOR,
 ) -> Starved:
-    """Measure a cluster with starved nodes. `how` is one of the kinds in timing.py. After half of the time, a node
+    """Measure a cluster with starved nodes. `how` is one of the kinds in __main__.py. After half of the time, a node
     crashes."""
     network = start_on_bad_line(seed, config, size)
     chance = Random(f"starved of {seed}")
@@ -314,7 +314,7 @@ def starved(
 
 
 def starve(network: MeteredNetwork, host: Host, how: str, end: float, chance: Random) -> None:
-    """Take the processor time from a host until `end`. `how` is one of the kinds in timing.py."""
+    """Take the processor time from a host until `end`. `how` is one of the kinds in __main__.py."""
     if how == "late":
         delayed_host = network.delayed_hosts[host.at] = DelayedHost(network, host, Random(chance.random()), end)
         network.settle_at(delayed_host)
