@@ -34,8 +34,7 @@ DEFAULT_ROUTE_TARGETS: Final = (IPv4Address("192.0.2.1"), IPv6Address("2001:db8:
 """Documentation addresses (RFC 5737, RFC 3849), which only a default route matches."""
 
 PREFER_PUBLIC: Final = 2
-"""IPV6_PREFER_SRC_PUBLIC (RFC 5014). Without it the kernel may choose a temporary address, which expires within
-days."""
+"""IPV6_PREFER_SRC_PUBLIC (RFC 5014). Without it the kernel may choose a short-lived temporary address."""
 
 IPV6_ADDR_PREFERENCES: Final = 72
 """The socket option that takes PREFER_PUBLIC."""

@@ -204,8 +204,10 @@ class ConfiguredSettings:
 
     def get_text(self, name: str) -> str:
         """Return an option as text: the helper's value, or else the environment's, or else the default."""
-        given, option = self.find(name), OPTIONS_BY_NAME[name]
-        return os.environ.get(option.env_var) or option.default if given is None else given
+        if (published := self.find(name)) is not None:
+            return published
+        option = OPTIONS_BY_NAME[name]
+        return os.environ.get(option.env_var) or option.default
 
     def get(self, name: str, reported: object) -> Any:
         """Return the parsed option. Raises CommandError if it differs from the value that the agent has `reported`."""

@@ -62,13 +62,13 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
     settings, helper = _load_settings(name), None
     words, variables = read_command(settings, edit)
-    users = settings["User"]
+    users = settings["User"]  # empty for root
     socket = extract_option("--helper-socket", words)[0] or variables.get("WESHER_HELPER_SOCKET")
     if socket:
         base, at, instance = name.partition("@")
         helper = _load_settings(f"{base}-privhelper{at}{instance}")
         variables = {**read_command(helper, edit)[1], "WESHER_LISTEN": socket, **variables}
-        users = users and helper["User"] and f"{users}:{helper['User']}"
+        users = f"{users}:{helper['User']}" if users and helper["User"] else ""
     if users:
         variables.setdefault("WESHER_USER", users)
     has_key = "WESHER_CLUSTER_KEY" in variables or any(word.startswith("--cluster-key") for word in words)

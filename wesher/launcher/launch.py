@@ -6,7 +6,7 @@
     agent           agent's       its connection to the helper, its configuration, its sockets, its sandbox
     helper          helper's      its configuration, which lists the rest
 
-The other processes are forked without a controlling terminal, so the helper ends up as their parent. Each one execs,
+The other processes are forked without a controlling terminal, so the helper becomes their parent. Each one execs,
 which leaves nothing of the launcher's memory in it.
 
 The agent's configuration holds the cluster key, so it is only ever passed in a memfd. Only the log process has the

@@ -222,8 +222,8 @@ def find_key_file(options: StartOptions) -> str | None:
         return options.cluster_key_file
     directory = os.environ.get("CREDENTIALS_DIRECTORY", "")
     credential = f"{directory}/cluster-key"
-    given = options.cluster_key is None and directory.startswith("/") and os.path.exists(credential)
-    return credential if given else None
+    has_credential = directory.startswith("/") and os.path.exists(credential)
+    return credential if has_credential and options.cluster_key is None else None
 
 
 def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:

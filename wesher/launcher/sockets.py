@@ -36,7 +36,7 @@ _BARRIER_TIMEOUT_S: Final = 5.0
 _RECEIVE_BUFFER_BYTES: Final = 2 * 1024 * 1024  # as in memberlist; the kernel may grant less
 
 _METRICS_BACKLOG: Final = 32
-"""Final, because listen(2) has no effect inside the sandbox."""
+"""The agent can't change this later, because listen(2) has no effect inside its sandbox."""
 
 
 def take_listen_fds(environment: Mapping[str, str], pid: int) -> list[tuple[str, int]]:
