@@ -28,7 +28,7 @@ class CheckCommand(GroupedCommand):
         """Replace --unit with the unit's options, and this shell's WESHER_ variables, which a service never sees, with
         the unit's."""
         name, rest = extract_option("--unit", args)
-        if name is None or ctx.resilient_parsing:  # shell completion needs no options of a service
+        if name is None or ctx.resilient_parsing:  # shell completion doesn't need the service's options
             return super().parse_args(ctx, args)
         try:
             service = read_service(name)
@@ -49,7 +49,7 @@ def _run_check(as_json: bool, **values: Any) -> None:
     Exits with status 1 if the daemon would fail to start.
     """
     options = collect_options(values)
-    service = click.get_current_context().obj  # of --unit
+    service = click.get_current_context().obj  # set by --unit
     try:
         findings = run_checks(options)
     except OptionConflict as error:

@@ -68,7 +68,7 @@ def invite(daemon: Daemon, at: str) -> None:
     click.echo(encode_token(invitation))
     risk = "can join the mesh and impersonate any node"
     if invitation.owners:
-        risk = "can disrupt the mesh, although only nodes that an owner approves can join it"
+        risk = "can disrupt the mesh, but needs an owner's approval to join it"
     click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
     if _are_private(contacts):
         fix = (
@@ -85,7 +85,7 @@ def invite(daemon: Daemon, at: str) -> None:
 
 def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
     """Return whether no contact is public. An IPv6 address next to private IPv4 ones doesn't count, because many
-    machines have no IPv6."""
+    hosts have no IPv6."""
     addresses = [addr for _, addr in contacts if not isinstance(addr, str)]
     versions = {addr.version for addr in addresses}
     return len(addresses) == len(contacts) and all(is_private(one) for one in addresses if one.version == min(versions))

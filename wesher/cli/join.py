@@ -96,48 +96,49 @@ def _read_invitation(token: str | None) -> Invitation:
 
 def _join(service: InstalledService, host: str | None, token: str | None) -> None:
     use_interface(service.interface)
-    if not host:
-        invitation = _read_invitation(token)
-        key, variables = invitation.cluster_key, list_mesh_settings(invitation)
-        contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
-    else:
+    if host:
         port = int(service.get_value("WESHER_CLUSTER_PORT"))
         contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
-    saved = service.load_state()
-    is_same_mesh = has_held_key(saved, key)
-    former = read_text(service.settings_file)
-    if not host and (
-        read_variables(strip_join_settings(former)).get("WESHER_JOIN") or service.get_option("WESHER_JOIN")
-    ):
+    else:
+        invitation = _read_invitation(token)
+        contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
+        key, variables = invitation.cluster_key, list_mesh_settings(invitation)
+    saved, former = service.load_state(), read_text(service.settings_file)
+    if not host and service.find_setting("WESHER_JOIN", strip_join_settings(former)):
         variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
+
+    # A host that has already joined is left alone, unless the token has something new to offer.
+    is_same_mesh = has_held_key(saved, key)
     has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
     status = service.read_status() if is_same_mesh else None
     is_split = status is not None and is_partitioned(service, status, contacts, key)
     if is_same_mesh and not (has_new_names or is_split) and (_report_approval(service) or _report_tunnel(service)):
         return
-    if not host:  # a host that has left its mesh may take a new owner
-        written = strip_join_settings(former) if saved.cluster_key is None else former
-        pinned = read_variables(written).get("WESHER_OWNER") or service.get_option("WESHER_OWNER")
-        check_owner(service.settings_file, pinned, variables["WESHER_OWNER"])
+
+    if not host:
+        binding = strip_join_settings(former) if saved.cluster_key is None else former  # leaving releases the owner
+        check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
     name = service.get_option("WESHER_NODE_NAME") or os.uname().nodename
-    wait_s = 0.0  # if a restart wouldn't help, explain the failure at once
-    if status is None or status.cluster.size == 1 or is_split or status.node.name.raw != name or settings != former:
-        view = probe_mesh(service, contacts, key, name, status)
-        if not is_same_mesh:
-            check_previous_mesh(service, saved, view)
-        check_configured_key(service, key)
-        assert view.cluster_key is not None  # noqa: S101 - a member has answered
-        record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
-        keys = merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
-        members = ",".join(f"[{contact.addr}]" for contact in view.contacts)
-        _report_findings(service.check_start({**variables, "WESHER_JOIN": members}, view.cluster_key))
-        nodes = tuple(SavedNode(contact.name.raw, str(contact.addr), None) for contact in view.contacts)
-        service.start(settings, nodes, None if is_same_mesh else keys)
-        wait_s = WAIT_S
-    _wait_for_tunnel(service, wait_s)
+    is_connected = status is not None and status.cluster.size != 1 and not is_split and status.node.name.raw == name
+    if is_connected and settings == former:
+        _wait_for_tunnel(service, 0.0)  # a restart wouldn't help, so explain the failure at once
+        return
+
+    view = probe_mesh(service, contacts, key, name, status)
+    if not is_same_mesh:
+        check_previous_mesh(service, saved, view)
+    check_configured_key(service, key)
+    assert view.cluster_key is not None  # noqa: S101 - a member has answered
+    members = ",".join(f"[{contact.addr}]" for contact in view.contacts)
+    _report_findings(service.check_start({**variables, "WESHER_JOIN": members}, view.cluster_key))
+
+    record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
+    keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
+    service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
+    _wait_for_tunnel(service, WAIT_S)
 
 
 def _report_findings(findings: Sequence[Finding]) -> None:

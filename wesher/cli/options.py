@@ -23,6 +23,8 @@ from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, Opti
 
 HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
 
+_GROUPS: Final = {f"--{option.name}": option.group for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
+
 _COMPLETION_TIMEOUT_S: Final = 1.0
 
 _HARMLESS_WORD: Final = re.compile(r"[0-9A-Za-z_][0-9A-Za-z._@-]*")
@@ -130,11 +132,9 @@ def get_click_settings(option: Option) -> dict[str, Any]:
 
 
 def _select_mesh(_context: click.Context, _parameter: click.Parameter, interface: str) -> str:
+    """Make the commands that error messages suggest carry the same --interface."""
     use_interface(interface)
     return interface
-
-
-_GROUPS: Final = {f"--{option.name}": option.group for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
 
 
 class GroupedCommand(click.Command):

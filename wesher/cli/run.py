@@ -19,7 +19,7 @@ _WIREGUARD_GO_OPTIONS: Final = ("interface", "user", "sandbox")
 
 
 def collect_options(values: Mapping[str, Any]) -> StartOptions:
-    """Return the options of the running command. `values` are the keyword arguments that it gets from click."""
+    """Return the running command's options, given the keyword arguments that click passed to it."""
     sources = {name.replace("_", "-"): click.get_current_context().get_parameter_source(name) for name in values}
     return StartOptions.from_values(
         values,

@@ -59,21 +59,7 @@ def probe_mesh(
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
-        hosts = [contact.host for contact in contacts]
-        if OTHER_KEY in view.failures:
-            _refuse(Fault.OLD_TOKEN(host=hosts[view.failures.index(OTHER_KEY)]))
-        if NOT_WESHER in view.failures:
-            _refuse(Fault.NOT_WESHER(endpoint=hosts[view.failures.index(NOT_WESHER)]))
-        reasons = {number: os.strerror(number) for number in view.failures} | {UNRESOLVED: "unknown name"}
-        failures = [f"{host}: {reasons[number]}" for host, number in zip(hosts, view.failures, strict=True)]
-        if (
-            set(view.failures) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL}
-            and len(set(map(_name_ip_version, hosts))) == 1
-        ):
-            _refuse(Fault.NO_ROUTE_TO_CONTACTS(version=_name_ip_version(hosts[0]), failures=abbreviate_list(failures)))
-        are_private = all(map(_is_private_address, hosts))
-        fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if are_private else Fault.NO_CONTACT_ANSWERS
-        _refuse(fault(failures=abbreviate_list(failures), port=contacts[0].port))
+        _refuse(_diagnose_silence(contacts, view.failures))
     if view.namesake is not None:
         fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
         _refuse(fault(ip=view.namesake.addr, name=view.namesake.name, path=service.settings_file))
@@ -82,6 +68,22 @@ def probe_mesh(
     if view.unreached is not None:
         _refuse(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
     return view
+
+
+def _diagnose_silence(contacts: Sequence[Contact], errors: Sequence[int]) -> Diagnosis:
+    """Return the most specific reason why no contact answered. `errors` are the failures of a MeshView."""
+    hosts = [contact.host for contact in contacts]
+    if OTHER_KEY in errors:
+        return Fault.OLD_TOKEN(host=hosts[errors.index(OTHER_KEY)])
+    if NOT_WESHER in errors:
+        return Fault.NOT_WESHER(endpoint=hosts[errors.index(NOT_WESHER)])
+    reasons = {number: os.strerror(number) for number in errors} | {UNRESOLVED: "unknown name"}
+    failures = abbreviate_list([f"{host}: {reasons[number]}" for host, number in zip(hosts, errors, strict=True)])
+    versions = {_name_ip_version(host) for host in hosts}
+    if set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(versions) == 1:
+        return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
+    fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(_is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
+    return fault(failures=failures, port=contacts[0].port)
 
 
 def _name_ip_version(host: str) -> str:

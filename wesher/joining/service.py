@@ -17,7 +17,7 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning, get
 from wesher.control.daemon import Daemon
 from wesher.host.files import prepare_file
 from wesher.host.programs import run_program
-from wesher.host.systemd import NoUnit, Service, extract_option, has_systemd, read_service, systemctl
+from wesher.host.systemd import NoUnit, Service, extract_option, has_systemd, read_service, read_variables, systemctl
 from wesher.host.users import BadUsers, Credentials, act_as, resolve_agent_user
 from wesher.joining.settings import strip_join_settings
 from wesher.mesh.cluster_keys import ClusterKeys
@@ -70,6 +70,10 @@ class InstalledService:
     def get_value(self, variable: str) -> str:
         """Like `get_option`, but fall back to the option's default."""
         return self.get_option(variable) or _DEFAULTS[variable]
+
+    def find_setting(self, variable: str, settings: str) -> str:
+        """Return `variable` from `settings`, the text of an environment file, or else as `get_option` does."""
+        return read_variables(settings).get(variable) or self.get_option(variable)
 
     @property
     def daemon(self) -> Daemon:

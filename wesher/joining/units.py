@@ -27,7 +27,7 @@ _IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
 
 def block_known_addresses() -> None:
     """Block the addresses of known nodes and the accepted subnets, using the settings in the environment."""
-    # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever is clear.
+    # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever we can parse.
     net, key_dir, interface = (_read_option(name) or _read_option(name, "") for name in _BLOCK_OPTIONS)
     texts = os.environ.get(OPTIONS_BY_NAME["accept-routes"].env_var, "").split(",")
     routes = [route for text in texts for route in _read_option("accept-routes", text) or ()]
