@@ -17,13 +17,15 @@ HELPER = ("wesher-privhelper", "--listen", helper_socket(), "--user", USERS)
 
 # Print links, addresses, routes, the hosts file, and every file in the directories in which wesher makes files. Leave
 # out link-local addresses, the state of bridges, and the lifetime of addresses, because the kernel changes these by
-# itself.
+# itself. The helper's settings file counts only by its content: if it is the agent that refuses to start, the helper
+# has already written the file again.
 LOOK = """
 { ip -o link; ip -o address; ip route show table all; ip -6 route show table all; } | grep -Ev 'fe80:|ff00:' |
   sed -E 's/ state [A-Z]+//; s/NO-CARRIER,//; s/ (valid_lft|preferred_lft|expires) [0-9]+sec//g'
 cat /etc/hosts
 find /run /var/lib /tmp /dev/shm -printf '%p %U:%G %m\\n' | sort
-find /run /var/lib /tmp /dev/shm -type f -printf '%p %s %T+\\n' -exec md5sum {} + | sort
+find /run /var/lib /tmp /dev/shm -type f ! -path '/run/wesher-priv/settings/*' -printf '%p %s %T+\\n' | sort
+find /run /var/lib /tmp /dev/shm -type f -exec md5sum {} + | sort
 """
 
 
