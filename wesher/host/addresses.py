@@ -169,7 +169,7 @@ def _open_ipv6_table() -> FileIO | None:
     return None
 
 
-def read_index(interface: str) -> int:
+def read_interface_index(interface: str) -> int:
     """Return the index of an interface. Raises OSError if there is no such interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
         answer = fcntl.ioctl(sock, SIOCGIFINDEX, _IFREQ.pack(os.fsencode(interface), b"", b""))

@@ -53,7 +53,7 @@ def select_bind_address(
     if bind_addr is not None and not bind_addr.is_unspecified:
         return BindAddress(bind_addr, bind_addr.packed, "from --bind-addr")
     wants_private = bind_addr is not None  # with a wildcard, the Go wesher advertises only private addresses
-    usable = list_usable(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
+    usable = list_usable_addresses(host_addresses, default_route_sources, bind_iface, wants_private=wants_private)
     if bind_iface is not None:
         if not usable:
             raise NoAddress(f"interface {bind_iface} does not exist or has no address; choose another --bind-iface")
@@ -69,7 +69,7 @@ def select_bind_address(
     return BindAddress(bind_addr or IPv4Address(0), encode_address(best), why, public)
 
 
-def list_usable(
+def list_usable_addresses(
     found: Sequence[InterfaceAddress],
     default_route_sources: Collection[Address],
     bind_iface: str | None,

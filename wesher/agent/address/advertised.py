@@ -22,7 +22,7 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.faults import Fault
 from wesher.host.addresses import InterfaceReader, find_default_route_sources, find_source_address, is_of_this_host
-from wesher.host.bind_address import encode_address, find_vpn_interfaces, is_private, list_usable
+from wesher.host.bind_address import encode_address, find_vpn_interfaces, is_private, list_usable_addresses
 from wesher.host.clock import monotonic
 from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, Backoff
 from wesher.mesh.known_nodes import KnownNodes
@@ -108,7 +108,9 @@ def find_better_address(
     advertised = identity.endpoint.ip
     found, default_sources = interfaces.read(), find_default_route_sources()
     is_held = advertised in [entry.address for entry in found]
-    entries = list_usable(found, default_sources, config.bind_iface or None, wants_private=is_private(advertised))
+    entries = list_usable_addresses(
+        found, default_sources, config.bind_iface or None, wants_private=is_private(advertised)
+    )
     if config.bind_iface:  # rebinding takes a restart, so a brief loss of IPv4 doesn't justify switching to IPv6
         entries = [entry for entry in entries if entry.address.version == advertised.version]
         if advertised in [entry.address for entry in entries]:

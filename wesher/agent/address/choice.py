@@ -31,7 +31,7 @@ MAX_ROUTE_LOOKUPS: Final = 32
 class Host:
     """What the rules need to know about this host."""
 
-    usable: Sequence[Address]  # the addresses at which others can probably reach it, best first (`list_usable`)
+    usable: Sequence[Address]  # where others can probably reach it, best first (`list_usable_addresses`)
     direct: Sequence[Address]  # the same without those of a full-tunnel VPN, unless there are no others
     find_source: Callable[[Address], Address | None]  # returns the source address of packets to a destination
 

@@ -14,7 +14,7 @@ from wesher.agent.tunnels.go_sessions import GoSessionRenewal
 from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
-from wesher.host.addresses import read_index
+from wesher.host.addresses import read_interface_index
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.own_address import MoveBackoff
 from wesher.mesh.retention import RetainedPeers, restore_saved_peers
@@ -73,7 +73,7 @@ class Tunnels:
         """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
         gossip, session, indexes = self._core.gossip, self._core.local_node.session, self._relay_indexes
         relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
-        gossip.start_relay(relay, read_index(session.pinned.interface))
+        gossip.start_relay(relay, read_interface_index(session.pinned.interface))
         gossip.set_relay_clients(session.active_peers.values())
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
