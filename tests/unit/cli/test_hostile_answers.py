@@ -219,4 +219,4 @@ def test_why_names_no_port_that_the_agent_has_chosen(ask_daemon: Run, tmp_path: 
     with serving(tmp_path, given, {"/tunnel": lambda _: ""}, given):
         code, out, err = ask_daemon("why", "node-b")
     assert (code, out) == (1, "")
-    assert "-port than" in err
+    assert "-port differs from" in err
