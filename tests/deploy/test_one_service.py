@@ -148,4 +148,4 @@ def test_a_stop_ends_both_units_and_only_uninstalling_unblocks_the_addresses(mac
 
     assert SCRIPT.uninstall(machine).status == 0
     assert not is_blocked(machine, address)
-    assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked") == ""
+    assert machine.run_ok("find", "/var/lib", "-name", "*.blocked") == ""
