@@ -39,7 +39,7 @@ PURE = (
     "wesher.faults",
     "wesher.gateway.guests",
     "wesher.text",
-    "wesher.agent.relay",
+    "wesher.agent.relay.forwarding",
     "wesher.launcher.start_options",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",

@@ -37,8 +37,8 @@ from tests.sim.underlay import START, TODAY, Underlay
 from wesher.agent.address.advertised import replace_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.config import AgentConfig
-from wesher.agent.leave import Signals
 from wesher.agent.process import _open_session_unless_stopped
+from wesher.agent.signals import Signals
 from wesher.agent.state import StartError, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import SessionError

@@ -19,7 +19,7 @@ from tests.sim.loop import LogLine, VirtualLoop
 from tests.sim.sockets import Ports
 from tests.sim.underlay import START
 from tests.sim.world.host import TUNNEL_INDEX
-from wesher.agent.relay import Index
+from wesher.agent.relay.forwarding import Index
 from wesher.faults import Fault
 from wesher.host.clock import EPOCH_2020
 

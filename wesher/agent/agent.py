@@ -27,8 +27,9 @@ from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
-from wesher.agent.leave import LeaveCommand, Signals
+from wesher.agent.leave import LeaveCommand
 from wesher.agent.problems import ProblemMonitor
+from wesher.agent.signals import Signals
 from wesher.agent.state import StateFile
 from wesher.agent.subnets import Subnets
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone

@@ -1,4 +1,4 @@
-"""Stopping the agent: the requests that ask for it, and the steps of leaving the mesh.
+"""The steps of leaving the mesh.
 
     1   the node announces that it is leaving, until that has spread or five seconds have passed (swim/leaving.py)
     2   gossip stops, and the state is saved
@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import signal
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any
 
-from privhelper.protocol import Event as HelperEvent
+from wesher.agent.signals import Signals
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
 from wesher.faults import CommandRefused, Fault, read_fault
@@ -24,43 +23,7 @@ from wesher.host.clock import monotonic
 from wesher.swim.event import Event, LeaveFinished
 from wesher.swim.node import Node
 
-_BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-
 log = logging.getLogger("agent")
-
-
-class Signals:
-    """What signals, the helper and `wesher leave` ask of this process, including before the agent has started.
-
-    `notices` queues the requests that don't stop the process: RELOAD and REPAIRED.
-    """
-
-    def __init__(self) -> None:
-        self.stop_requested = asyncio.Event()
-        self.helper_stopping = asyncio.Event()
-        self.is_leave_requested = False
-        self.notices = asyncio.Queue[HelperEvent]()
-        loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self.stop_requested.set)
-        loop.add_signal_handler(signal.SIGINT, self.stop_requested.set)
-        loop.add_signal_handler(signal.SIGUSR1, self.request_leave)  # the unit's KillSignal=
-        loop.add_signal_handler(signal.SIGHUP, self._request_reload)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _BLOCKED_SIGNALS)  # the launcher has blocked them
-
-    def on_helper_event(self, event: HelperEvent) -> None:
-        if event is HelperEvent.TERMINATE:
-            self.helper_stopping.set()
-            self.stop_requested.set()
-        else:
-            self.notices.put_nowait(event)
-
-    def request_leave(self) -> None:
-        """Ask the agent to leave the mesh and stop. After a plain stop request it may detach instead (agent.py)."""
-        self.is_leave_requested = True
-        self.stop_requested.set()
-
-    def _request_reload(self) -> None:
-        self.notices.put_nowait(HelperEvent.RELOAD)
 
 
 class LeaveCommand:

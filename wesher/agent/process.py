@@ -30,7 +30,7 @@ from wesher.agent.address.advertised import AddressGone, replace_advertised_addr
 from wesher.agent.agent import Agent
 from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
-from wesher.agent.leave import Signals
+from wesher.agent.signals import Signals
 from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
-from wesher.agent.relay import PacketRelay
+from wesher.agent.relay.forwarding import PacketRelay
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.swim.event import Event, MemberJoined, PushPullFinished, ViewQueryFinished

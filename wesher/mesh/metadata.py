@@ -22,7 +22,7 @@ ignores a peer with the other form. This module reads both forms, and writes the
     kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
-Bit 0 of the flags means that the node relays packets between hidden members (agent/relay.py). Bit 1 means that
+Bit 0 of the flags means that the node relays packets between hidden members (agent/relay/). Bit 1 means that
 the node makes tunnels only to some members (--peers).
 
 The fingerprints are of the cluster keys on the node's disk, the primary key first. They show an operator who changes

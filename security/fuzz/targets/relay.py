@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from security.fuzz.tape import Tape
-from wesher.agent.relay import PacketRelay
+from wesher.agent.relay.forwarding import PacketRelay
 from wesher.swim.io import Endpoint
 
 NODES: Final = [Endpoint(ip_address(f"10.0.0.{last}"), 51820) for last in range(12)]

@@ -77,10 +77,10 @@ SETS: Final = {
             "wesher.swim.rate_limit": ALL,
             "wesher.swim.stream_table": ALL,
             "wesher.swim.io": ("make_endpoint",),
-            "wesher.agent.relay": ALL,
+            "wesher.agent.relay.forwarding": ALL,
         },
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),
-        tests=("tests/unit/swim", "tests/unit/agent/test_relay.py"),
+        tests=("tests/unit/swim", "tests/unit/agent/relay/test_forwarding.py"),
         excuses={
             "Members.sample: * > tries -> * >= tries": "at the threshold, both ways are right",
             "Members.sample: 0 -> *": "a random try is right in a small mesh, too",

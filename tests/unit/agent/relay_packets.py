@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from itertools import count
 
-from wesher.agent.relay import PacketRelay
+from wesher.agent.relay.forwarding import PacketRelay
 from wesher.swim.io import Endpoint
 
 PORT = 51820

@@ -15,7 +15,7 @@ import pytest
 
 from tests.lab import bound
 from tests.lab.ci import needs
-from wesher.agent.relay import Index, PacketRelay
+from wesher.agent.relay.forwarding import Index, PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.host.clock import monotonic
 from wesher.launcher.sockets import bind

@@ -6,8 +6,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from wesher.agent.core import Core
-from wesher.agent.relay import PacketRelay
-from wesher.agent.relay_indexes import RelayIndexFile
+from wesher.agent.relay.forwarding import PacketRelay
+from wesher.agent.relay.index_file import RelayIndexFile
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal

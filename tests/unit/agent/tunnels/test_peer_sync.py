@@ -16,7 +16,7 @@ from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
 from privhelper.protocol import Backend, HostsResult, Op, Peer, PeerStatus
 from tests.unit.agent.relay_packets import make_initiation, new_index
 from tests.unit.mesh.members import POLICY, hide, member
-from wesher.agent.relay import PacketRelay
+from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels import peer_sync
 from wesher.agent.tunnels.gateways import SubnetGateways

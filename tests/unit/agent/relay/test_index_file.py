@@ -10,17 +10,17 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.agent.relay_packets import PORT, Fixture, make_data
-from wesher.agent import relay_indexes
-from wesher.agent.relay import INDEX_LIFETIME_S, Index, PacketRelay
-from wesher.agent.relay_indexes import RelayIndexFile
+from wesher.agent.relay import index_file
+from wesher.agent.relay.forwarding import INDEX_LIFETIME_S, Index, PacketRelay
+from wesher.agent.relay.index_file import RelayIndexFile
 
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Return the virtual clocks. `boot` is the wall time at which the monotonic clock showed zero."""
     clock = SimpleNamespace(now=1000.0, boot=200_000_000)
-    monkeypatch.setattr(relay_indexes, "monotonic", lambda: clock.now)
-    monkeypatch.setattr(relay_indexes, "seconds_since_2020", lambda: clock.boot + int(clock.now))
+    monkeypatch.setattr(index_file, "monotonic", lambda: clock.now)
+    monkeypatch.setattr(index_file, "seconds_since_2020", lambda: clock.boot + int(clock.now))
     return clock
 
 

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Final
 
-from wesher.agent.relay import INDEX_LIFETIME_S, Index
+from wesher.agent.relay.forwarding import INDEX_LIFETIME_S, Index
 from wesher.host.clock import monotonic, seconds_since_2020
 
 _RECORD: Final = struct.Struct("!4s32sQ")  # index, public key, and time of expiry in seconds since 2020

@@ -1,0 +1,1 @@
+"""Relaying WireGuard packets for nodes that have no direct path to each other."""
