@@ -218,7 +218,8 @@ class Fault(Enum):
         "choose a network NET that no local network uses, and on every node [--overlay-net NET]")
     PEER_ENDPOINT_CLASS = "endpoint is not a unicast address of another host", _ADVERTISE
     PEER_ENDPOINT_LOCAL = "endpoint is an address of this host, or a broadcast address of its networks", _ADVERTISE
-    PEER_ENDPOINT_OVERLAY = "endpoint lies inside the overlay", _ADVERTISE
+    PEER_ENDPOINT_OVERLAY = ("endpoint lies inside the overlay",
+        f"if that node is behind NAT, check the tunnel to its relay; otherwise, {_ADVERTISE}")
     PEER_OWN_KEY = "public key is this node's own", _NEW_KEY
     PEER_WEAK_KEY = "public key is weak", "wesher never generates such a key, so check what is running on that node"
     PEER_TOO_MANY = "more nodes than --max-peers allows", "choose a higher NUMBER, and [--max-peers NUMBER]"
