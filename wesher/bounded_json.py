@@ -61,24 +61,24 @@ def _get_reader(kind: Any) -> Callable[[Any], Any]:
             return _make_object_reader(kind)
         case origin if origin is Annotated:
             sent = int if arguments[0] is int else str
-            return lambda value: arguments[1](_require(value, sent))
+            return lambda value: arguments[1](_check_type(value, sent))
         case origin if origin in (Union, UnionType) and len(arguments) == 2 and arguments[1] is type(None):
             read = _get_reader(arguments[0])
             return lambda value: None if value is None else read(value)
         case origin if origin is tuple and arguments[1:] == (...,):
             read = _get_reader(arguments[0])
-            return lambda value: tuple(map(read, _require(value, list)))
+            return lambda value: tuple(map(read, _check_type(value, list)))
         case origin if origin is tuple:
             readers = [*map(_get_reader, arguments)]
-            return lambda value: tuple(read(item) for read, item in zip(readers, _require(value, list), strict=True))
+            return lambda value: tuple(read(item) for read, item in zip(readers, _check_type(value, list), strict=True))
         case origin if origin is Literal:
-            return lambda value: arguments[arguments.index(_require(value, str))]
+            return lambda value: arguments[arguments.index(_check_type(value, str))]
         case origin if origin is bool:
-            return lambda value: _require(value, bool)
+            return lambda value: _check_type(value, bool)
         case origin if origin is int:
-            return lambda value: _require_number(value, int)
+            return lambda value: _require_unsigned(value, int)
         case origin if origin is float:
-            return lambda value: _require_number(value, int, float)
+            return lambda value: _require_unsigned(value, int, float)
     raise AssertionError(f"{kind} has no check")
 
 
@@ -88,20 +88,20 @@ def _make_object_reader(kind: Any) -> Callable[[Any], Any]:
     optional = {field.name for field in fields(kind) if field.default is not MISSING}
 
     def read(value: Any) -> Any:
-        _require(value, dict)
+        _check_type(value, dict)
         return kind(**{at: read(value[key]) for at, key, read in readers if key in value or at not in optional})
 
     return read
 
 
-def _require(value: Any, *kinds: type) -> Any:
+def _check_type(value: Any, *kinds: type) -> Any:
     if type(value) not in kinds:
         raise TypeError(type(value).__name__)
     return value
 
 
-def _require_number(value: Any, *kinds: type) -> Any:
-    if not 0 <= _require(value, *kinds) < _MAX_NUMBER:  # NaN fails this too
+def _require_unsigned(value: Any, *kinds: type) -> Any:
+    if not 0 <= _check_type(value, *kinds) < _MAX_NUMBER:  # NaN fails this too
         raise ValueError("a number out of range")
     return value
 

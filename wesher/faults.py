@@ -514,7 +514,7 @@ class NameList(NamedTuple):
         return ", ".join(self.names) + (f" and {self.more} more" if self.more else "")
 
 
-def list_names(names: Iterable[str], limit: int = 3) -> str:
+def encode_names(names: Iterable[str], limit: int = 3) -> str:
     """Encode node or host names for a `names` field, as in "a,b,c+2"."""
     shown = [*map(escape_name, names)]
     return ",".join(shown[:limit]) + (f"+{len(shown) - limit}" if len(shown) > limit else "")

@@ -140,7 +140,6 @@ def parse_node_name(text: str) -> str:
 
 
 def parse_path(text: str) -> str:
-    """Return `text` if it is an absolute path."""
     if not text.startswith("/"):
         raise ValueError(f"'{text}' is not absolute; use the full path")
     return text
@@ -201,7 +200,7 @@ class Route(NamedTuple):
 
 
 def parse_cluster_key(text: str) -> bytes:
-    """Decode a key from base64."""
+    """Decode a 32-byte key from base64."""
     try:
         key = base64.b64decode(text.strip(), validate=True)
     except (binascii.Error, ValueError):
@@ -286,13 +285,13 @@ def parse_directory(text: str) -> str:
 def parse_owners(text: str) -> tuple[bytes, ...]:
     """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. They are
     sorted, because their order doesn't matter."""
-    owners = tuple(sorted(_parse_owner(word.strip()) for word in text.split(",")))
+    owners = tuple(sorted(_parse_owner_key(word.strip()) for word in text.split(",")))
     if len(set(owners)) != len(owners) or len(owners) > MAX_OWNERS:
         raise ValueError(f"{len(owners)} owners are listed; list 1 to {MAX_OWNERS}, each only once")
     return owners
 
 
-def _parse_owner(text: str) -> bytes:
+def _parse_owner_key(text: str) -> bytes:
     try:
         key = base64.b64decode(text, validate=True)
     except ValueError:
@@ -314,14 +313,14 @@ def describe_value(value: object) -> str:
 def _describe_part(part: object) -> str:
     match part:
         case bytes():
-            return _describe_owner(part)
+            return _encode_owner_key(part)
         case AcceptedSubnet(network, gateways):
             return f"{network}={'+'.join(gateways)}" if gateways else str(network)
         case _:
             return str(part) or "all"
 
 
-def _describe_owner(key: bytes) -> str:
+def _encode_owner_key(key: bytes) -> str:
     return base64.b64encode(_ED25519_KEY_HEADER + key).decode("ascii")
 
 

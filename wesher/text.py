@@ -82,7 +82,6 @@ def replace_unprintable(text: str) -> str:
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield one line per row, with the columns aligned."""
     widths = _measure_columns(rows)
     for row in rows:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

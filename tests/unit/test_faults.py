@@ -9,7 +9,7 @@ import pytest
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.status_answers import peer, status
 from wesher.cli.main import CommandTable
-from wesher.faults import Fault, list_names, read_fault, read_reason, use_interface, use_service
+from wesher.faults import Fault, encode_names, read_fault, read_reason, use_interface, use_service
 from wesher.text import Name
 
 
@@ -17,8 +17,8 @@ from wesher.text import Name
     ("sent", "shown"),
     [
         (Fault.NAME_TAKEN.encode("192.0.2.1", "node1"), "the node at 192.0.2.1 has the same name, node1; "),
-        (Fault.UNREAD_BY.encode(list_names("abcde")), "no tunnel from a, b, c and 2 more: "),
-        (Fault.UNREAD_BY.encode(list_names(["a b"])), r"no tunnel from 'a\x20b': "),
+        (Fault.UNREAD_BY.encode(encode_names("abcde")), "no tunnel from a, b, c and 2 more: "),
+        (Fault.UNREAD_BY.encode(encode_names(["a b"])), r"no tunnel from 'a\x20b': "),
         (Fault.HOSTS_NOT_WRITTEN.encode(28), "the hosts file cannot be written: No space left on device; "),
         (Fault.NETWORK_OVERLAPS.encode("fd00::/8"), "network fd00::/8, "),
     ],

@@ -20,7 +20,7 @@ from wesher.agent.state import StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import Fault, list_names
+from wesher.faults import Fault, encode_names
 from wesher.host.bind_address import encode_address
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
@@ -128,7 +128,7 @@ class LocalNode:
     def problems(self) -> list[str]:
         """The encoded faults of the metadata and the state file."""
         unread_by, path, error = self.members_unable_to_read, self._file.path, self._file.write_error
-        found = [Fault.UNREAD_BY.encode(list_names(unread_by))] if unread_by else []
+        found = [Fault.UNREAD_BY.encode(encode_names(unread_by))] if unread_by else []
         return found if error is None else [*found, Fault.STATE_NOT_WRITTEN.encode(path, error)]
 
     async def change(

@@ -19,7 +19,7 @@ from typing import Final
 
 from wesher.agent.core import Core
 from wesher.agent.events import LogRateLimit
-from wesher.faults import Fault, list_names, read_fault
+from wesher.faults import Fault, encode_names, read_fault
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden
 from wesher.mesh.saved_state import SavedState
@@ -207,7 +207,7 @@ def find_missing_relay(identity: Identity, members: Iterable[Member], neighbours
     ]
     if not missing or any(meta is not None and meta.is_relay for meta in metas):
         return ""
-    return Fault.NO_RELAY.encode(list_names(missing), escape_name(identity.name))
+    return Fault.NO_RELAY.encode(encode_names(missing), escape_name(identity.name))
 
 
 def find_last_run(saved: SavedState) -> int:
@@ -239,4 +239,4 @@ class ClockSkewMonitor:
     def describe_problem(self, now: float) -> str:
         """Return the encoded fault, or an empty string if no member was ignored recently."""
         names = self.list_names(now)
-        return Fault.CLOCK_AHEAD.encode(list_names(names)) if names else ""
+        return Fault.CLOCK_AHEAD.encode(encode_names(names)) if names else ""

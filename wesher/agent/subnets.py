@@ -25,7 +25,7 @@ from privhelper.policy import AcceptedSubnet, matches_name
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory
 from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.faults import Fault, list_names, read_fault
+from wesher.faults import Fault, encode_names, read_fault
 from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
 from wesher.host.clock import monotonic
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
@@ -227,7 +227,7 @@ class SubnetReport:
         if trusted:
             return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
         if there:
-            return Fault.NETWORK_NOT_TRUSTED.encode(network, list_names(there))
+            return Fault.NETWORK_NOT_TRUSTED.encode(network, encode_names(there))
         for name, found in advertised.items():
             for other in found:
                 if network.overlaps(other):

@@ -60,7 +60,6 @@ def check_privileges(start: PlannedStart) -> CheckOutput:
 
 
 def check_daemon(start: PlannedStart) -> CheckOutput:
-    """Report whether a daemon is already running on this interface."""
     path, interface = start.options.control_socket, start.config.interface
     if start.is_running:
         yield ok(f"wesher is running on interface {interface} ({path} answers); stop it before starting another")
@@ -71,6 +70,7 @@ def check_daemon(start: PlannedStart) -> CheckOutput:
 
 
 def check_users(start: PlannedStart) -> CheckOutput:
+    """Report the uids of agent and helper, or raise the error from looking them up."""
     if isinstance(start.users, START_FAILURES):
         raise start.users
     agent, helper = start.users
@@ -80,7 +80,7 @@ def check_users(start: PlannedStart) -> CheckOutput:
         yield ok(f"the agent is uid {agent.uid}, the helper {helper.uid}")
 
 
-def check_program(start: PlannedStart) -> CheckOutput:
+def check_installation(start: PlannedStart) -> CheckOutput:
     """Check that both users can run this installation of wesher."""
     if isinstance(start.users, START_FAILURES):
         return
@@ -90,7 +90,6 @@ def check_program(start: PlannedStart) -> CheckOutput:
 
 
 def check_sandbox(start: PlannedStart) -> CheckOutput:
-    """Check that this kernel has the sandbox that `--sandbox` asks for."""
     mode = start.config.sandbox
     if mode == SANDBOX_OFF:
         yield warning("off: neither seccomp nor landlock will restrict the processes")
@@ -133,7 +132,6 @@ def check_helper_socket(start: PlannedStart) -> CheckOutput:
 
 
 def check_state_directory(start: PlannedStart) -> CheckOutput:
-    """Check that the agent can use the state directory, or that it can be created."""
     if isinstance(start.users, START_FAILURES):
         return
     path = start.options.state_dir
@@ -142,12 +140,11 @@ def check_state_directory(start: PlannedStart) -> CheckOutput:
 
 
 def check_runtime_directory(start: PlannedStart) -> CheckOutput:
-    """Check that the agent can use the runtime directory, or that it can be created."""
     if isinstance(start.users, START_FAILURES):
         return
     path = start.options.runtime_dir
     exists = hand_over_runtime(path, start.users[0], dry_run=True)
-    if _is_directory(start.options.control_socket):
+    if _is_directory_in_the_way(start.options.control_socket):
         yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EISDIR)}")
     elif exists and os.statvfs(path).f_flag & os.ST_RDONLY:
         yield error(f"cannot create the control socket in {path}: {os.strerror(errno.EROFS)}")
@@ -185,7 +182,7 @@ def check_state_file(start: PlannedStart) -> CheckOutput:
     elif size is None:
         yield ok(f"{path} does not exist yet")
     if saved.nodes or saved.cluster_key is not None:
-        yield ok(f"{path}: {_describe_state(saved)}")
+        yield ok(f"{path}: {_describe_saved_state(saved)}")
     if (
         saved.local_node is not None
         and saved.local_node.node_name != start.pinned.node_name
@@ -195,7 +192,7 @@ def check_state_file(start: PlannedStart) -> CheckOutput:
             f"{path} is from node {escape_name(saved.local_node.node_name)}, but this node is "
             f"{escape_name(start.pinned.node_name)}; its address will change, and others may see both names for a while"
         )
-    yield from _check_writable(start)
+    yield from _check_state_writable(start)
 
 
 def _read_size(path: str) -> int | None:
@@ -206,18 +203,18 @@ def _read_size(path: str) -> int | None:
         return None
 
 
-def _describe_state(saved: SavedState) -> str:
+def _describe_saved_state(saved: SavedState) -> str:
     key = "the cluster key" if saved.cluster_key is not None else "no cluster key"
-    owner = "" if saved.local_node is None else f" of {escape_name(saved.local_node.node_name)}"
+    whose = "" if saved.local_node is None else f" of {escape_name(saved.local_node.node_name)}"
     names = f" ({abbreviate_list([escape_name(node.name) for node in saved.nodes])})" if saved.nodes else ""
-    return f"the state{owner}: {key}, {len(saved.nodes)} nodes{names}"
+    return f"the state{whose}: {key}, {len(saved.nodes)} nodes{names}"
 
 
-def _check_writable(start: PlannedStart) -> CheckOutput:
+def _check_state_writable(start: PlannedStart) -> CheckOutput:
     directory, new_file = start.options.state_dir, f"{start.config.state_file}.new"
     if os.path.isdir(directory) and os.statvfs(directory).f_flag & os.ST_RDONLY:
         reason, fix = f"{directory} is read-only", "make it writable"
-    elif _is_directory(new_file):
+    elif _is_directory_in_the_way(new_file):
         reason, fix = f"{new_file} is a directory", "remove it"
     else:
         return
@@ -227,13 +224,13 @@ def _check_writable(start: PlannedStart) -> CheckOutput:
         yield warning(f"{reason}, so known nodes will not be saved; {fix}")
 
 
-def _is_directory(path: str) -> bool:
-    """Return whether a directory is in the way of a new file or socket. A file of any other type would be replaced."""
+def _is_directory_in_the_way(path: str) -> bool:
+    """A new file or socket can replace anything at `path` but a directory, even a symbolic link to one."""
     return os.path.isdir(path) and not os.path.islink(path)
 
 
 def check_cluster_key(start: PlannedStart) -> CheckOutput:
-    """Report where the cluster key comes from."""
+    """Report where the cluster key comes from, and warn if it is missing, exposed, or differs from the saved one."""
     for remark in start.key_warnings:
         yield warning(remark)
     if isinstance(start.given_key, START_FAILURES):
@@ -266,7 +263,7 @@ def _compare_with_saved_keys(keys: ClusterKeys, key: bytes) -> CheckOutput:
 
 
 def _describe_key_source(options: StartOptions) -> str:
-    """A memfd means that the key was set as an option or variable, because cli/main.py moves such a key there."""
+    """Return where the key was set. A memfd means an option or variable, because cli/main.py moves that key there."""
     path = find_key_file(options)
     if path is None or path.startswith("/proc/self/fd/"):
         return "as an option or variable"
@@ -319,7 +316,7 @@ def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection
 
 
 def check_service(service: Service, hosts_file: str) -> CheckOutput:
-    """Check the steps that systemd takes before wesher runs and could report an error itself."""
+    """Warn if a unit needs a daemon-reload, and report a hosts file that systemd couldn't open for the helper."""
     for settings in filter(None, (service.settings, service.helper)):
         if settings["NeedDaemonReload"]:
             yield warning(

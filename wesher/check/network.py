@@ -74,7 +74,7 @@ def check_metrics(start: PlannedStart) -> CheckOutput:
 
 
 def check_join(start: PlannedStart) -> CheckOutput:
-    """Check that the nodes in --join answer."""
+    """Probe the nodes in --join, and report whether they answer. Without --join, count the saved nodes."""
     if not start.config.join:
         known = start.known_state.nodes
         saved = "1 saved node" if len(known) == 1 else f"{len(known)} saved nodes"
@@ -83,7 +83,7 @@ def check_join(start: PlannedStart) -> CheckOutput:
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
         ports = contact.port or gossip, tunnels  # not from the untrusted result, because the user will open these
-        yield from _describe_contact(
+        yield from _report_contact(
             escape_name(contact.host),
             result,
             ports,
@@ -91,7 +91,7 @@ def check_join(start: PlannedStart) -> CheckOutput:
         )
 
 
-def _describe_contact(
+def _report_contact(
     name: str, result: ContactResult, ports: tuple[int, int], get_open_command: Callable[[], str]
 ) -> CheckOutput:
     best = result.best_result
@@ -140,7 +140,7 @@ def check_backend(start: PlannedStart) -> CheckOutput:
     elif kind == "kernel":
         raise make_no_wireguard_error(kind)
     if kind != "kernel":
-        yield from _check_userspace(start)
+        yield from _check_wireguard_go(start)
 
 
 def _check_helper_backend(start: PlannedStart) -> CheckOutput:
@@ -154,7 +154,7 @@ def _check_helper_backend(start: PlannedStart) -> CheckOutput:
         yield ok("in the kernel")
 
 
-def _check_userspace(start: PlannedStart) -> CheckOutput:
+def _check_wireguard_go(start: PlannedStart) -> CheckOutput:
     program = wireguard_go.find_program_without_loading_tun()
     if os.geteuid() != 0 and not start.is_root_assumed:
         wireguard_go.check_uapi_directory(Credentials(os.getuid(), os.getgid()))
@@ -181,7 +181,7 @@ def check_wireguard_port(start: PlannedStart) -> CheckOutput:
 
 
 def _is_port_held_by_wireguard_go(pinned: Pinned) -> bool:
-    """A separate wireguard-go keeps the port from one helper to the next."""
+    """Ask the separate wireguard-go, if there is one. It keeps the port from one helper to the next."""
     try:
         with links.connect_uapi(pinned.interface) as uapi:
             return links.read_userspace_device(uapi, pinned)[0] == pinned.wireguard_port
@@ -280,7 +280,7 @@ def _describe_gateways(names: Sequence[str]) -> str:
 
 
 def _passes_health_check(route: Route) -> bool:
-    """A refused connection passes, since it shows that the host is up."""
+    """Try a TCP connection to the route's health check. A refusal passes, since it shows that the host is up."""
     try:
         socket.create_connection((str(route.address), route.port), _HEALTH_CHECK_TIMEOUT_S).close()
     except ConnectionRefusedError:
@@ -316,8 +316,8 @@ def check_forwarding(start: PlannedStart) -> CheckOutput:
         yield from map(warning, warnings)
 
 
-def check_firewall(start: PlannedStart) -> CheckOutput:
-    """List the ports that must be open, and the commands that open them in this host's firewall."""
+def list_required_ports(start: PlannedStart) -> CheckOutput:
+    """List the ports that must be open, and the commands that open them. Whether they are open is not tested."""
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     yield ok(
         f"TCP {gossip}, UDP {gossip} and UDP {tunnels} must be open on at least one node; if this host's firewall "

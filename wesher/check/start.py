@@ -154,8 +154,8 @@ class PlannedStart:
 
     @cached_property
     def address_report(self) -> AddressReport | None:
-        """The report that decides which address the node advertises once it runs (wesher/agent/address/outer.py), or
-        None if no node has sent one or the address is fixed."""
+        """What the nodes in --join say about this node's address (wesher/agent/address/outer.py), or None if none has
+        answered or the address is fixed. The first access may probe them."""
         own, _ = self.advertised_addr
         results = [best for result in self.contact_results if (best := result.best_result) is not None]
         reports = [
@@ -167,7 +167,7 @@ class PlannedStart:
         return choose_answer(valid, own.ip).report if own is not None and valid else None
 
     def is_ipv6_advertised(self) -> bool:
-        """This may wait for `contact_results`."""
+        """Return whether this node would advertise an IPv6 address. The first call may probe the nodes in --join."""
         advertised, _ = self.advertised_addr
         return advertised is not None and advertised.ip.version == 6
 
@@ -182,7 +182,7 @@ class PlannedStart:
         """The settings for probing other nodes, with the keys that a start would have."""
         config, is_fixed = self.config, self.is_address_fixed
         return ProbeSettings(
-            keys=self._keys(),
+            keys=self._list_cluster_keys(),
             bind_addr=IPv4Address(0) if isinstance(self.bind_address, START_FAILURES) else self.bind_address.bind,
             advertised_addr=make_endpoint(config.advertised_addr, 0).ip if is_fixed else None,
             gossip_port=config.cluster_port,
@@ -191,7 +191,7 @@ class PlannedStart:
             node_name="" if is_fixed else self.pinned.node_name,
         )
 
-    def _keys(self) -> tuple[bytes, ...]:
+    def _list_cluster_keys(self) -> tuple[bytes, ...]:
         given = None if isinstance(self.given_key, START_FAILURES) else self.given_key
         saved_keys = () if self.saved_keys is None else self.saved_keys.raw_keys
         return saved_keys if given is None else (given, *(key for key in saved_keys if key != given))
@@ -202,10 +202,10 @@ def plan_start(options: StartOptions) -> PlannedStart:
     components = _find_components(options)
     check_option_conflicts(replace(options, command_line_names=()) if Component.HELPER in components else options)
     is_root_assumed = components != Component.AGENT and os.geteuid() != 0 and not has_capability(NET_ADMIN)
-    bound = _catch_failure(lambda: choose_bind_address(options))
+    bound = _return_value_or_failure(lambda: choose_bind_address(options))
     address = BindAddress(IPv4Address(0), b"") if isinstance(bound, START_FAILURES) else bound
     key_warnings: list[str] = []
-    key = _catch_failure(lambda: read_given_key(options, key_warnings.append))
+    key = _return_value_or_failure(lambda: read_given_key(options, key_warnings.append))
     config = make_agent_config(options, address, None if isinstance(key, START_FAILURES) else key)
     return PlannedStart(
         components=components,
@@ -215,11 +215,11 @@ def plan_start(options: StartOptions) -> PlannedStart:
         is_running=is_daemon_running(options.control_socket),
         bind_address=bound,
         pinned=_pin_options(options, address, components),
-        users=_catch_failure(lambda: _choose_users(options, components, is_root_assumed=is_root_assumed)),
+        users=_return_value_or_failure(lambda: _choose_users(options, components, is_root_assumed=is_root_assumed)),
         given_key=key,
         key_warnings=key_warnings,
         config=config,
-        saved_state=_catch_failure(lambda: read_state(config, StateFile(config.state_file))),
+        saved_state=_return_value_or_failure(lambda: read_state(config, StateFile(config.state_file))),
     )
 
 
@@ -230,12 +230,13 @@ def _find_components(options: StartOptions) -> Component:
 
 
 def _pin_options(options: StartOptions, bound: BindAddress, components: Component) -> Pinned:
+    """Like `pin_options`, but a separate helper takes its name from --node-name."""
     pinned = pin_options(options, bound)
     name = options.node_name
     return pinned if name is None or Component.HELPER not in components else replace(pinned, node_name=name)
 
 
-def _catch_failure(make: Callable[[], T]) -> T | StartFailure:
+def _return_value_or_failure(make: Callable[[], T]) -> T | StartFailure:
     try:
         return make()
     except START_FAILURES as error:

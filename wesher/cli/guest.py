@@ -141,7 +141,7 @@ def guest_add(
         if not text:
             first_net = guest_link.choose_net(net, reach[0].version, networks)
             _check_port_is_free(port or _DEFAULT_PORT)
-            text = guest_link.make_first_file(first_net, port or _DEFAULT_PORT)
+            text = guest_link.make_initial_text(first_net, port or _DEFAULT_PORT)
         link = _parse_file(read_link, text)
         guest_link.check_networks(link, net, reach)
         address = choose_address(link, guests)
@@ -152,7 +152,7 @@ def guest_add(
         port = port or link.port
         settings = make_app_settings(new, private_key, guest_link.derive_public_key(link.private_key), f"{host}:{port}")
         picture = _fit_qr_code(settings) if sys.stdout.isatty() else ""
-        guest_link.replace_file(before, add_guest(text, new))
+        guest_link.replace_file_and_apply(before, add_guest(text, new))
     click.echo(f"{settings}{picture}")
     click.echo("\n".join(_list_next_steps(new, link, port, has_picture=bool(picture))), err=True)
 
@@ -248,7 +248,7 @@ def guest_remove(name: str) -> None:
         if name not in names:
             raise CommandError(f"there is no guest {escape_name(name)}; see: sudo wesher guest list")
         if names == [name]:
-            guest_link.remove_file()
+            guest_link.tear_down()
         else:
-            guest_link.replace_file(text, remove_guest(text, name))
+            guest_link.replace_file_and_apply(text, remove_guest(text, name))
     click.echo(f"{name} no longer has access")

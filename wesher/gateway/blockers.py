@@ -1,6 +1,6 @@
 """Other firewalls on this host that drop forwarded packets, and the commands that let wesher's through.
 
-A packet has to pass every program's tables. wesher never changes anyone else's, which is up to the administrator.
+A packet has to pass every program's tables. wesher changes only its own, and leaves the rest to the administrator.
 """
 
 from __future__ import annotations
@@ -126,9 +126,9 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
             if dropped:
                 fitting = (one for one in _FIREWALLS if hook.iptables or "{iptables}" not in one.sender_command)
                 firewall = next(one for one in fitting if one.mark in " ".join([*hook.chains, ""]))
-                owner = f", probably {firewall.name}'s" if firewall.name else ""
-                commands = " && ".join(_list_commands(firewall, version, hook, dropped))
-                yield Blocker(dropped, f"table {hook.table} drops forwarded packets{owner}; run: {commands}")
+                whose = f", probably {firewall.name}'s" if firewall.name else ""
+                commands = " && ".join(_list_opening_commands(firewall, version, hook, dropped))
+                yield Blocker(dropped, f"table {hook.table} drops forwarded packets{whose}; run: {commands}")
 
 
 def _read_nft_hooks(version: int) -> Iterator[_Hook]:
@@ -154,7 +154,7 @@ def _read_legacy_hooks(version: int) -> Iterator[_Hook]:
         yield _Hook(f"filter of {program}", "FORWARD", policy[1].lower(), parse_iptables(listing), program)
 
 
-def _list_commands(firewall: Firewall, version: int, hook: _Hook, flows: Sequence[Flow]) -> Iterator[str]:
+def _list_opening_commands(firewall: Firewall, version: int, hook: _Hook, flows: Sequence[Flow]) -> Iterator[str]:
     values = {"version": version, "chain": f"{hook.table} {hook.name}", "iptables": hook.iptables}
     commands = [
         *firewall.first_commands,

@@ -57,7 +57,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
         names = {link.index: link.name for link in read_links(routing) if link.name not in tunnels}
 
-        def take(body: bytes) -> list[KernelRoute] | None:
+        def parse_route(body: bytes) -> list[KernelRoute] | None:
             family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
             found = attributes(body, rtnetlink.ROUTE.size)
             if family not in FAMILY.values() or rtnetlink.RTA_DST not in found:
@@ -69,7 +69,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
             links = [names[index] for index in rtnetlink.next_hops(found)[0] if index in names]
             return [KernelRoute(destination, Exit(name, not flags & _LINK_DOWN)) for name in links]
 
-        dumped = routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, take)
+        dumped = routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, parse_route)
     routes = [route for hops in dumped for route in hops]
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
 
@@ -77,11 +77,12 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
 def read_uplinks(version: int) -> set[str]:
     """Return the interfaces that have a default route of this IP version."""
 
-    def take(body: bytes) -> Collection[int] | None:
+    def parse(body: bytes) -> Collection[int] | None:
+        """Return the outgoing ifindexes of a default route, or None for any other route."""
         family, length, *_, kind, _ = rtnetlink.ROUTE.unpack_from(body)
         is_default = (family, length, kind) == (FAMILY[version], 0, rtnetlink.UNICAST)
         return rtnetlink.next_hops(attributes(body, rtnetlink.ROUTE.size))[0] if is_default else None
 
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        indexes = {index for hops in routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, take) for index in hops}
+        indexes = {index for hops in routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, parse) for index in hops}
         return {link.name for link in read_links(routing) if link.index in indexes}

@@ -63,31 +63,31 @@ def lock_file() -> Iterator[str]:
         os.close(lock)
 
 
-def replace_file(before: str, after: str) -> None:
+def replace_file_and_apply(before: str, after: str) -> None:
     """Write the file's new text, and update the link, the service and the firewall to match. If that fails, roll
     everything back. Raises UserError."""
-    _write_file(after)
+    _write_or_delete_file(after)
     try:
         _update_firewall()
         _update_link()
     except UserError:
-        _write_file(before)
+        _write_or_delete_file(before)
         with suppress(UserError):
             _update_firewall()
         raise
 
 
-def remove_file() -> None:
-    """Stop the link, disable its service, and remove its file. Raises CommandError."""
+def tear_down() -> None:
+    """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError."""
     if has_systemd():
         _run("systemctl", "disable", "--quiet", "--now", SERVICE)
     if is_up():  # somebody has started it without the service
         _run("wg-quick", "down", GUESTS_INTERFACE)
-    _write_file("")
+    _write_or_delete_file("")
     _update_firewall()
 
 
-def _write_file(text: str) -> None:
+def _write_or_delete_file(text: str) -> None:
     try:
         if text:
             with prepare_file(GUESTS_FILE, text, mode=0o600) as replace:
@@ -100,12 +100,12 @@ def _write_file(text: str) -> None:
 
 
 def _update_firewall() -> None:
-    """Do what `wesher gateway` does, but print only the warnings."""
+    """Apply the configured forwarding, print any warnings, and start the watcher, as `wesher gateway` does."""
     upkeep.warn_and_start_watcher(upkeep.apply(read_forwarding(None, None)))
 
 
 def _update_link() -> None:
-    """Start the link, or if it is already up, sync its peers with the file without interrupting other guests."""
+    """Enable and start the link or, if it is up, sync its peers with the file without interrupting other guests."""
     if is_up():
         _run("wg", "syncconf", GUESTS_INTERFACE, "/dev/stdin", given=_run("wg-quick", "strip", GUESTS_INTERFACE))
     elif has_systemd():
@@ -176,13 +176,13 @@ def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]
     )
 
 
-def make_first_file(net: Network, port: int) -> str:
+def make_initial_text(net: Network, port: int) -> str:
     """Return the text of a file without guests, in which this node has a new key and the first address of `net`."""
     own = ip_interface(f"{net[1]}/{net.prefixlen}")
-    return make_file(GuestsLink(generate_private_key(), own, port), _find_program())
+    return make_file(GuestsLink(generate_private_key(), own, port), _find_wesher_command())
 
 
-def _find_program() -> str:
+def _find_wesher_command() -> str:
     """Return the command by which the service can run wesher. It only includes a path if it must, because the script
     and the package install to different places."""
     directory, name = os.path.split(os.path.abspath(sys.argv[0]))

@@ -89,20 +89,20 @@ def read_guests(text: str) -> list[Guest]:
 
     A peer that was added by hand without the two comments is named by its public key, and may reach nothing.
     """
-    return [guest for _, guest in _split(text) if guest is not None]
+    return [guest for _, guest in _split_sections(text) if guest is not None]
 
 
 def add_guest(text: str, guest: Guest) -> str:
     """Return the text of the file with one more guest."""
     return (
-        f"{text.rstrip()}\n\n[Peer]\n# Name = {guest.name}\n# Reach = {_join(guest.reach)}\n"
+        f"{text.rstrip()}\n\n[Peer]\n# Name = {guest.name}\n# Reach = {_format_networks(guest.reach)}\n"
         f"PublicKey = {guest.public_key}\nAllowedIPs = {ip_network(guest.address)}\n"
     )
 
 
 def remove_guest(text: str, name: str) -> str:
     """Return the text of the file without the guest of this name."""
-    return "".join(section for section, guest in _split(text) if guest is None or guest.name != name)
+    return "".join(section for section, guest in _split_sections(text) if guest is None or guest.name != name)
 
 
 def choose_address(link: GuestsLink, guests: Sequence[Guest]) -> Address | None:
@@ -115,17 +115,17 @@ def make_app_settings(guest: Guest, private_key: str, link_public_key: str, endp
     """Return the guest's own configuration, for the WireGuard app or for wg-quick."""
     return (
         f"[Interface]\nPrivateKey = {private_key}\nAddress = {ip_network(guest.address)}\nMTU = {_MTU_BYTES}\n\n"
-        f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_join(guest.reach)}\n"
+        f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_format_networks(guest.reach)}\n"
         f"PersistentKeepalive = {_KEEPALIVE_S}\n"
     )
 
 
-def _join(networks: Sequence[Network]) -> str:
+def _format_networks(networks: Sequence[Network]) -> str:
     return ", ".join(map(str, networks))
 
 
-def _split(text: str) -> Iterator[tuple[str, Guest | None]]:
-    """Yield each section of the file, with its guest."""
+def _split_sections(text: str) -> Iterator[tuple[str, Guest | None]]:
+    """Yield the text of each section, and its guest if it describes one."""
     for section in _SECTION_START.split(text):
         is_peer = section.lstrip().lower().startswith("[peer]")
         yield section, _read_guest(_read_settings(section)) if is_peer else None

@@ -28,7 +28,7 @@ def read_plan_exits(plan: Forwarding) -> Exits:
 
 
 def judge(plan: Forwarding, exits: Exits) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
-    """Return a verdict for each subnet, and a warning with a fix for each obstacle. Raises UserError."""
+    """Check firewalls, links and sysctls. Return a verdict per subnet, and warnings with fixes. Raises UserError."""
     verdicts, warnings = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED), []
     for blocker in find_blockers([*_list_flows(plan, exits)]):
         warnings.append(blocker.warning)

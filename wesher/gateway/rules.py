@@ -82,17 +82,17 @@ def build_table(
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
     chains = {
-        "arriving": ("filter hook prerouting priority mangle", _list_arriving(family, wanted)),
-        "crossing": ("filter hook forward priority filter", _list_crossing(family, wanted, closed, exits)),
-        "leaving": ("nat hook postrouting priority srcnat", _list_leaving(family, wanted)),
+        "arriving": ("filter hook prerouting priority mangle", _list_arriving_rules(family, wanted)),
+        "crossing": ("filter hook forward priority filter", _list_crossing_rules(family, wanted, closed, exits)),
+        "leaving": ("nat hook postrouting priority srcnat", _list_leaving_rules(family, wanted)),
     }
     lines = [f"table {family} {TABLE} {{"]
     for name, (hook, rules) in chains.items():
         lines += [f"  chain {name} {{", f"    type {hook}", *(f"    {rule}" for rule in rules), "  }"]
-    return remove_table(version) + "\n".join([*lines, "}", ""])
+    return build_table_removal(version) + "\n".join([*lines, "}", ""])
 
 
-def remove_table(version: int) -> str:
+def build_table_removal(version: int) -> str:
     """Return the commands that remove the table. They also work if there is none."""
     name = f"{get_family(version)} {TABLE}"
     return f"table {name}\ndelete table {name}\n"
@@ -103,60 +103,60 @@ def get_family(version: int) -> str:
     return "ip" if version == 4 else "ip6"
 
 
-def _list_arriving(family: str, forwarding: Forwarding) -> Iterator[str]:
+def _list_arriving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
     if forwarding.guests:  # a WireGuard packet sent through its own tunnel would make that tunnel loop
         yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
-        yield _drop_spoofed(family, GUESTS_INTERFACE, _make_set([guest.address for guest in forwarding.guests]))
+        yield _make_rpf_rule(family, GUESTS_INTERFACE, _format_set([guest.address for guest in forwarding.guests]))
     for interface, net, _ in forwarding.overlays:
         if get_family(net.version) == family:
-            yield _drop_spoofed(family, interface, str(net))
+            yield _make_rpf_rule(family, interface, str(net))
     yield "ct direction reply accept"
     for interface, _, subnets in forwarding.overlays:
-        name, others = _quote(interface), f"{family} daddr != {_make_set(subnets)} " if subnets else ""
+        name, others = _quote(interface), f"{family} daddr != {_format_set(subnets)} " if subnets else ""
         yield f"iifname {name} fib daddr type != {{ local, broadcast, multicast }} {others}drop"
         if subnets:  # another node can have an address in one of them
             yield f"iifname {name} fib daddr type unicast fib daddr oifname {name} drop"
-    yield _drop_guests(family, {guest.address: guest.reach for guest in forwarding.guests})
+    yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
     if forwarding.guests:
-        tunnels = _make_set([_quote(one.interface) for one in forwarding.overlays])
+        tunnels = _format_set([_quote(one.interface) for one in forwarding.overlays])
         nets = [one.net for one in forwarding.overlays]
         served = [subnet for one in forwarding.overlays for subnet in one.subnets]
         named = {one.address: [*served, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
-        yield _drop_guests(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
+        yield _make_reach_rule(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
 
 
-def _drop_spoofed(family: str, tunnel: str, sources: str) -> str:
+def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:
     """Return a reverse path filter for one tunnel. The route decides, because `sources` may overlap a local network."""
     return f"iifname != {_quote(tunnel)} {family} saddr {sources} fib saddr oifname {_quote(tunnel)} drop"
 
 
-def _drop_guests(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
+def _make_reach_rule(family: str, reach: Mapping[Address, Sequence[Network]], condition: str = "") -> str:
     """Return the rule that drops each guest's packets, unless they are for one of its networks in `reach`."""
     allowed = [f"{address} . {network}" for address, networks in reach.items() for network in _merge(networks)]
-    others = f"{family} saddr . {family} daddr != {_make_set(allowed)} " if allowed else ""
+    others = f"{family} saddr . {family} daddr != {_format_set(allowed)} " if allowed else ""
     return f"iifname {_quote(GUESTS_INTERFACE)} {condition}{others}drop"
 
 
-def _list_crossing(
+def _list_crossing_rules(
     family: str, forwarding: Forwarding, closed_interfaces: Sequence[str], exits: Mapping[Network, Collection[str]]
 ) -> Iterator[str]:
-    tunnels = _make_set([*map(_quote, sorted(forwarding.list_interfaces()))])
+    tunnels = _format_set([*map(_quote, sorted(forwarding.list_interfaces()))])
     yield f"iifname {tunnels} {_CLAMP_MSS}"
     yield f"oifname {tunnels} {_CLAMP_MSS}"
     yield "ct direction reply accept"
     yield "ct status dnat accept"
     for subnet in dict.fromkeys(subnet for overlay in forwarding.overlays for subnet in overlay.subnets):
         allowed = sorted({*exits[subnet], *forwarding.list_interfaces()})  # a node can have an address in the subnet
-        yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_make_set([*map(_quote, allowed)])} drop"
+        yield f"iifname {tunnels} {family} daddr {subnet} oifname != {_format_set([*map(_quote, allowed)])} drop"
     if closed_interfaces:
-        yield f"iifname {_make_set([*map(_quote, closed_interfaces)])} drop"
+        yield f"iifname {_format_set([*map(_quote, closed_interfaces)])} drop"
 
 
-def _list_leaving(family: str, forwarding: Forwarding) -> Iterator[str]:
+def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
     for condition, ports in _MASQUERADE:
         for interface, _, subnets in forwarding.overlays:
             if subnets:
-                target = f"ct original {family} daddr {_make_set(subnets)}"
+                target = f"ct original {family} daddr {_format_set(subnets)}"
                 yield f"iifname {_quote(interface)} {condition}{target} masquerade{ports}"
         if forwarding.guests:
             yield f"iifname {_quote(GUESTS_INTERFACE)} {condition}masquerade{ports}"
@@ -168,7 +168,7 @@ def _merge(networks: Sequence[Network]) -> Iterator[Network]:
     yield from collapse_addresses([network for network in networks if isinstance(network, IPv6Network)])
 
 
-def _make_set(elements: Sequence[object]) -> str:
+def _format_set(elements: Sequence[object]) -> str:
     return f"{{ {', '.join(map(str, elements))} }}"
 
 

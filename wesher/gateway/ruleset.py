@@ -97,7 +97,7 @@ def parse_iptables(listing: str) -> Chains:
     chains: dict[str, list[Rule]] = {name: [] for name in re.findall(r"^:(\S+)", listing, re.MULTILINE)}
     listing = re.sub(r' --comment (?:"(?:\\.|[^"])*"|\S+)| -m (?:comment|state|conntrack)\b', "", listing)
     for chain, options, kind, target in re.findall(r"^-A (\S+)(.*?) -([jg]) (\S+)", listing, re.MULTILINE):
-        conditions = re.sub(r"(! )?(-\S+) (\S+)", _translate_option, options)
+        conditions = re.sub(r"(! )?(-\S+) (\S+)", _translate_option_to_nft, options)
         if target in chains:
             chains[chain].append(Rule(conditions, "jump" if kind == "j" else "goto", target))
         elif target in ("ACCEPT", "DROP", "REJECT", "RETURN", "NFQUEUE"):
@@ -105,7 +105,7 @@ def parse_iptables(listing: str) -> Chains:
     return chains
 
 
-def _translate_option(found: re.Match[str]) -> str:
+def _translate_option_to_nft(found: re.Match[str]) -> str:
     negation, option, value = found.groups()
     if option not in _IPTABLES_MATCHES:
         return "unknown"
@@ -118,13 +118,13 @@ def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
     """Return whether the base chain `first` certainly drops all such packets."""
 
     @cache
-    def walk(chain: str) -> frozenset[_Fate]:
+    def find_fates(chain: str) -> frozenset[_Fate]:
         fates: set[_Fate] = set()
         for rule in chains.get(chain, ()):
             if (match := _match_rule(rule.conditions, packet)) is _Match.NO:
                 continue
             if rule.action in ("jump", "goto"):
-                possible = walk(rule.target)
+                possible = find_fates(rule.target)
             else:
                 others = {"drop": _Fate.DROPPED, "reject": _Fate.DROPPED, "return": _Fate.RETURNED}
                 possible = frozenset([others.get(rule.action, _Fate.ACCEPTED)])
@@ -136,7 +136,7 @@ def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
                 return frozenset(fates)
         return frozenset([*fates, _Fate.RETURNED])
 
-    return walk(first) <= ({_Fate.DROPPED, _Fate.RETURNED} if policy == "drop" else {_Fate.DROPPED})
+    return find_fates(first) <= ({_Fate.DROPPED, _Fate.RETURNED} if policy == "drop" else {_Fate.DROPPED})
 
 
 def _match_rule(conditions: str, packet: Packet) -> _Match:

@@ -60,6 +60,7 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
 
 
 def _read_overlay(path: str, overrides: Mapping[str, str], mistakes: list[UserError] | None) -> Overlay:
+    """Return the mesh in the settings file at `path`. See `read_overlays` for `mistakes`, which only root may use."""
     variables = {**read_variables(_read_file(path)), **overrides}
     interface = _parse("interface", {})
     try:
@@ -90,6 +91,7 @@ def _is_instance(name: str) -> bool:
 
 
 def _parse(name: str, variables: Mapping[str, str]) -> Any:
+    """Return the value of the option `name` in `variables`, or else its default, or else None."""
     option = OPTIONS_BY_NAME[name]
     parse: Callable[[str], Any] = option.parse
     text = variables.get(option.env_var) or option.default

@@ -27,7 +27,7 @@ PLAN_FILE: Final = f"{GATEWAY_DIR}/plan.json"
 @contextmanager
 def locked() -> Iterator[None]:
     """Keep other runs and the watcher out. Only root can open the lock file, so no user can stall them."""
-    with _writing(), umask(0o022):
+    with _convert_write_errors(), umask(0o022):
         os.makedirs(GATEWAY_DIR, exist_ok=True)
         lock = os.open(f"{GATEWAY_DIR}/lock", os.O_WRONLY | os.O_CREAT, 0o600)
     try:
@@ -47,12 +47,12 @@ def read(path: str) -> str | None:
 
 def write(path: str, text: str, mode: int = 0o644) -> None:
     """Replace the file atomically. The caller holds the lock."""
-    with _writing():
+    with _convert_write_errors():
         write_file(path, text.encode(), mode=mode, temporary=f"{GATEWAY_DIR}/new", durable=False)
 
 
 def remove(path: str) -> None:
-    with _writing(), suppress(FileNotFoundError):
+    with _convert_write_errors(), suppress(FileNotFoundError):
         os.unlink(path)
 
 
@@ -72,7 +72,7 @@ def read_plan() -> Forwarding | None:
 
 
 @contextmanager
-def _writing() -> Iterator[None]:
+def _convert_write_errors() -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -22,7 +22,7 @@ from wesher import messages
 from wesher.gateway import state
 from wesher.gateway.exits import Exits, read_uplinks
 from wesher.gateway.guests import GUESTS_INTERFACE
-from wesher.gateway.rules import TABLE, Forwarding, build_table, get_family, remove_table
+from wesher.gateway.rules import TABLE, Forwarding, build_table, build_table_removal, get_family
 from wesher.gateway.verdicts import GATEWAY_DIR
 from wesher.host.programs import run_program
 from wesher.messages import UserError
@@ -42,7 +42,7 @@ class Tables:
         self._loaded: dict[int, tuple[str, str]] = {}  # by IP version: the commands, and how nft listed the result
 
     def load(self, version: int, commands: str) -> None:
-        """Raises UserError."""
+        """Apply `commands` if they are new or, with a warning, if the table was tampered with. Raises UserError."""
         former_commands, listing = self._loaded.get(version, ("", ""))
         if commands == former_commands:
             if listing and listing == _list_table(version):
@@ -53,7 +53,7 @@ class Tables:
 
 
 def _list_table(version: int) -> str:
-    """Return the rules, or nothing if they are gone."""
+    """Return nft's listing of wesher's table, or "" if it is gone."""
     try:
         return run_nft("list", "table", get_family(version), TABLE)
     except UserError:
@@ -74,7 +74,7 @@ def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bo
 
 
 def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:
-    """Load the rules and then turn forwarding on, in that order, so that no packet passes unfiltered."""
+    """Load the rules, record the closed interfaces, and only then turn forwarding on, so nothing passes unfiltered."""
     is_off = not is_forwarding(version)
     if os.path.exists(_RANCHER):
         closed = set()
@@ -105,7 +105,7 @@ def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[s
         tables.load(version, build_table(version, forwarding, (), {}))
         _write_closed(version, ())
     else:
-        run_nft("-f", "-", commands=remove_table(version))
+        run_nft("-f", "-", commands=build_table_removal(version))
         state.remove(_get_state_path(version))
     return True
 
@@ -156,8 +156,8 @@ def run_nft(*arguments: str, commands: str = "") -> str:
 
 
 def _set_forwarding(version: int, value: int) -> None:
-    """A forwarding host ignores the router advertisements from which many get their IPv6 address, unless accept_ra is 2
-    (ip-sysctl.rst), so set that first."""
+    """Turn forwarding on (1) or off (0). Before turning it on for IPv6, raise accept_ra from 1 to 2, or the host would
+    ignore the router advertisements from which it may get its address (ip-sysctl.rst)."""
     if version == 6 and value:
         for name in os.listdir(_CONF.format(6)):
             if _read_sysctl(6, name, "accept_ra") == 1:

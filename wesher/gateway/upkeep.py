@@ -41,7 +41,7 @@ class Outcome(NamedTuple):
 
 
 def apply(plan: Forwarding) -> Outcome:
-    """Adopt a new plan. Its verdicts stay valid until the next run or the watcher's next round. Raises UserError."""
+    """Save and enforce a new plan. Its verdicts last until the next run, or the watcher's. Raises UserError."""
     if plan.is_empty() and not has_tables() and not os.path.exists(state.PLAN_FILE):
         return Outcome()
     with state.locked():
@@ -75,6 +75,7 @@ def watch() -> None:
 
 
 def _enforce(plan: Forwarding, tables: Tables, lifetime_s: float) -> Outcome:
+    """Apply the plan and write verdicts valid for `lifetime_s`. Once no table is left, delete both files."""
     verdicts = dict.fromkeys(list_subnets(plan), Fault.GATEWAY_NOT_SET_UP)
     try:
         exits = read_plan_exits(plan)
@@ -89,7 +90,7 @@ def _enforce(plan: Forwarding, tables: Tables, lifetime_s: float) -> Outcome:
 
 
 def _wait_for_changes() -> Iterator[None]:
-    """Yield at once, and then whenever nftables, a link, a route or a forwarding sysctl may have changed."""
+    """Yield at once, then after a change to nftables, links, routes or sysctls, and at least every _MAX_PAUSE_S."""
     with (
         connect(_NETLINK_NETFILTER, _NFTABLES_GROUP) as firewall,
         connect(socket.NETLINK_ROUTE, GROUPS | _SYSCTL_GROUPS) as routing,

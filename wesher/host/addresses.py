@@ -127,8 +127,7 @@ class InterfaceKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class InterfaceAddress:
-    """An address of an interface. A transient one will expire soon. `index` is the interface's, and only set for
-    IPv6."""
+    """An address of an interface. A transient one expires soon. `index`, the ifindex, is only set for IPv6."""
 
     interface: str
     address: Address
@@ -220,8 +219,8 @@ class InterfaceReader:
                 yield InterfaceAddress(name, IPv6Address(address), prefix, kind, is_transient, index)
 
     def _classify(self, sock: socket.socket, name: str) -> InterfaceKind:
-        """An interface that appeared after the start is presumed to be a VPN or for guests, unless named like
-        Ethernet."""
+        """Return the kind of an interface. One that appeared after startup is presumed to be a VPN or for containers,
+        unless it is named like an Ethernet port."""
         (flags,) = struct.unpack_from(
             "=H", fcntl.ioctl(sock, SIOCGIFFLAGS, _IFREQ.pack(os.fsencode(name), b"", b"")), 16
         )

@@ -76,8 +76,8 @@ def list_usable_addresses(
     *,
     wants_private: bool,
 ) -> list[InterfaceAddress]:
-    """Return the addresses at which other nodes can probably reach this host, best first. Transient and link-local
-    (169.254.0.0/16) addresses are only a last resort."""
+    """Return the addresses at which other nodes can probably reach this host, best first, or those of `bind_iface`.
+    Transient and link-local (169.254.0.0/16) addresses are only a last resort."""
     if bind_iface is not None:
         own = [entry for entry in found if entry.interface == bind_iface]
         usable = [entry for entry in own if entry.address.version == 4 or not entry.address.is_link_local]
@@ -93,8 +93,8 @@ def list_usable_addresses(
 
 
 def find_vpn_interfaces(found: Sequence[InterfaceAddress]) -> set[str]:
-    """Return the VPN interfaces through which this host can't be public: those without a public IPv4 address. Many
-    VPNs also assign a public IPv6 address, but accept no incoming connections on it either."""
+    """Return the point-to-point interfaces that have a private address and no public IPv4 address. Many VPNs also
+    assign a public IPv6 address, but accept no incoming connections on it."""
     tunnels = [entry for entry in found if entry.kind is InterfaceKind.POINT_TO_POINT]
     public = {entry.interface for entry in tunnels if entry.address.version == 4 and not is_private(entry.address)}
     return {entry.interface for entry in tunnels if is_private(entry.address)} - public

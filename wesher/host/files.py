@@ -78,11 +78,11 @@ def _stage(
     locked: bool = False,
 ) -> Iterator[None]:
     """Write the file `temporary`, and remove that name again when the context exits."""
-    _remove(temporary)  # left by a killed process, perhaps another user's
+    _remove_if_present(temporary)  # left by a killed process, perhaps another user's
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     with ExitStack() as cleanup:
         cleanup.callback(os.close, fd)
-        cleanup.callback(_remove, temporary)
+        cleanup.callback(_remove_if_present, temporary)
         if locked:  # while the file is still private, because any reader's lock would keep ours out
             fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.set_inheritable(fd, True)
@@ -99,7 +99,7 @@ def _stage(
             cleanup.pop_all()  # closing the file would release the lock
 
 
-def _remove(path: str) -> None:
+def _remove_if_present(path: str) -> None:
     with suppress(FileNotFoundError):
         os.unlink(path)
 

@@ -75,6 +75,7 @@ def run_untrusted(*command: str, user: Credentials, given: bytes, timeout_s: flo
 
 
 def _read_to_end(fd: int, deadline: float, max_bytes: int) -> bytes:
+    """Raises TimeoutError at `deadline`, and ValueError after more than `max_bytes`."""
     output = b""
     while len(output) <= max_bytes:
         if not select.select([fd], [], [], max(0.0, deadline - time.monotonic()))[0]:

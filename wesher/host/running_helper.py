@@ -71,7 +71,7 @@ class RunningHelper:
 
 def find_helper(interface: str) -> RunningHelper | None:
     """Return the helper of `interface`, or None if none is running or its settings file can't be trusted."""
-    content, pid = _read(_locate(interface))
+    content, pid = _read_with_pid(_locate(interface))
     return None if pid is None else RunningHelper(pid, dict(content.settings))
 
 
@@ -85,7 +85,7 @@ def find_helper_of_service(service: str) -> RunningHelper | None:
     """Return the helper that a systemd service such as wesher-privhelper@lab runs, whatever its interface is."""
     _, at, instance = service.partition("@")
     for path in glob(f"{SETTINGS_DIRECTORY}{at}{instance}/{_get_namespace_prefix()}*.json"):
-        content, pid = _read(path)
+        content, pid = _read_with_pid(path)
         if pid is not None and ("service", service) in content.settings:
             return RunningHelper(pid, dict(content.settings))
     return None
@@ -93,7 +93,7 @@ def find_helper_of_service(service: str) -> RunningHelper | None:
 
 def list_hosts_files(interface: str) -> Sequence[str]:
     """Return the hosts files that helpers of `interface` have managed since boot, even if none is running now."""
-    content, _ = _read(_locate(interface))
+    content, _ = _read_with_pid(_locate(interface))
     return content.hosts_files
 
 
@@ -133,7 +133,7 @@ def _read_own_cgroup() -> str:
 
 
 def _locate(interface: str) -> str:
-    """The helper of wesher@NAME has its own user, and so its own directory, which no other helper can write."""
+    """Return the path of the settings file. The helper of wesher@NAME has a directory that no other can write."""
     own = f"{SETTINGS_DIRECTORY}@{interface}"
     return f"{own if os.path.isdir(own) else SETTINGS_DIRECTORY}/{_get_namespace_prefix()}{interface}.json"
 
@@ -143,15 +143,15 @@ def _get_namespace_prefix() -> str:
 
 
 def _remove_files_of_former_namespaces(directory: str) -> None:
-    """A container may get a new network namespace at each start, but keeps its volume."""
+    """Remove other namespaces' unlocked files. A restarted container gets a new namespace, but keeps its volume."""
     for name in os.listdir(directory):
         path = f"{directory}/{name}"
-        if name.endswith(".json") and not name.startswith(_get_namespace_prefix()) and _read(path)[1] is None:
+        if name.endswith(".json") and not name.startswith(_get_namespace_prefix()) and _read_with_pid(path)[1] is None:
             with suppress(FileNotFoundError):
                 os.unlink(path)
 
 
-def _read(path: str) -> tuple[_Content, int | None]:
+def _read_with_pid(path: str) -> tuple[_Content, int | None]:
     """Return the content and its helper's pid, which is None once the helper has exited. A file that is missing or
     malformed, or that someone else could have written, counts as empty and stale."""
     try:
@@ -162,7 +162,7 @@ def _read(path: str) -> tuple[_Content, int | None]:
 
 
 def _open_trusted(path: str) -> int:
-    """Open the file. Raises OSError, which includes the case that its directory isn't reserved for root or a helper.
+    """Open the file. Raises OSError, including when its directory isn't reserved for root or a helper.
 
     Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
     a container's volume, which everyone can write.
@@ -184,7 +184,8 @@ def _can_others_write(info: os.stat_result) -> bool:
 
 
 def _find_lock_holder(fd: int) -> int | None:
-    """Return the pid that holds a write lock. Read locks, which every user can take, don't conflict with this query."""
+    """Return the pid that holds a write lock, 0 if it is in another PID namespace, or None. Read locks are ignored,
+    because every user can take one."""
     answer = fcntl.fcntl(fd, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
     kind, *_, pid = _FLOCK.unpack(answer)
     return None if kind == fcntl.F_UNLCK else max(int(pid), 0)

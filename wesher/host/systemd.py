@@ -60,19 +60,19 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     name = name.removesuffix(".service")
     if re.fullmatch(r"wesher@priv(-.*)?", name):
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
-    settings, helper = _load_settings(name), None
+    settings, helper = _read_properties(name), None
     words, variables = read_command(settings, edit)
     users = settings["User"]  # empty for root
     socket = extract_option("--helper-socket", words)[0] or variables.get("WESHER_HELPER_SOCKET")
     if socket:
         base, at, instance = name.partition("@")
-        helper = _load_settings(f"{base}-privhelper{at}{instance}")
+        helper = _read_properties(f"{base}-privhelper{at}{instance}")
         variables = {**read_command(helper, edit)[1], "WESHER_LISTEN": socket, **variables}
         users = f"{users}:{helper['User']}" if users and helper["User"] else ""
     if users:
         variables.setdefault("WESHER_USER", users)
     has_key = "WESHER_CLUSTER_KEY" in variables or any(word.startswith("--cluster-key") for word in words)
-    credential = _find_cluster_key(settings)
+    credential = _find_key_credential(settings)
     if credential is not None and not has_key:
         variables.setdefault("WESHER_CLUSTER_KEY_FILE", credential)
     ours = {name: value for name, value in variables.items() if name.startswith("WESHER_")}
@@ -89,8 +89,8 @@ def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[
     return None, list(words)
 
 
-def _load_settings(name: str) -> _Settings:
-    """Return the properties of a service by name. Raises NoUnit."""
+def _read_properties(name: str) -> _Settings:
+    """Return the properties of the service `name`, which systemd loads if necessary. Raises NoUnit."""
     manager = ("/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager")
     path = _call_systemd(*manager, "LoadUnit", "s", f"{name}.service")
     # An empty interface name asks for the properties of all the unit's D-Bus interfaces.
@@ -162,7 +162,7 @@ def _expand_variables(words: Sequence[str], variables: Mapping[str, str]) -> lis
     return found
 
 
-def _find_cluster_key(settings: _Settings) -> str | None:
+def _find_key_credential(settings: _Settings) -> str | None:
     """Return the path of the credential `cluster-key`, or None if there is no such file."""
     credentials = [path for name, path in settings["LoadCredential"] if name == "cluster-key"]
     paths = (os.path.join(directory, path) for path in credentials for directory in _CREDENTIAL_DIRECTORIES)

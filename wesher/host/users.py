@@ -133,7 +133,7 @@ class BadUsers(Exception):
 
 def resolve_users(text: str) -> tuple[Credentials, Credentials]:
     """Return the users of agent and helper from `AGENT[:HELPER]`, each a name or a uid. Raises BadUsers."""
-    agent, helper = _resolve(text, _split_names(text))
+    agent, helper = _look_up_users(text, _split_names(text))
     if agent.uid == helper.uid:
         raise _make_same_user_error(text)
     return agent, helper
@@ -141,7 +141,7 @@ def resolve_users(text: str) -> tuple[Credentials, Credentials]:
 
 def resolve_agent_user(text: str) -> Credentials:
     """Return only the agent's user, for an agent whose helper is already running. Raises BadUsers."""
-    return _resolve(text, _split_names(text)[:1])[0]
+    return _look_up_users(text, _split_names(text)[:1])[0]
 
 
 def resolve_helper_service_users(
@@ -155,7 +155,9 @@ def resolve_helper_service_users(
     if agent_uid is None and can_change_user:
         return resolve_users(text)
     agent = resolve_agent_user(text) if agent_uid is None else _look_up_uid(agent_uid)
-    helper = _resolve(text, _split_names(text)[1:])[0] if can_change_user else Credentials(os.getuid(), os.getgid())
+    helper = (
+        _look_up_users(text, _split_names(text)[1:])[0] if can_change_user else Credentials(os.getuid(), os.getgid())
+    )
     return agent, helper
 
 
@@ -164,7 +166,8 @@ def _split_names(text: str) -> tuple[str, str]:
     return agent, helper or DEFAULT_USERS.partition(":")[2]
 
 
-def _resolve(text: str, names: Sequence[str]) -> list[Credentials]:
+def _look_up_users(text: str, names: Sequence[str]) -> list[Credentials]:
+    """Raises BadUsers if one of `names` is unknown, root or unmapped. `text`, the value of --user, is for errors."""
     found = [_look_up_user(name) for name in names]
     missing = [name for name, identity in zip(names, found, strict=True) if identity is None]
     if missing:
@@ -182,7 +185,7 @@ def _resolve(text: str, names: Sequence[str]) -> list[Credentials]:
 
 
 def _is_uid_mapped(uid: int) -> bool:
-    """An unprivileged container may map only a few thousand uids."""
+    """Return whether this user namespace has the uid. An unprivileged container may map only a few thousand."""
     with open("/proc/self/uid_map", encoding="ascii") as file:
         return any(int(first) <= uid < int(first) + int(count) for first, _, count in map(str.split, file))
 
@@ -205,6 +208,7 @@ def _look_up_user(name: str) -> Credentials | None:
 
 
 def _look_up_uid(uid: int) -> Credentials:
+    """Return the uid with its primary group or, if it has no passwd entry, with the gid of the same number."""
     try:
         return Credentials(uid, pwd.getpwuid(uid).pw_gid)
     except KeyError:

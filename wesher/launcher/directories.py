@@ -4,8 +4,7 @@ Root hands the state and runtime directories to the agent's user and the key dir
 hosts file for the helper. An ordinary user who starts wesher must own the directories already; otherwise the error has
 the command that fixes it.
 
-Each `hand_over_` function returns whether the directory exists. With `dry_run`, for `wesher check`, it raises the same
-errors but changes nothing.
+With `dry_run`, for `wesher check`, a `hand_over_` function raises the same errors but changes nothing.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ def check_installation_readable(executable: str, users: Sequence[Credentials]) -
     needed: dict[str, int] = {}
     for path in (executable, os.path.realpath(executable)):
         needed.update(dict.fromkeys(list_path_prefixes(path), stat.S_IXOTH))
-    for path in _loaded_modules():
+    for path in _list_module_files():
         directory = os.path.dirname(path)
         for part in list_path_prefixes(directory):
             needed.setdefault(part, stat.S_IXOTH)
@@ -50,7 +49,7 @@ def check_installation_readable(executable: str, users: Sequence[Credentials]) -
             raise LaunchError(f"uid {uids} cannot run wesher: no permission for {part}; {_suggest_fix(part)}")
 
 
-def _loaded_modules() -> Iterator[str]:
+def _list_module_files() -> Iterator[str]:
     """Yield the files of all loaded modules except the script. The other processes load nearly the same ones."""
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)
@@ -59,7 +58,7 @@ def _loaded_modules() -> Iterator[str]:
 
 
 def _suggest_fix(unreadable: str) -> str:
-    """If the path is part of a Python installation, the fix covers the whole installation."""
+    """Return how to make the path readable. Inside a Python installation, the fix covers all of it."""
     roots = [sys.prefix] if sys.prefix != sys.base_prefix else []
     roots += [path for path in sys.path if os.path.basename(path) in ("site-packages", "dist-packages")]
     root = next((root for root in roots if f"{unreadable}/".startswith(f"{root}/")), None)
@@ -85,20 +84,20 @@ def has_permission(info: os.stat_result, user: Credentials, bits: int) -> bool:
 
 def hand_over_state(directory: str, file: str, agent: Credentials, *, dry_run: bool = False) -> bool:
     """Create the state directory if necessary, and give it to the agent along with the state file or, failing that, the
-    Go wesher 0.2.6's file. Raises LaunchError.
+    Go wesher 0.2.6's file. Return False only if a dry run finds no directory. Raises LaunchError.
 
-    A file of root's is given away only while root owns the directory too. Otherwise an attacker who controls the agent
+    A root-owned file is given away only while root owns the directory too. Otherwise an attacker who controls the agent
     could have hard-linked any of root's files there.
     """
     with nullcontext() if dry_run else _act_as_directory_owner(directory, agent):
-        fd = _open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
+        fd = _create_and_open_directory(directory, agent, 0o700, _is_state_file_name, dry_run=dry_run)
         if fd is None:
             return False
         for path in (file, f"{directory}/{_LEGACY_FILE_NAME}"):
             if (file_fd := _open_state_file(fd, path, agent)) is not None:
-                _set_owner_and_mode(file_fd, path, agent, 0o600, dry_run=dry_run)
+                _hand_over_and_close(file_fd, path, agent, 0o600, dry_run=dry_run)
                 break
-        _set_owner_and_mode(fd, directory, agent, 0o700, dry_run=dry_run)
+        _hand_over_and_close(fd, directory, agent, 0o700, dry_run=dry_run)
     return True
 
 
@@ -134,26 +133,28 @@ def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | 
 
 
 def hand_over_runtime(path: str, agent: Credentials, *, dry_run: bool = False) -> bool:
-    """Create the runtime directory if necessary, and give it to the agent. Raises LaunchError."""
-    fd = _open_directory(path, agent, 0o755, _is_socket_name, dry_run=dry_run)
+    """Create the runtime directory if it is missing, and give it to the agent. Return False only if a dry run finds no
+    directory. Raises LaunchError."""
+    fd = _create_and_open_directory(path, agent, 0o755, _is_socket_name, dry_run=dry_run)
     if fd is not None:
-        _set_owner_and_mode(fd, path, agent, 0o755, dry_run=dry_run)
+        _hand_over_and_close(fd, path, agent, 0o755, dry_run=dry_run)
     return fd is not None
 
 
 def hand_over_keys(path: str, helper: Credentials, *, dry_run: bool = False) -> bool:
-    """Create the key directory if necessary, and give it to the helper. Raises LaunchError."""
+    """Create the key directory if it is missing, and give it to the helper. Return False only if a dry run finds no
+    directory. Raises LaunchError."""
     with nullcontext() if dry_run else _act_as_directory_owner(path, helper):
-        fd = _open_directory(path, helper, 0o700, _is_key_file_name, dry_run=dry_run)
+        fd = _create_and_open_directory(path, helper, 0o700, _is_key_file_name, dry_run=dry_run)
         if fd is not None:
-            _set_owner_and_mode(fd, path, helper, 0o700, dry_run=dry_run)
+            _hand_over_and_close(fd, path, helper, 0o700, dry_run=dry_run)
     return fd is not None
 
 
-def _open_directory(
+def _create_and_open_directory(
     path: str, user: Credentials, mode: int, is_ours: Callable[[str], bool], *, dry_run: bool
 ) -> int | None:
-    """Create `path` if necessary, and open it. A dry run returns None instead of creating it. Raises LaunchError."""
+    """Like `_open_existing_directory`, but create `path` if it is missing. A dry run returns None instead."""
     try:
         if not dry_run:
             os.makedirs(os.path.dirname(path) or "/", mode=0o755, exist_ok=True)
@@ -198,8 +199,8 @@ def _open_existing_directory(path: str, user: Credentials, is_ours: Callable[[st
     return fd
 
 
-def _set_owner_and_mode(fd: int, path: str, user: Credentials, mode: int, *, dry_run: bool) -> None:
-    """Correct mode and owner, then close `fd`. Raises LaunchError. What is already right is left alone, because the
+def _hand_over_and_close(fd: int, path: str, user: Credentials, mode: int, *, dry_run: bool) -> None:
+    """Correct the mode and owner, then close `fd`. Raises LaunchError. What is already right is left alone, because the
     file system may be read-only, which is the only error that a dry run detects."""
     info = os.fstat(fd)
     has_mode = stat.S_IMODE(info.st_mode) == mode
@@ -244,7 +245,7 @@ class HostsFileUnavailable(Exception):
 
 
 def open_hosts_file(path: str) -> int:
-    """Open the hosts file for reading and writing. Raises HostsFileUnavailable."""
+    """Open the file read-write. Raises HostsFileUnavailable unless it is a regular file owned by root or by us."""
     try:
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:

@@ -108,6 +108,8 @@ class _Parser(argparse.ArgumentParser):
 def _add_option(
     parser: argparse.ArgumentParser, add_argument: Callable[..., Any], option: Option, environment: Mapping[str, str]
 ) -> None:
+    """Add `option`, with its environment variable as the default. Exit if a switch's variable is not a boolean."""
+
     def parse(text: str) -> Any:
         try:
             return option.parse(text)

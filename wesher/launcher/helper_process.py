@@ -31,7 +31,7 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import install_fds, open_dev_null, reopen_for_append
-from wesher.launcher.wireguard.blocking import restore_for_helper
+from wesher.launcher.wireguard.blocking import restore_blocks_and_open_record
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
     delete_link,
@@ -85,9 +85,9 @@ class HelperConfig:
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
-    """Exec the helper. If that fails, delete the kernel link again. Raises NoSandbox or OSError."""
+    """Run `_set_up_and_exec`. If it raises NoSandbox or OSError, delete the kernel link and re-raise."""
     try:
-        _exec_helper(config)
+        _set_up_and_exec(config)
     except (OSError, NoSandbox):
         if config.link.backend is Backend.KERNEL:
             with closing(open_rtnetlink()) as routing:
@@ -95,7 +95,9 @@ def exec_helper(config: HelperConfig) -> NoReturn:
         raise
 
 
-def _exec_helper(config: HelperConfig) -> NoReturn:
+def _set_up_and_exec(config: HelperConfig) -> NoReturn:
+    """Update the blocking routes and the loop filter, open everything that the helper needs, publish its settings, drop
+    privileges, and exec it."""
     # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
     routing, changes = open_rtnetlink(), _subscribe_to_changes()
@@ -103,7 +105,7 @@ def _exec_helper(config: HelperConfig) -> NoReturn:
     unblock_addresses(routing, config.pinned.interface, kept=config.pinned)
     remove_former_subnets(routing, config.pinned, config.link.index)
     attach_loop_filter(routing, config.pinned, config.link.index)
-    record = restore_for_helper(routing, config.pinned, config.key_dir, config.user)
+    record = restore_blocks_and_open_record(routing, config.pinned, config.key_dir, config.user)
     others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]
     generic = open_generic_netlink() if config.link.uapi is None else None
     opened = {

@@ -57,7 +57,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     if not has_capability(NET_ADMIN):
         raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
     check_kernel_support(arguments.sandbox)
-    agent, user = _resolve_users(arguments)
+    agent, user = _resolve_agent_and_helper_users(arguments)
     listener, hosts = _take_inherited_fds()
     if listener is None:
         if arguments.listen is None:
@@ -70,7 +70,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         uapi = _connect_wireguard_go(arguments, preflight)
         if (warning := preflight.check_overlay()) is not None:
             log.warning("%s", warning)
-        wireguard, node_keys = _take_over_link(arguments, preflight, user, uapi)
+        wireguard, node_keys = _reuse_or_delete_link(arguments, preflight, user, uapi)
         has_successor = listener is not None  # the service manager will start another helper for its socket
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
@@ -120,11 +120,11 @@ def _connect_wireguard_go(arguments: HelperArguments, preflight: Preflight) -> s
         ) from None
 
 
-def _take_over_link(
+def _reuse_or_delete_link(
     arguments: HelperArguments, preflight: Preflight, user: Credentials, uapi: socket.socket | None
 ) -> tuple[links.WireGuardLink | None, NodeKeys]:
-    """Return the kernel link that the last helper left, if it works and has the node key, and this node's keys.
-    Otherwise delete the link, and check that WireGuard's port is free. Raises LaunchError."""
+    """Return the last helper's kernel link, or None if a link must be set up, and this node's keys, which may be new. A
+    kernel link with the wrong port or key is deleted. Raises LaunchError, for example if the port is taken."""
     pinned = arguments.pinned
     if uapi is not None:
         port, link_key = links.read_userspace_device(uapi, pinned)
@@ -141,7 +141,7 @@ def _take_over_link(
     return None, node_keys
 
 
-def _resolve_users(arguments: HelperArguments) -> tuple[Credentials, Credentials]:
+def _resolve_agent_and_helper_users(arguments: HelperArguments) -> tuple[Credentials, Credentials]:
     try:
         return resolve_helper_service_users(
             arguments.users, arguments.agent_uid, can_change_user=has_capability(SETUID)

@@ -62,7 +62,7 @@ def read_key_file(path: str, warn: Callable[[str], None] = messages.warn) -> byt
 
 
 def _decode_text(data: bytes) -> str:
-    """Editors on Windows may write a byte-order mark, or UTF-16."""
+    """Decode UTF-8 or UTF-16, dropping the byte-order mark that editors on Windows may write."""
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return data.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
 
@@ -104,7 +104,7 @@ def read_node_key(path: str, helper: Credentials) -> bytes | None:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             if not has_permission(os.fstat(file.fileno()), helper, stat.S_IROTH):
                 raise PermissionError(EACCES, os.strerror(EACCES))
-            return _parse_key(file.read(100))
+            return _parse_private_key(file.read(100))
     except FileNotFoundError:
         return None
     except (OSError, ValueError) as error:
@@ -123,7 +123,7 @@ def _explain_open_error(error: OSError, path: str, helper: Credentials) -> str:
     return messages.explain_open_error(error, path)
 
 
-def _parse_key(text: bytes) -> bytes:
+def _parse_private_key(text: bytes) -> bytes:
     with suppress(ValueError):
         key = base64.b64decode(text.strip(), validate=True)
         if len(key) == 32 and any(key):
@@ -132,6 +132,7 @@ def _parse_key(text: bytes) -> bytes:
 
 
 def _create_node_key(path: str, link_key: bytes) -> bytes:
+    """Save and return `link_key`, or a new key if that is empty, and warn that an owner must approve it."""
     key = link_key or _clamp(secrets.token_bytes(32))
     try:
         write_file(path, base64.b64encode(key) + b"\n", overwrite=False)

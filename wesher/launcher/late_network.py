@@ -27,7 +27,7 @@ def wait_for_address(choose: Callable[[], BindAddress]) -> BindAddress:
     deadline, is_reported = time.monotonic() + ADDRESS_TIMEOUT_S, False
     while True:
         try:
-            return _require_present(choose())
+            return _require_bindable(choose())
         except LaunchError as error:
             if time.monotonic() >= deadline:
                 raise
@@ -37,7 +37,7 @@ def wait_for_address(choose: Callable[[], BindAddress]) -> BindAddress:
         time.sleep(_POLL_INTERVAL_S)
 
 
-def _require_present(chosen: BindAddress) -> BindAddress:
+def _require_bindable(chosen: BindAddress) -> BindAddress:
     if not chosen.bind.is_unspecified and not is_of_this_host(chosen.bind):
         raise LaunchError(f"this host doesn't have the address {chosen.bind}; check --bind-addr")
     return chosen

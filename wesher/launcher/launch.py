@@ -89,10 +89,11 @@ class LaunchPlan:
 
 
 def launch(plan: LaunchPlan) -> NoReturn:
-    """Start the other processes, then exec the helper. Raises LaunchError."""
+    """Check this host, set up sockets, directories and the link, start the other processes, and exec the helper. Raises
+    LaunchError."""
     config = plan.agent_config
-    _prepare_process(plan, (plan.agent_user, plan.helper_user))
-    sockets = _open_socket_fds(plan)
+    _reset_process_and_check_host(plan, (plan.agent_user, plan.helper_user))
+    sockets = _open_and_store_sockets(plan)
     in_kernel = _run_preflight(plan)
     _hand_over_directories(plan)
     hosts = open_hosts_file_or_warn(plan.pinned)
@@ -138,9 +139,9 @@ def launch(plan: LaunchPlan) -> NoReturn:
 
 
 def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
-    """Exec the agent, connected to the helper that already listens on `helper_socket`. Raises LaunchError."""
-    _prepare_process(plan, (plan.agent_user,))
-    sockets = _open_socket_fds(plan)
+    """Set up sockets and directories, and exec the agent for the helper at `helper_socket`. Raises LaunchError."""
+    _reset_process_and_check_host(plan, (plan.agent_user,))
+    sockets = _open_and_store_sockets(plan)
     try:
         # Catch a wrong path before anything is created. Connecting has to wait until we have the agent's uid.
         os.stat(helper_socket)
@@ -165,8 +166,7 @@ def launch_agent(plan: LaunchPlan, helper_socket: str) -> NoReturn:
 
 
 def launch_wireguard_go(interface: str, users: str, sandbox_mode: str) -> NoReturn:
-    """Exec wireguard-go for a helper that is a service of its own. `users` is the value of --user. Raises
-    LaunchError."""
+    """Exec wireguard-go for a separate helper. `users` is the value of --user. Raises LaunchError."""
     _reset_process_state()
     if not has_capability(NET_ADMIN):
         raise LaunchError("wireguard-go needs CAP_NET_ADMIN to create its interface; start it as root")
@@ -192,13 +192,15 @@ def _make_no_helper_error(path: str, error: OSError) -> LaunchError:
 
 
 def _reset_process_state() -> None:
+    """Reset SIGINT, the umask and the working directory, and fill closed standard streams with /dev/null."""
     restore_default_sigint()
     fill_standard_descriptors()
     os.umask(0o022)
     os.chdir("/")
 
 
-def _prepare_process(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
+def _reset_process_and_check_host(plan: LaunchPlan, users: Sequence[Credentials]) -> None:
+    """Reset inherited state, then raise LaunchError if `users` can't run wesher or the kernel lacks the sandbox."""
     _reset_process_state()
     check_installation_readable(sys.executable, users)
     try:
@@ -228,8 +230,8 @@ def _hand_over_directories(plan: LaunchPlan) -> None:
     hand_over_runtime(plan.agent_config.runtime_dir, plan.agent_user)
 
 
-def _open_socket_fds(plan: LaunchPlan) -> list[int]:
-    """Open the agent's sockets, and have the service manager keep them for the next start. Raises LaunchError."""
+def _open_and_store_sockets(plan: LaunchPlan) -> list[int]:
+    """Return the file descriptors of the agent's sockets, which systemd keeps between runs. Raises LaunchError."""
     manager = ServiceManager(os.environ)
     restored = restore_sockets(os.environ, manager)
     with act_as(plan.agent_user):  # a firewall may filter packets by the owner of their socket
@@ -255,6 +257,7 @@ def _limit_agent_resources(plan: LaunchPlan) -> None:
 
 
 def _start_agent(plan: LaunchPlan, socket_fd: int, output: int, sockets: Sequence[int]) -> int:
+    """Spawn the agent and return its pid. `socket_fd` connects it to the helper, and `output` to the log process."""
     agent_fds = _prepare_agent_fds(plan, sockets)
 
     def before_exec() -> None:

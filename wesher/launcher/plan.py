@@ -57,7 +57,8 @@ class OptionConflict(Exception):
 
 
 def make_plan(options: StartOptions) -> LaunchPlan:
-    """Check the options against each other and this host. Raises OptionConflict, LaunchError or BadKeyFile."""
+    """Check the options against each other and this host, print any warnings, and return the plan. As a systemd
+    service, first wait for an address. Raises OptionConflict, LaunchError or BadKeyFile."""
     for remark in list_environment_warnings(options):
         messages.warn(remark)
     check_option_conflicts(options)
@@ -176,7 +177,7 @@ def _list_expected_options(options: StartOptions) -> tuple[tuple[str, str], ...]
 
 
 def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
-    """Name this node, and return the options that no request can change later. Raises OptionConflict."""
+    """Return the options that no request can change later, including the node's name. Raises OptionConflict."""
     try:
         address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
         is_named = options.ip_as_name and address is not None

@@ -39,7 +39,7 @@ class Preflight:
         self.routing.close()
 
     def check_overlay(self) -> str | None:
-        """Return a warning about this host's networks inside the overlay net, or None."""
+        """Return a warning about this host's networks in the overlay net, or None. Raises LaunchError if fatal."""
         with _convert_to_launch_error():
             around = surroundings(read_networks(self.routing, self._pinned.overlay_net), self._pinned.overlay_net)
             missing_ipv6 = links.find_ipv6_remedy(self.routing, self._pinned.interface)
@@ -72,7 +72,8 @@ class Preflight:
         return False
 
     def predict_helper_link_kind(self, wireguard_mode: str) -> str | None:
-        """Return the kind of link that a separate helper would use, or None if only creating one would tell."""
+        """Return the kind of link that a separate helper would use, or None if only creating one would tell. Raises
+        LaunchError if it would have no WireGuard, or if another kind of link has the name."""
         name = self._pinned.interface
         with _convert_to_launch_error():
             found = links.find_link(self.routing, name)

@@ -114,7 +114,7 @@ def check_cluster_port(address: IPv4Address | IPv6Address, port: int) -> None:
 def open_gossip_sockets(
     address: IPv4Address | IPv6Address, port: int, restored_sockets: Sequence[socket.socket] = ()
 ) -> Sequence[socket.socket]:
-    """Like `bind`, but raises LaunchError, with a fix."""
+    """Return gossip's UDP and TCP sockets, as `bind` does. Raises LaunchError, also for a privileged port as root."""
     lowest = _read_lowest_unprivileged_port()
     if os.getuid() == 0 and port < lowest:
         raise LaunchError(f"cannot bind port {port}: the agent is not root; set --cluster-port to {lowest} or higher")
@@ -146,7 +146,7 @@ def bind(
         address = IPv6Address(0)
     family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
     is_bound = [opened.type for opened in restored_sockets] == [socket.SOCK_DGRAM, socket.SOCK_STREAM] and all(
-        _is_bound(opened, family, address, port) for opened in restored_sockets
+        _is_bound_as_wanted(opened, family, address, port) for opened in restored_sockets
     )
     if is_bound:
         udp, tcp = restored_sockets
@@ -181,7 +181,7 @@ def bind(
     return udp, tcp
 
 
-def _is_bound(opened: socket.socket, family: int, address: IPv4Address | IPv6Address, port: int) -> bool:
+def _is_bound_as_wanted(opened: socket.socket, family: int, address: IPv4Address | IPv6Address, port: int) -> bool:
     """Return whether the socket is already bound as `bind` would do it."""
     if opened.family != family or opened.getsockname()[:2] != (str(address), port):
         return False
@@ -190,13 +190,13 @@ def _is_bound(opened: socket.socket, family: int, address: IPv4Address | IPv6Add
 
 
 def is_for_overlay(endpoint: MetricsEndpoint, overlay_net: Network) -> bool:
-    """Return whether the metrics are served at the overlay address."""
+    """Return whether --metrics names the overlay address, as `overlay` or as an address in the overlay net."""
     return endpoint.ip is None or endpoint.ip in overlay_net
 
 
 def _choose_metrics_address(endpoint: MetricsEndpoint, overlay_net: Network) -> tuple[str, int]:
-    """The overlay address is assigned later and can change, so for the overlay we bind the wildcard. The agent then
-    closes connections to any address but loopback and the overlay net."""
+    """Return the host and port to bind. The overlay address is assigned later and can change, so it becomes the
+    wildcard, and the agent closes connections to any address but loopback and the overlay net."""
     wildcard = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104 - the agent checks each connection
     return wildcard if is_for_overlay(endpoint, overlay_net) else str(endpoint.ip), endpoint.port
 

@@ -96,7 +96,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     net, mtu = options.overlay_net, options.mtu
     if net.version == 6 and mtu < MIN_MTU_IPV6:
         raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
-    _check_address(options.address, net, is_static=options.static_addresses)
+    _check_static_address(options.address, net, is_static=options.static_addresses)
     accepted = options.accept_routes
     check_subnets("accept-routes", [one.network for one in accepted], net)
     if options.address is not None and any(options.address in one.network for one in accepted):
@@ -142,7 +142,7 @@ def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str
         )
 
 
-def _check_address(address: Address | None, net: Network, *, is_static: bool) -> None:
+def _check_static_address(address: Address | None, net: Network, *, is_static: bool) -> None:
     if address is None:
         return
     if not is_static:

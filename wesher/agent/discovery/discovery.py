@@ -20,7 +20,7 @@ from wesher.agent.core import Core
 from wesher.agent.discovery.join import ClusterJoin, list_endpoints
 from wesher.agent.discovery.reconnect import Reconnector
 from wesher.agent.local_node import LocalNode
-from wesher.faults import Fault, list_names
+from wesher.faults import Fault, encode_names
 from wesher.host.addresses import is_of_this_host
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh.backoff import Backoff, RetrySchedule
@@ -88,10 +88,10 @@ class MemberDiscovery:
         can_call = self._has_join_contacts or not all(map(_is_hidden_node, self._known_nodes.nodes))
         is_explained = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
         if joining.unanswered_contacts and can_call and not is_explained:
-            found.append(joining.contact_fault.encode(list_names(joining.unanswered_contacts)))
+            found.append(joining.contact_fault.encode(encode_names(joining.unanswered_contacts)))
         if self._has_join_contacts:
             if joining.self_contacts:
-                found.append(Fault.JOINS_ITSELF.encode(list_names(joining.self_contacts)))
+                found.append(Fault.JOINS_ITSELF.encode(encode_names(joining.self_contacts)))
             # A contact at the address of a remembered member already shows up as failed or left. That includes the
             # private address of a cloud node, which a token for containers lists even if it is unreachable from here.
             nodes = self._known_nodes.nodes

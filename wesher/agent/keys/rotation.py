@@ -28,7 +28,7 @@ from typing import Any, Final
 from wesher.agent.events import EventHistory, LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import CommandRefused, Fault, list_names
+from wesher.faults import CommandRefused, Fault, encode_names
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh import cluster_keys as rotation
 from wesher.mesh import ordered_keys
@@ -227,7 +227,7 @@ class KeyRotation:
             raise CommandRefused(Fault.BAD_REQUEST.encode())
         lacking = [name for name in self._find_holders().get_members_without(key.fingerprint) if name not in excused]
         if lacking:
-            raise CommandRefused(Fault.KEY_LACKING.encode(list_names(lacking, _MAX_LISTED_MEMBERS)))
+            raise CommandRefused(Fault.KEY_LACKING.encode(encode_names(lacking, _MAX_LISTED_MEMBERS)))
         await self._save_and_apply(lambda keys: rotation.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
@@ -244,7 +244,7 @@ class KeyRotation:
         if not self._ownership.has_owner:
             raise CommandRefused(Fault.NO_OWNER_HERE.encode())
         if unsigned := self._list_unsigned_members():
-            raise CommandRefused(Fault.UNSIGNED_MEMBERS.encode(list_names(unsigned, _MAX_LISTED_MEMBERS)))
+            raise CommandRefused(Fault.UNSIGNED_MEMBERS.encode(encode_names(unsigned, _MAX_LISTED_MEMBERS)))
         key, today, statements = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020(), self._ownership.statements
         keys = await self._save_and_apply(lambda keys: ordered_keys.add_key(keys, key, statements.order, today))
         epoch = next(held.epoch for held in keys.held if held.key == key)
@@ -283,7 +283,7 @@ class KeyRotation:
 
     def _require_no_go_members(self) -> None:
         if go := self._find_holders().go_nodes:
-            raise CommandRefused(Fault.GO_MEMBERS.encode(list_names(go, _MAX_LISTED_MEMBERS)))
+            raise CommandRefused(Fault.GO_MEMBERS.encode(encode_names(go, _MAX_LISTED_MEMBERS)))
 
     # --- applying changes
 

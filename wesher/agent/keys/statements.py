@@ -23,7 +23,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
-from wesher.faults import CommandRefused, Fault, list_names, read_fault
+from wesher.faults import CommandRefused, Fault, encode_names, read_fault
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
@@ -82,7 +82,7 @@ class StatementExchange:
             return [Fault.OWNER_MISSING.encode()] * any(meta and meta.certificate for meta in metas)
         own, ignored = self._own_problem, self.ignored_names
         found = [own] if own else []
-        return [*found, Fault.UNSIGNED_IGNORED.encode(list_names(ignored))] if ignored else found
+        return [*found, Fault.UNSIGNED_IGNORED.encode(encode_names(ignored))] if ignored else found
 
     @property
     def _own_problem(self) -> str:

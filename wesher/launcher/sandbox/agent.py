@@ -42,7 +42,7 @@ def build_grants(config: AgentConfig) -> Grants:
 
 
 def prepare_agent_sandbox(config: AgentConfig) -> PreparedSandbox:
-    """Raises NoSandbox."""
+    """Build the agent's sandbox. With --routes, also create GATEWAY_DIR. Raises NoSandbox."""
     if config.routes:  # landlock can only grant what exists, and `wesher gateway` may run later
         with suppress(OSError), umask(0o022):
             os.mkdir(GATEWAY_DIR)

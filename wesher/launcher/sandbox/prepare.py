@@ -78,7 +78,7 @@ def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSand
         return PreparedSandbox(None, None, False, "sandbox off: neither seccomp nor landlock restricts this process")
     missing = list_missing_features()
 
-    def report_failure(layer: str, error: OSError) -> None:
+    def raise_or_note_missing(layer: str, error: OSError) -> None:
         if mode == SANDBOX_STRICT:
             raise NoSandbox(describe_layer_failure(layer, str(error.strerror))) from None
         missing.append(f"{layer} ({error.strerror})")
@@ -88,12 +88,12 @@ def prepare_sandbox(mode: str, profile: Profile, grants: Grants) -> PreparedSand
         try:
             ruleset = landlock.make_ruleset(grants)
         except OSError as error:
-            report_failure("landlock", error)
+            raise_or_note_missing("landlock", error)
     if seccomp.is_available():
         try:
             program = seccomp.make_filter(profile)
         except OSError as error:
-            report_failure("seccomp", error)
+            raise_or_note_missing("seccomp", error)
     remark = f"sandbox without {', '.join(missing)}" if missing else None
     return PreparedSandbox(ruleset, program, mode == SANDBOX_STRICT, remark)
 

@@ -51,7 +51,6 @@ _SOCKETCALL_NUMBERS: Final = range(-120, -100)
 
 
 def is_available() -> bool:
-    """Return whether this kernel has seccomp filters."""
     with open("/proc/self/status", encoding="ascii", errors="replace") as status:
         return any(line.startswith("Seccomp:") for line in status)
 

@@ -29,10 +29,10 @@ _SUFFIX: Final = ".blocked"
 _OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
-def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: Credentials) -> int | None:
+def restore_blocks_and_open_record(routing: Netlink, pinned: Pinned, key_dir: str, helper: Credentials) -> int | None:
     """Block the recorded addresses, and return the record's file descriptor. If it can't be opened, warn and return
     None, because a read-only disk must not keep a node out of its mesh. Raises OSError."""
-    path = _locate(key_dir, pinned.interface)
+    path = _locate_record(key_dir, pinned.interface)
     try:
         hand_over_keys(key_dir, helper)
         with act_as(helper):
@@ -49,23 +49,23 @@ def restore_for_helper(routing: Netlink, pinned: Pinned, key_dir: str, helper: C
 
 
 def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
-    """Block the accepted subnets and the recorded addresses, before there is a link. Unless `is_net_known`, that
-    includes the addresses outside the overlay net. Raises OSError."""
+    """Block the accepted subnets and the recorded addresses, and add the routing rule, before there is a link. Unless
+    `is_net_known`, recorded addresses outside the overlay net are blocked too. Raises OSError."""
     with closing(open_rtnetlink()) as routing, closing(connect(socket.NETLINK_ROUTE)) as unused:
         link = _make_absent_link(routing, unused, pinned)
         link.restore_blocks(pinned.accepted_subnets)
-        recorded = _read_file(_locate(key_dir, pinned.interface))
+        recorded = _read_recorded_addresses(_locate_record(key_dir, pinned.interface))
         link.restore_blocks([address for address in recorded if address in pinned.overlay_net or not is_net_known])
         link.place_rule()
 
 
 def find_former_interface(key_dir: str, interface: str) -> str | None:
-    """Return the name that a service's interface has had so far, if `interface` has no record and one other name has
-    blocked addresses. A mesh that was run by hand has unblocked its own when it stopped."""
+    """Return the interface's name before a rename: if `interface` has no record, the only name whose record has
+    addresses, or else None. A mesh that was run by hand doesn't count, because it unblocks them when it stops."""
     with suppress(OSError):
-        if not os.path.lexists(_locate(key_dir, interface)):
+        if not os.path.lexists(_locate_record(key_dir, interface)):
             names = [name.removesuffix(_SUFFIX) for name in os.listdir(key_dir) if name.endswith(_SUFFIX)]
-            used = [name for name in names if _read_file(_locate(key_dir, name))]
+            used = [name for name in names if _read_recorded_addresses(_locate_record(key_dir, name))]
             return used[0] if len(used) == 1 else None
     return None
 
@@ -73,14 +73,14 @@ def find_former_interface(key_dir: str, interface: str) -> str | None:
 def erase_record(key_dir: str, interface: str) -> None:
     """Delete the record, if there is one. No helper may be running. Raises OSError."""
     with suppress(FileNotFoundError):
-        os.unlink(_locate(key_dir, interface))
+        os.unlink(_locate_record(key_dir, interface))
 
 
-def _locate(key_dir: str, interface: str) -> str:
+def _locate_record(key_dir: str, interface: str) -> str:
     return f"{key_dir}/{interface}{_SUFFIX}"
 
 
-def _read_file(path: str) -> Collection[Address]:
+def _read_recorded_addresses(path: str) -> Collection[Address]:
     with suppress(FileNotFoundError), open(os.open(path, os.O_RDONLY | _OPEN_FLAGS), "rb") as file:
         return BlockedRecord(file.fileno()).addresses
     return ()

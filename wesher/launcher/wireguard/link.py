@@ -1,4 +1,4 @@
-"""Look at this host's links, ports, resolvers and routing rules, as the launcher and the diagnosis need to.
+"""Inspect this host's links, ports, resolvers and routing rules, as the launcher and the diagnosis need to.
 
 A link counts as wesher's if it has wesher's alias. The kernel accepts no alias in the message that creates a link, so a
 launcher that is killed at the wrong moment leaves one without. A link of the right name with neither key nor peers
@@ -203,7 +203,6 @@ def locate_uapi_socket(interface: str) -> str:
 
 
 def connect_uapi(interface: str) -> socket.socket:
-    """Connect to the UAPI socket of `interface`. Raises OSError."""
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
     connection.settimeout(5)
     try:

@@ -42,7 +42,7 @@ def create_kernel_link(pinned: Pinned, node_key: bytes | None = None) -> WireGua
     name is taken, and OSError if the kernel refuses."""
     name = pinned.interface
     private, public = _make_key_pair(node_key)
-    with _quiet_os_errors(name), IPRoute() as routing:
+    with _convert_errors_and_mute_log(name), IPRoute() as routing:
         routing.link("add", ifname=name, kind=WIREGUARD)
         try:
             index = configure_link(routing, pinned)  # before the key: wesher only cleans up links that have its alias
@@ -58,11 +58,11 @@ def create_kernel_link(pinned: Pinned, node_key: bytes | None = None) -> WireGua
 def take_over_userspace_link(
     pinned: Pinned, uapi: socket.socket, node_key: bytes | None, *, keep: bool
 ) -> WireGuardLink:
-    """Empty wireguard-go's link, give it its key, and bring it up. If the previous helper has left it with the right
-    key and port, its tunnels are working, so nothing is changed. Raises OSError."""
+    """Flush wireguard-go's link, set its key, and bring it up. If the previous helper left it with the right key and
+    port, its tunnels are working, so nothing is changed. Raises OSError."""
     port, private = read_userspace_device(uapi, pinned)
     has_key = bool(private) if node_key is None else private == node_key
-    with _quiet_os_errors(pinned.interface), IPRoute() as routing:
+    with _convert_errors_and_mute_log(pinned.interface), IPRoute() as routing:
         (link,) = routing.link("get", ifname=pinned.interface)
         if has_key and port == pinned.wireguard_port and link.get_attr("IFLA_IFALIAS") == ALIAS:
             public = bytes(PrivateKey(private).public_key)
@@ -103,7 +103,7 @@ def _make_key_pair(node_key: bytes | None) -> tuple[bytes, bytes]:
 
 
 @contextmanager
-def _quiet_os_errors(interface: str) -> Iterator[None]:
+def _convert_errors_and_mute_log(interface: str) -> Iterator[None]:
     """Turn pyroute2's errors into OSError, and keep it from logging the kernel's answers: an error answer repeats the
     request, which contains the private key."""
     logging.disable()

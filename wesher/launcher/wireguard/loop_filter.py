@@ -83,15 +83,15 @@ def _compile(pinned: Pinned) -> list[bytes]:
     for address in {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)}:
         words = struct.iter_unpack("!I", address.packed)
         is_destination = [_Field(_LOAD_WORD, destination_at + 4 * i, word) for i, (word,) in enumerate(words)]
-        drop_if_ours += _if_all(is_destination, [_return(_TC_ACT_SHOT)])
+        drop_if_ours += _encode_if_all(is_destination, [_encode_return(_TC_ACT_SHOT)])
     is_wireguard = [
         _Field(_LOAD_BYTE, protocol_at, socket.IPPROTO_UDP),
         _Field(_LOAD_WORD, ports_at, pinned.wireguard_port << 16 | pinned.wireguard_port),
     ]
-    return [*_if_all(is_wireguard, drop_if_ours), _return(_TC_ACT_UNSPEC)]
+    return [*_encode_if_all(is_wireguard, drop_if_ours), _encode_return(_TC_ACT_UNSPEC)]
 
 
-def _if_all(fields: Sequence[_Field], body: list[bytes]) -> list[bytes]:
+def _encode_if_all(fields: Sequence[_Field], body: list[bytes]) -> list[bytes]:
     """Return instructions that run `body` if the packet has all `fields`, and skip it otherwise."""
     for field in reversed(fields):
         load = _INSTRUCTION.pack(field.load, 0, 0, _SKF_NET_OFF + field.offset)
@@ -100,5 +100,5 @@ def _if_all(fields: Sequence[_Field], body: list[bytes]) -> list[bytes]:
     return body
 
 
-def _return(action: int) -> bytes:
+def _encode_return(action: int) -> bytes:
     return _INSTRUCTION.pack(_RETURN, 0, 0, action)

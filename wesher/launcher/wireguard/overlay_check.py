@@ -49,18 +49,18 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     if found:
         moves = "" if covering is None or own in possible else f", and this node cannot use its first address, {own}"
         warnings.append(
-            f"networks of this host lie inside the overlay net {net}: {_list_widest(found)}; nodes with an address "
+            f"networks of this host lie inside the overlay net {net}: {_format_widest(found)}; nodes with an address "
             f"there are refused{moves}"
         )
     if surroundings.doubtful:
         warnings.append(
             f"networks that probably come from DHCP or a router fill much of the overlay net {net}: "
-            f"{_list_widest(surroundings.doubtful)}; packets to nodes there still use the tunnels"
+            f"{_format_widest(surroundings.doubtful)}; packets to nodes there still use the tunnels"
         )
     return "; ".join(warnings) or None
 
 
-def _list_widest(networks: Iterable[Network]) -> str:
+def _format_widest(networks: Iterable[Network]) -> str:
     """Return the eight widest networks as text, leaving out those that lie inside another."""
     found: list[Network] = []
     for network in sorted(set(networks), key=lambda network: (network.network_address, network.prefixlen)):

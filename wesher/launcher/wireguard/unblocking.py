@@ -41,8 +41,8 @@ class UnblockError(UserError):
 
 
 def unblock_as_root(interface: str) -> bool:
-    """Stop the helper of `interface` and unblock its addresses. Return False if we lack the privilege, or if nothing
-    was blocked. Raises UnblockError."""
+    """Stop the helper of `interface`, remove its hosts entries, and return whether any address was unblocked. Do
+    nothing without CAP_NET_ADMIN, in the helper's own container, or if nothing is blocked. Raises UnblockError."""
     blocking_routes, rules = _read_leftovers(interface)
     # If the helper is process 1, we are in its container, and would be killed along with it.
     if not (blocking_routes or rules) or not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
@@ -55,6 +55,7 @@ def unblock_as_root(interface: str) -> bool:
 
 
 def _stop_and_unblock(interface: str) -> None:
+    """Stop the helper, then remove its hosts entries and blocking routes. Repeat if systemd has started another."""
     deadline = time.monotonic() + _LINK_TIMEOUT_S
     with closing(open_rtnetlink()) as routing:
         while True:
@@ -101,25 +102,25 @@ def describe_blocked(interface: str) -> list[str]:
 def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
     """Return the blocking routes and the routing rules of the instance with `interface`."""
     with closing(open_rtnetlink()) as routing:
-        return _read_blocking_routes(routing, interface, None), _read_rules(routing, interface, None)
+        return _read_blocking_routes(routing, interface, None), _read_own_rules(routing, interface, None)
 
 
 def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
     """Unblock the addresses and subnets of the instance with `interface`, and remove its routing rule. The overlay net
     and the accepted subnets of `kept` are left alone. Raises OSError."""
     _delete(routing, routes.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
-    _delete(routing, routes.DELETE_RULE, _read_rules(routing, interface, kept))
+    _delete(routing, routes.DELETE_RULE, _read_own_rules(routing, interface, kept))
 
 
 def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
     """Remove the routes through the link with the index `link` to subnets that are no longer accepted. The previous
     helper may have left them along with its link. Raises OSError."""
 
-    def select(body: bytes) -> bytes | None:
+    def select_stale(body: bytes) -> bytes | None:
         subnet = routes.tunnelled_subnet(body, link)
         return None if subnet is None or subnet in pinned.accepted_subnets else body
 
-    _delete(routing, routes.DELETE_ROUTE, routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select))
+    _delete(routing, routes.DELETE_ROUTE, routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale))
 
 
 def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
@@ -130,7 +131,9 @@ def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
 
 
 def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    def select(body: bytes) -> bytes | None:
+    """Return the netlink messages of the routes that block addresses for `interface`, except those within `kept`."""
+
+    def select_stale(body: bytes) -> bytes | None:
         blocked = routes.blocked_destination(body, interface)
         if blocked is None:
             return None
@@ -140,24 +143,24 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
             return None if blocked in kept.accepted_subnets else body
         return None if blocked in kept.overlay_net else body
 
-    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select)
+    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale)
 
 
-def _read_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    def select(body: bytes) -> bytes | None:
+def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
+    def select_stale(body: bytes) -> bytes | None:
         if not routes.is_own_rule(body, interface):
             return None
         is_kept = kept is not None and routes.destination(body) == kept.overlay_net
         return None if is_kept else body
 
-    return routing.dump(routes.GET_RULE, routes.EVERYTHING, select)
+    return routing.dump(routes.GET_RULE, routes.EVERYTHING, select_stale)
 
 
 # --- the process -----------------------------------------------------------------------------------------------------
 
 
 def _find_helper_pid(interface: str) -> int:
-    """Return 0 unless a helper is running where this process can signal it."""
+    """Return the helper's pid, or 0 if none is running where this process can signal it."""
     helper = find_helper(interface)
     return 0 if helper is None else helper.pid
 

@@ -67,9 +67,9 @@ _READ_AT_START: Final = (
 def start(
     interface: str, user: Credentials, log_level: str, log_fd: int, sandbox_mode: str
 ) -> tuple[int, socket.socket]:
-    """Start wireguard-go for `interface`. Return its pid and a connection to its UAPI. Raises LaunchError."""
+    """Create the TUN link and start wireguard-go on it. Return its pid and a UAPI connection. Raises LaunchError."""
     program = find_program()
-    tun = _create_tun(interface, _tun_flags(program))
+    tun = _create_tun(interface, _choose_tun_flags(program))
     listener, connection = _open_uapi(interface, user)
     parent = os.getpid()
 
@@ -79,7 +79,7 @@ def start(
 
     fds = [open_dev_null(), log_fd, log_fd, tun, listener]
     # The helper stops wireguard-go by deleting its link, which the program would log as an error.
-    pid = spawn([program, "--foreground", interface], _environment(logs=log_level == "debug"), fds, before_exec)
+    pid = spawn([program, "--foreground", interface], _build_environment(logs=log_level == "debug"), fds, before_exec)
     os.close(tun)
     os.close(listener)
     return pid, socket.socket(fileno=connection)
@@ -89,13 +89,13 @@ def exec_wireguard_go(interface: str, user: Credentials, sandbox_mode: str) -> N
     """Become wireguard-go for `interface`, for a helper that is a separate service. Raises LaunchError, NoSandbox. The
     service manager gets READY=1 before the exec, because the link exists and the UAPI listens by then."""
     program = find_program()
-    tun = _create_tun(interface, _tun_flags(program))
+    tun = _create_tun(interface, _choose_tun_flags(program))
     listener, connection = _open_uapi(interface, user)
     os.close(connection)
     ServiceManager(os.environ).ready(f"serving {interface}")
     install_fds([open_dev_null(), os.dup(1), os.dup(2), tun, listener])
     _confine(program, user, sandbox_mode)
-    os.execve(program, [program, "--foreground", interface], _environment(logs=True))  # noqa: S606 - a clean environment
+    os.execve(program, [program, "--foreground", interface], _build_environment(logs=True))  # noqa: S606 - a clean environment
 
 
 def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | None = None) -> None:
@@ -119,7 +119,7 @@ def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | N
     enter_sandbox(prepared)
 
 
-def _environment(*, logs: bool) -> dict[str, str]:
+def _build_environment(*, logs: bool) -> dict[str, str]:
     return BASE_ENVIRONMENT | {
         "WG_TUN_FD": "3",
         "WG_UAPI_FD": "4",
@@ -136,7 +136,6 @@ def find_program() -> str:
 
 
 def is_any_running() -> bool:
-    """Return whether a wireguard-go runs on this host."""
     return any(process.read_name() == "wireguard-go" for process in list_processes())
 
 
@@ -148,8 +147,8 @@ def find_program_without_loading_tun() -> str:
 
 
 def read_version(program: str) -> str:
-    """Return the release that `program` reports, such as 0.0.20220316, or "?" if it reports none."""
-    release = re.search(r"\bv?([0-9]+\.[0-9]+\.[0-9]+)", _read_version_output(program))
+    """Run `program` and return the release that it reports, such as 0.0.20220316, or "?" if it reports none."""
+    release = re.search(r"\bv?([0-9]+\.[0-9]+\.[0-9]+)", _run_version_command(program))
     return "?" if release is None else release[1]
 
 
@@ -179,8 +178,9 @@ def _open_tun() -> int:
         ) from None
 
 
-def _tun_flags(program: str) -> int:
-    release = re.search(r"\bv?0\.0\.([0-9]{8})", _read_version_output(program))
+def _choose_tun_flags(program: str) -> int:
+    """Return the TUNSETIFF flags that this release of wireguard-go expects. Runs `program` to ask for its version."""
+    release = re.search(r"\bv?0\.0\.([0-9]{8})", _run_version_command(program))
     if (
         release is None
         or int(release[1]) > _LAST_RELEASE_WITH_PACKET_INFO
@@ -190,7 +190,7 @@ def _tun_flags(program: str) -> int:
     return _IFF_TUN
 
 
-def _read_version_output(program: str) -> str:
+def _run_version_command(program: str) -> str:
     return run_program(program, "--version", timeout_s=10).stdout
 
 

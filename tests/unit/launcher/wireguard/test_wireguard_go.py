@@ -41,7 +41,7 @@ def test_the_tun_link_has_the_flags_that_the_program_expects(
     program = tmp_path / "wireguard-go"
     program.write_text(f"#!/bin/sh\necho '{version}'\nexit\n{function_names}\n")
     program.chmod(0o755)
-    assert flags == wireguard_go._tun_flags(str(program))
+    assert flags == wireguard_go._choose_tun_flags(str(program))
 
 
 def connect_as_wg_does(directory: Path) -> None:
