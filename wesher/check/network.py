@@ -12,7 +12,7 @@ from privhelper.addressing import MAX_ATTEMPT, Network, derive
 from privhelper.policy import Pinned, matches_name
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault
-from wesher.diagnosis.firewall import suggest_commands
+from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.faults import Fault
 from wesher.gateway.health import judge, read_plan_exits
@@ -87,7 +87,7 @@ def check_join(start: PlannedStart) -> CheckOutput:
             escape_name(contact.host),
             result,
             ports,
-            lambda: suggest_commands(gossip, tunnels, start.is_ipv6_advertised),
+            lambda: suggest_firewall_commands(gossip, tunnels, start.is_ipv6_advertised),
         )
 
 
@@ -321,5 +321,5 @@ def list_required_ports(start: PlannedStart) -> CheckOutput:
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     yield ok(
         f"TCP {gossip}, UDP {gossip} and UDP {tunnels} must be open on at least one node; if this host's firewall "
-        f"blocks them, run: {suggest_commands(gossip, tunnels, start.is_ipv6_advertised)}"
+        f"blocks them, run: {suggest_firewall_commands(gossip, tunnels, start.is_ipv6_advertised)}"
     )

@@ -49,7 +49,7 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
             forwarding = Forwarding([one._replace(subnets=()) for one in forwarding.overlays])
         outcome = upkeep.apply(forwarding)
         if not mistakes:
-            click.echo("\n".join(_describe(forwarding, outcome)))
+            click.echo("\n".join(_describe_forwarding(forwarding, outcome)))
     if watch:
         upkeep.watch()
     else:
@@ -58,7 +58,7 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
         raise mistakes[0]
 
 
-def _describe(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
+def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Iterator[str]:
     if forwarding.is_empty() and not outcome.is_still_needed and any(map(is_forwarding, VERSIONS)):
         yield (
             "this host is a router even without wesher, so other nodes can reach its networks; to prevent that, "

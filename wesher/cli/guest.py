@@ -1,6 +1,6 @@
 """`wesher guest` connects phones and laptops that run the official WireGuard app.
 
-A guest's traffic enters the mesh as that of the node that serves it. Neither the daemon nor the other nodes know about
+To the mesh, a guest's traffic comes from the node that serves it. Neither the daemon nor the other nodes know about
 guests, so these commands only ask the daemon for its addresses.
 """
 
@@ -50,7 +50,7 @@ _NAME: Final = re.compile(r"[0-9A-Za-z_][0-9A-Za-z._@-]{0,31}")
 _ENDPOINT: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[0-9A-Za-z][0-9A-Za-z.-]*)(?::([0-9]+))?")
 
 
-def _parse_name(_ctx: click.Context, _param: click.Parameter, text: str) -> str:
+def _validate_guest_name(_ctx: click.Context, _param: click.Parameter, text: str) -> str:
     if _NAME.fullmatch(text) is None:
         raise click.BadParameter(
             f"{escape_name(text)} is not a valid guest name; use up to 32 letters, digits and . _ @ -"
@@ -80,7 +80,7 @@ def _parse_networks(_ctx: click.Context, _param: click.Parameter, text: str | No
         raise click.BadParameter(str(error)) from None
 
 
-def _parse_net(ctx: click.Context, param: click.Parameter, text: str | None) -> Network | None:
+def _parse_guest_address_pool(ctx: click.Context, param: click.Parameter, text: str | None) -> Network | None:
     if text is None:
         return None
     (net, *others) = _parse_networks(ctx, param, text)
@@ -95,7 +95,7 @@ def guest() -> None:
 
 
 @guest.command("add")
-@click.argument("name", callback=_parse_name)
+@click.argument("name", callback=_validate_guest_name)
 @click.option(
     "--endpoint",
     metavar="HOST[:PORT]",
@@ -112,7 +112,7 @@ def guest() -> None:
 @click.option(
     "--net",
     metavar="NET",
-    callback=_parse_net,
+    callback=_parse_guest_address_pool,
     help="Assign guest addresses from this otherwise unused network. The first guest sets it for all.",
 )
 @pass_daemon
@@ -140,7 +140,7 @@ def guest_add(
         text = before
         if not text:
             first_net = guest_link.choose_net(net, reach[0].version, networks)
-            _check_port_is_free(port or _DEFAULT_PORT)
+            _require_free_udp_port(port or _DEFAULT_PORT)
             text = guest_link.make_initial_text(first_net, port or _DEFAULT_PORT)
         link = _parse_file(read_link, text)
         guest_link.check_networks(link, net, reach)
@@ -151,7 +151,7 @@ def guest_add(
         new = Guest(name, guest_link.derive_public_key(private_key), address, reach)
         port = port or link.port
         settings = make_app_settings(new, private_key, guest_link.derive_public_key(link.private_key), f"{host}:{port}")
-        picture = _fit_qr_code(settings) if sys.stdout.isatty() else ""
+        picture = _draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
         guest_link.replace_file_and_apply(before, add_guest(text, new))
     click.echo(f"{settings}{picture}")
     click.echo("\n".join(_list_next_steps(new, link, port, has_picture=bool(picture))), err=True)
@@ -165,7 +165,7 @@ def _parse_file(parse: Callable[[str], _T], text: str) -> _T:
         raise CommandError(str(error)) from None
 
 
-def _check_port_is_free(port: int) -> None:
+def _require_free_udp_port(port: int) -> None:
     try:
         check_port(port)
     except OSError as error:
@@ -184,8 +184,8 @@ def draw_qr_code(text: str) -> str:
     return "\n".join(click.style(line, fg="bright_white", bg="black") for line in drawn.getvalue().splitlines())
 
 
-def _fit_qr_code(text: str) -> str:
-    """Return the QR code. Raises CommandError if the terminal is too narrow for it."""
+def _draw_qr_code_for_terminal(text: str) -> str:
+    """Return a blank line and the QR code. Raises CommandError if the terminal is too narrow for it."""
     picture = draw_qr_code(text)
     width, room = len(click.unstyle(picture.partition("\n")[0])), os.get_terminal_size(sys.stdout.fileno()).columns
     if 0 < room < width:
@@ -194,6 +194,7 @@ def _fit_qr_code(text: str) -> str:
 
 
 def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bool) -> Iterator[str]:
+    """Yield the hints that follow a new guest's configuration. `port` is the one that the guest connects to."""
     if has_picture:
         yield "Scan this with the WireGuard app. It is shown only once."
     elif stat.S_ISREG((status := os.fstat(1)).st_mode) and status.st_mode & 0o044:

@@ -84,15 +84,15 @@ def invite(daemon: Daemon, at: str) -> None:
 
 
 def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
-    """Return whether no contact is public. An IPv6 address next to private IPv4 ones doesn't count, because many
-    hosts have no IPv6."""
+    """Return whether all contacts are private addresses; a DNS name counts as public. If there are IPv4 addresses, the
+    IPv6 ones are ignored, because many hosts have no IPv6."""
     addresses = [addr for _, addr in contacts if not isinstance(addr, str)]
     versions = {addr.version for addr in addresses}
     return len(addresses) == len(contacts) and all(is_private(one) for one in addresses if one.version == min(versions))
 
 
 def _ask_for_address(known: Address | str, overlay_net: Network) -> Address | str | None:
-    """Return the public address that the user types, or None."""
+    """Prompt for this host's public address or DNS name. Return None if the user just presses Enter."""
     click.echo(f"Other nodes reach this host at {known}, which is a private address.")
     parse = partial(_parse_address, overlay_net=overlay_net)
     found: Address | str | None = click.prompt(
@@ -105,8 +105,8 @@ def _ask_for_address(known: Address | str, overlay_net: Network) -> Address | st
 
 
 def _parse_address(text: str, overlay_net: Network) -> Address | str | None:
-    """Return an address or DNS name, or None for empty text. Raises BadParameter, on which `click.prompt` asks
-    again."""
+    """Return a DNS name or an address outside the overlay, or None for empty text. Raises BadParameter, on which
+    `click.prompt` asks again."""
     if not text.strip():
         return None
     if is_dns_name(text.strip()):

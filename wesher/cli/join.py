@@ -4,7 +4,7 @@
     2   Write the state file and the settings, and start the service.
     3   Wait until another node answers through its tunnel.
 
-The first step changes nothing, and the second is all or nothing. A host that has already joined only gets the third.
+The first step changes nothing, and the second is all or nothing. A host that has already joined skips to the third.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def join(target: str | None, unit: str, files: str | None) -> None:
 
 
 def _read_invitation(token: str | None) -> Invitation:
-    """Decode the `token` from the command line, or ask for one. Raises ValueError."""
+    """Prompt for a token, or decode the one from the command line and warn that it is exposed. Raises ValueError."""
     if token is None:
         return read_secret("Token: ", decode_token)
     warn("other users and your shell's history can see a token on the command line; next time, paste it at the prompt")
@@ -95,6 +95,7 @@ def _read_invitation(token: str | None) -> Invitation:
 
 
 def _join(service: InstalledService, host: str | None, token: str | None) -> None:
+    """Run the three steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
     use_interface(service.interface)
     if host:
         port = int(service.get_value("WESHER_CLUSTER_PORT"))
@@ -113,7 +114,11 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
     status = service.read_status() if is_same_mesh else None
     is_split = status is not None and is_partitioned(service, status, contacts, key)
-    if is_same_mesh and not (has_new_names or is_split) and (_report_approval(service) or _report_tunnel(service)):
+    if (
+        is_same_mesh
+        and not (has_new_names or is_split)
+        and (_report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service))
+    ):
         return
 
     if not host:
@@ -133,7 +138,7 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     check_configured_key(service, key)
     assert view.cluster_key is not None  # noqa: S101 - a member has answered
     members = ",".join(f"[{contact.addr}]" for contact in view.contacts)
-    _report_findings(service.check_start({**variables, "WESHER_JOIN": members}, view.cluster_key))
+    _print_findings_and_fail_on_error(service.check_start({**variables, "WESHER_JOIN": members}, view.cluster_key))
 
     record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
@@ -141,7 +146,7 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     _wait_for_tunnel(service, WAIT_S)
 
 
-def _report_findings(findings: Sequence[Finding]) -> None:
+def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:
     """Print the findings of `wesher check`, and raise CommandError if any of them is an error."""
     for finding in findings:
         click.echo(replace_unprintable(f"{finding.level}: {finding.what}: {finding.text}"), err=True)
@@ -150,11 +155,11 @@ def _report_findings(findings: Sequence[Finding]) -> None:
 
 
 def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
-    """Wait until a node answers through its tunnel, or only the owner's approval is missing. After `wait_s`, print why
-    none does and raise CommandError."""
+    """Wait until a node answers through its tunnel or only the owner's approval is missing, and print which. After
+    `wait_s`, print why no tunnel works and raise CommandError."""
     deadline = time.monotonic() + wait_s
     while time.monotonic() < deadline:
-        if _report_approval(service) or _report_tunnel(service):
+        if _report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service):
             return
         time.sleep(_STATUS_INTERVAL_S)
     try:
@@ -169,15 +174,15 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
 
 
 def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer) -> Iterator[str]:
-    """Yield why there is no tunnel to the first live peer. This covers that peer's --peers excluding us, which the
-    status doesn't count as a problem."""
+    """Test the tunnel to the first live peer, and yield its first fault, if any. This catches a peer whose --peers
+    excludes us, which the status doesn't count as a problem."""
     status = service.read_status()
     names = [peer.name for peer in status.peers if peer.state == "alive"] if status else []
     steps = examiner.examine_tunnel(examiner.own_name, names[0]) if names else {}
     yield from [f"{step.text}; {step.fault.remedy}" for step in steps.values() if step.fault is not None][:1]
 
 
-def _report_approval(service: InstalledService) -> bool:
+def _report_if_awaiting_approval(service: InstalledService) -> bool:
     """If this node has found the mesh but awaits approval, print the owner's command and return True."""
     status = service.read_status()
     if status is None or status.cluster.size == 1:
@@ -193,8 +198,8 @@ def _report_approval(service: InstalledService) -> bool:
     return bool(commands)
 
 
-def _report_tunnel(service: InstalledService) -> bool:
-    """If a node answers through its tunnel, print that we have joined and return True."""
+def _test_tunnels_and_report_success(service: InstalledService) -> bool:
+    """If a peer answers, print that we have joined, with any warning about our firewall, and return True."""
     status = service.read_status()
     alive = [peer for peer in status.peers if peer.state == "alive"] if status else []
     try:

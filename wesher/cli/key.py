@@ -32,7 +32,7 @@ _Lacking = Literal["without", "not_sealing"]
 """The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""
 
 _MAX_ATTEMPTS: Final = 5
-"""How often to start over when another key supersedes ours. An attacker may have injected such keys just before."""
+"""How many times to start over when another key supersedes ours. An attacker may have just injected such keys."""
 
 _DURATION_TYPE: Final = OptionType(OPTIONS_BY_NAME["forget-after"])
 
@@ -170,7 +170,7 @@ def key_rotate(
         click.echo(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
         return
     if owner_key is not None or daemon.settings.get_text("owner"):
-        _order_key(open_mesh(owner_key, daemon), without, wait, dry_run=dry_run)
+        _rotate_with_owner(open_mesh(owner_key, daemon), without, wait, dry_run=dry_run)
         return
     arguments = {"grace": int(grace), "dry_run": dry_run}
     try:
@@ -194,8 +194,8 @@ def key_rotate(
     click.echo(f"done: the old key stays valid for {format_duration(rotation.grace)}")
 
 
-def _order_key(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_run: bool) -> None:
-    """Have the owner sign a new cluster key, and wait until the nodes use it."""
+def _rotate_with_owner(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_run: bool) -> None:
+    """Have the owner sign a new cluster key, and wait until the nodes use it. A dry run only says so."""
     if dry_run:
         click.echo("would generate a new key and ask for your signature")
         return
@@ -205,7 +205,8 @@ def _order_key(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_ru
 
 
 def await_ordered_key(fingerprint: str, mesh: OwnedMesh, wait: float, without: tuple[str, ...] = ()) -> None:
-    """Show progress until every live node uses the cluster key that an owner has ordered. Raises CommandError."""
+    """Print the fingerprint of the key that an owner has ordered, show progress until every live node uses it, and name
+    the offline ones. Raises CommandError after `wait` seconds, or if the key is superseded."""
     click.echo(f"new cluster key {fingerprint}")
     late = wait_for_nodes(
         partial(_find_lagging_nodes, fingerprint, "not_sealing", mesh.daemon), "use it", wait, without

@@ -59,6 +59,7 @@ class CommandTable(Mapping[str, click.Command]):
     """The commands by name. Imports dominate the start-up time, so a module is only loaded when it is looked up."""
 
     def __getitem__(self, name: str) -> click.Command:
+        """Import the command, and return a copy whose help starts with its summary."""
         module, summary = _COMMANDS[name]
         command: click.Command = copy(getattr(import_module(f"wesher.cli.{module}"), name.replace("-", "_")))
         command.help = f"{summary}\n\n{cleandoc(command.help or '')}".strip()
@@ -122,12 +123,13 @@ def cli() -> None:
 
 
 def main() -> NoReturn:
+    """Run the command and exit, printing an error as one line. A cluster key first causes `restart_without_key`."""
     fill_standard_descriptors()  # before anything opens a file
     _reopen_closed_streams()
     try:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
-        _fail(str(error), 2)
+        _exit_with_error(str(error), 2)
     try:
         if _get_command_name(sys.argv[1:]) in _COMMANDS_WITH_CLUSTER_KEY:
             restart_without_key()
@@ -136,17 +138,17 @@ def main() -> NoReturn:
         click.echo(error.format_message(), err=True)
         sys.exit(2)
     except click.UsageError as error:
-        _fail(_add_help_hint(error), error.exit_code)
+        _exit_with_error(_add_help_hint(error), error.exit_code)
     except click.ClickException as error:
-        _fail(error.format_message(), error.exit_code)
+        _exit_with_error(error.format_message(), error.exit_code)
     except click.Abort:
         sys.exit(130)
     except UserError as error:
-        _fail(str(error), error.exit_status)
+        _exit_with_error(str(error), error.exit_status)
     except OSError as error:
         if _get_command_name(sys.argv[1:]) == "agent":
             raise
-        _fail(_describe_system_error(error), 1)
+        _exit_with_error(_handle_system_error(error), 1)
     sys.exit(0)
 
 
@@ -195,9 +197,9 @@ def restart_without_key() -> None:
     os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
 
 
-def _describe_system_error(error: OSError) -> str:
-    """Describe an OSError that no command handled. All output goes through `click.echo`, so that frame identifies a
-    failed write."""
+def _handle_system_error(error: OSError) -> str:
+    """Return the message for an OSError that no command caught. If writing the output failed, which a `click.echo`
+    frame reveals, also redirect standard output to /dev/null."""
     frames = traceback.walk_tb(error.__traceback__)
     if any(frame.f_code is click.echo.__code__ for frame, _ in frames):
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # or Python would try to flush again on exit
@@ -212,8 +214,8 @@ def _get_command_name(words: Sequence[str]) -> str:
 
 
 def _reopen_closed_streams() -> None:
-    """Python sets sys.stdout or sys.stderr to None if its file descriptor was closed at startup. By now, such a
-    descriptor is open on /dev/null."""
+    """Give sys.stdout and sys.stderr a file if they are None, as Python leaves them when their file descriptor was
+    closed at startup. By now, such a descriptor is open on /dev/null."""
     sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115 - open until the end
     sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
 
@@ -226,7 +228,7 @@ def _add_help_hint(error: click.UsageError) -> str:
     return f"{text.removesuffix('.')}; see {error.ctx.command_path} --help"
 
 
-def _fail(text: str, code: int) -> NoReturn:
+def _exit_with_error(text: str, code: int) -> NoReturn:
     plain = "".join(character if character.isprintable() else " " for character in text)
     messages.error(plain)
     sys.exit(code)

@@ -1,9 +1,9 @@
-"""What the commands share in declaring their options: click's view of wesher/options.py, and shell completion.
+"""Option handling that the commands share: click options built from wesher/options.py, and shell completion.
 
 A completion has to be quick, and silent when it fails. The shell inserts the words verbatim and nodes choose their own
 names, so any name with a character that a shell could interpret is left out.
 
-The launcher imports this module as root. Whatever only a client of the daemon needs is therefore imported on use.
+The launcher imports this module as root. The daemon's client code is therefore imported only where it is used.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ _AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:@.+)?)\.service")
 
 
 def complete_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    return _match_words(_read_peer_names(ctx, ("alive", "suspect", "failed", "left", "evicted")), incomplete)
+    return _list_safe_completions(_read_peer_names(ctx, ("alive", "suspect", "failed", "left", "evicted")), incomplete)
 
 
 def complete_missing_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the names of nodes that have failed, left or been revoked."""
-    return _match_words(_read_peer_names(ctx, ("failed", "left", "evicted")), incomplete)
+    return _list_safe_completions(_read_peer_names(ctx, ("failed", "left", "evicted")), incomplete)
 
 
 def complete_interface(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the interfaces of the daemons running on this host."""
-    return _match_words(
+    return _list_safe_completions(
         (path.rpartition("/")[2].removesuffix(".sock") for path in glob("/run/wesher*/*.sock")), incomplete
     )
 
@@ -56,7 +56,7 @@ def complete_interface(_ctx: click.Context, _param: click.Parameter, incomplete:
 def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the installed services that run an agent."""
     paths = (path for pattern in _SERVICE_FILES for path in glob(pattern))
-    return _match_words((match[1] for path in paths if (match := _AGENT_SERVICE.fullmatch(path))), incomplete)
+    return _list_safe_completions((match[1] for path in paths if (match := _AGENT_SERVICE.fullmatch(path))), incomplete)
 
 
 def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -64,12 +64,12 @@ def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str
     from wesher.gateway.guests import GUESTS_FILE, read_guests  # noqa: PLC0415
 
     with suppress(OSError, ValueError), open(GUESTS_FILE, encoding="utf-8") as file:
-        return _match_words((guest.name for guest in read_guests(file.read())), incomplete)
+        return _list_safe_completions((guest.name for guest in read_guests(file.read())), incomplete)
     return []
 
 
 def _read_peer_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
-    """Return the names of the peers in these states, or none if the daemon doesn't answer."""
+    """Ask the daemon for the names of the peers in these states. Any error gives an empty list."""
     from wesher.control.answers import NodeStatus  # noqa: PLC0415
     from wesher.control.client import get  # noqa: PLC0415
     from wesher.control.daemon import Daemon  # noqa: PLC0415
@@ -81,7 +81,7 @@ def _read_peer_names(ctx: click.Context, states: Iterable[str]) -> list[str]:
     return []
 
 
-def _match_words(words: Iterable[str], incomplete: str) -> list[str]:
+def _list_safe_completions(words: Iterable[str], incomplete: str) -> list[str]:
     return sorted({word for word in words if word.startswith(incomplete) and _HARMLESS_WORD.fullmatch(word)})
 
 
@@ -127,12 +127,12 @@ def get_click_settings(option: Option) -> dict[str, Any]:
         "show_default": bool(option.default),
         "envvar": option.env_var,
         "help": option.help_text,
-        "callback": _select_mesh if option.name == "interface" else None,
+        "callback": _use_interface_in_hints if option.name == "interface" else None,
     }
 
 
-def _select_mesh(_context: click.Context, _parameter: click.Parameter, interface: str) -> str:
-    """Make the commands that error messages suggest carry the same --interface."""
+def _use_interface_in_hints(_context: click.Context, _parameter: click.Parameter, interface: str) -> str:
+    """Make the commands that error messages suggest carry the same --interface, and return it unchanged."""
     use_interface(interface)
     return interface
 
@@ -155,11 +155,11 @@ def pass_daemon(command: Callable[..., None]) -> Callable[..., None]:
     """Add --runtime-dir and --interface to `command`, which receives the Daemon they select as `daemon`."""
 
     @wraps(command)
-    def call(runtime_dir: str, interface: str, **others: Any) -> None:
+    def wrapper(runtime_dir: str, interface: str, **others: Any) -> None:
         from wesher.control.daemon import Daemon  # noqa: PLC0415
 
         command(daemon=Daemon(runtime_dir, interface), **others)
 
     for name, complete in (("runtime-dir", None), ("interface", complete_interface)):
-        click.option(f"--{name}", **get_click_settings(OPTIONS_BY_NAME[name]), shell_complete=complete)(call)
-    return call
+        click.option(f"--{name}", **get_click_settings(OPTIONS_BY_NAME[name]), shell_complete=complete)(wrapper)
+    return wrapper

@@ -68,7 +68,7 @@ def approve(
     mesh = open_mesh(owner_key, daemon)
     members = mesh.read_members()
     if name is None or key is None:
-        candidates, replaced = _offer_unsigned_members(mesh, members), set[str]()
+        candidates, replaced = _show_approval_candidates(mesh, members), set[str]()
         if not candidates:
             click.echo("no live node is waiting for approval")
             return
@@ -80,15 +80,15 @@ def approve(
         if replaced:
             click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
-    mesh.send(mesh.sign([*(one.certificate for one in candidates), *map(_make_revocation, replaced)]))
+    mesh.send(mesh.sign([*(one.certificate for one in candidates), *map(_make_unsigned_revocation, replaced)]))
     signed = [f"signed {one.name.raw} {one.public_key}" for one in candidates]
     add_to_record(mesh.key, [*signed, *(f"revoked {former}" for former in replaced)])
 
-    def find_late() -> tuple[int, Sequence[Name]]:
+    def find_unapproved() -> tuple[int, Sequence[Name]]:
         there = {(one.name, one.public_key) for one in mesh.read_members() if mesh.is_signed(one)}
         return len(candidates), [one.name for one in candidates if (one.name, one.public_key) not in there]
 
-    if late := wait_for_nodes(find_late, "approved", wait):
+    if late := wait_for_nodes(find_unapproved, "approved", wait):
         click.echo(f"offline: {abbreviate_list(late)}; the mesh keeps the approval until the node joins")
 
 
@@ -97,7 +97,7 @@ def _make_candidate(net: Network, name: str, key: str, address: Address) -> Cand
 
 
 def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> Candidate:
-    """Return the node that the arguments describe. Raises CommandError."""
+    """Return the node to approve. Without `address`, its overlay address follows from `name`. Raises CommandError."""
     try:
         overlay = derive(net, name.encode(), 0) if address is None else ip_address(address)
         candidate = _make_candidate(net, name, key, overlay)
@@ -117,8 +117,7 @@ def _check_not_cloned(members: Sequence[ListedMember], candidate: Candidate) -> 
 
 
 def _find_former_keys(mesh: OwnedMesh, members: Sequence[ListedMember], candidate: Candidate) -> set[str]:
-    """Return the other keys that are signed for this name. Raises CommandError if the candidate's own key is
-    revoked."""
+    """Return the other unrevoked keys signed for this name. Raises CommandError if the candidate's key is revoked."""
     record = mesh.read_record()
     if candidate.public_key in _list_revoked(members, record):
         raise CommandError(
@@ -133,9 +132,9 @@ def _list_revoked(members: Sequence[ListedMember], record: OwnerRecord) -> set[s
     return {*record.revoked, *(one.public_key for one in members if one.state == "evicted")}
 
 
-def _offer_unsigned_members(mesh: OwnedMesh, members: Sequence[ListedMember]) -> list[Candidate]:
-    """Print and return the live members that can be approved. A name that was signed for a different key is skipped,
-    because that is how an attacker would try to get in."""
+def _show_approval_candidates(mesh: OwnedMesh, members: Sequence[ListedMember]) -> list[Candidate]:
+    """Print and return the live members that await approval. A name that was signed for a different key is reported and
+    skipped, because that is how an attacker would try to get in."""
     chosen, rows = [], []
     for one in members:
         if one.state not in _LIVE_STATES or one.certificate is None or mesh.is_signed(one):
@@ -159,12 +158,12 @@ def _offer_unsigned_members(mesh: OwnedMesh, members: Sequence[ListedMember]) ->
     return chosen
 
 
-def _make_revocation(public_key: str) -> bytes:
+def _make_unsigned_revocation(public_key: str) -> bytes:
     return revocation_statement(parse_public_key(public_key))
 
 
 def _confirm(question: str, *, yes: bool) -> None:
-    """Raise CommandError unless the user agrees."""
+    """Ask `question`, unless `yes` is set. Raises CommandError if the user declines or there is no terminal."""
     if yes:
         return
     if not sys.stdin.isatty():
@@ -190,7 +189,7 @@ def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, daemon: Da
     mesh = open_mesh(owner_key, daemon)
     members, record = mesh.read_members(), mesh.read_record()
     targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, members, record, word)}
-    fingerprint, statements = "", [*map(_make_revocation, targets)]
+    fingerprint, statements = "", [*map(_make_unsigned_revocation, targets)]
     with suppress(UserError):  # the revocation is more urgent than the cluster key
         fingerprint, order = mesh.make_key_order(targets)
         statements.append(order)
@@ -212,7 +211,7 @@ def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, daemon: Da
 
 
 def _find_keys_to_revoke(mesh: OwnedMesh, members: Sequence[ListedMember], record: OwnerRecord, word: str) -> set[str]:
-    """Return the public keys that `word`, a name or a key, stands for. Raises CommandError."""
+    """Return the keys that `word`, a name or a key, stands for. Raises CommandError for this node or an unknown one."""
     if word in (mesh.own_name, mesh.own_key):
         raise CommandError(f"{Name(word)} is this node; revoke it from another one")
     with suppress(ValueError):

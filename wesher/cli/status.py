@@ -89,17 +89,17 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
             raise click.UsageError("--watch cannot be used with --check or --json; pass only one of them")
         if not sys.stdout.isatty():
             raise click.UsageError("--watch needs a terminal; run the command without it")
-        _watch(daemon)
+        _watch_status(daemon)
         return
     answer = _read_status(daemon)
     if check:
-        _print_problems(answer, daemon, as_json=as_json)
+        _run_health_check(answer, daemon, as_json=as_json)
     else:
         show_text(json.dumps(to_json(answer), indent=2) if as_json else render(answer, format_status))
 
 
 def _read_status(daemon: Daemon) -> NodeStatus:
-    """Return the daemon's status, with fixes that suit this host."""
+    """Return the daemon's status, passed through `complete_remedies` if it has any problems or refusals."""
     status = daemon.get(NodeStatus)
     if not status.problems and not status.refused:
         return status
@@ -108,7 +108,8 @@ def _read_status(daemon: Daemon) -> NodeStatus:
     return complete_remedies(status, daemon)
 
 
-def _print_problems(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
+def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
+    """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
 
     findings = TunnelExaminer(daemon, answer).explain_status()
@@ -120,7 +121,7 @@ def _print_problems(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> Non
         sys.exit(EXIT_DEGRADED)
 
 
-def _watch(daemon: Daemon) -> None:
+def _watch_status(daemon: Daemon) -> None:
     """Redraw the status until Ctrl-C. If the first query fails, the error is raised; later errors are displayed."""
     text = render(_read_status(daemon), format_status)
     try:
@@ -271,7 +272,7 @@ def _format_ranked_table(
 
 
 def _describe_refusals(status: NodeStatus, max_names: int | None) -> Iterator[str]:
-    """Yield one line per reason for refusing nodes, with their names. Nodes that --peers excludes are omitted."""
+    """Yield a line per reason for denying nodes a tunnel or a hosts entry, except for those that --peers excludes."""
     names: dict[tuple[str, str], list[Name]] = {}
     left_out = status.names_not_in_peers
     for refusal in (one for one in status.refused if one.name not in left_out):

@@ -35,12 +35,12 @@ _T = TypeVar("_T")
 
 
 def label(word: str) -> str:
-    """Return what people read for a state or a kind of event in the daemon's JSON."""
+    """Return the user-facing word for a state or event kind in the daemon's JSON: `revoked` for `evicted`."""
     return _LABELS.get(word, word)
 
 
 def render(answer: _T, formatter: Callable[[_T, int | None], Iterable[Line]]) -> str:
-    """Return the text that `formatter` makes of `answer`, fitted to the terminal's width and styled."""
+    """Format `answer` for the terminal's width, and return it as one string with ANSI colours."""
     return "\n".join(map(style_line, formatter(answer, _get_width())))
 
 
@@ -78,7 +78,8 @@ def wait_for_nodes(
     deadline = time.monotonic() + wait
     missing: Sequence[Name] = ()
 
-    def describe_progress() -> Iterator[str]:
+    def poll_progress() -> Iterator[str]:
+        """Yield a progress line per poll, and keep `missing` current, until it is empty or time is up."""
         nonlocal missing
         while True:
             count, late = find_late()
@@ -89,7 +90,7 @@ def wait_for_nodes(
                 return
             time.sleep(POLL_INTERVAL_S)
 
-    _show_progress(describe_progress(), is_terminal=sys.stdout.isatty())
+    _show_progress(poll_progress(), is_terminal=sys.stdout.isatty())
     return missing
 
 
@@ -113,10 +114,10 @@ def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
     So on a terminal, the input ends only with Enter followed by a pause, and nothing is left for the shell.
     """
     text, is_terminal = b"", os.isatty(0)
-    with _hide_input(prompt) if is_terminal else nullcontext():
+    with _prompt_without_echo(prompt) if is_terminal else nullcontext():
         while len(text) < _MAX_INPUT_BYTES and (piece := os.read(0, 1 << 16)):
             text += piece
-            is_found = _is_valid(text, parse)
+            is_found = _can_parse(text, parse)
             if is_terminal:
                 pause_s = _PAUSE_S if is_found else _LONG_PAUSE_S
                 has_ended = piece.endswith(_FINAL_BYTES) and not select.select([0], [], [], pause_s)[0]
@@ -127,7 +128,7 @@ def read_secret(prompt: str, parse: Callable[[str], _T]) -> _T:
     return parse(text.decode("utf-8", "replace"))
 
 
-def _is_valid(text: bytes, parse: Callable[[str], object]) -> bool:
+def _can_parse(text: bytes, parse: Callable[[str], object]) -> bool:
     try:
         parse(text.decode("utf-8", "replace"))
     except ValueError:
@@ -136,9 +137,9 @@ def _is_valid(text: bytes, parse: Callable[[str], object]) -> bool:
 
 
 @contextmanager
-def _hide_input(prompt: str) -> Iterator[None]:
-    """Turn off echo, and line buffering too, because it truncates lines at 4095 characters. Unread input is discarded
-    afterwards."""
+def _prompt_without_echo(prompt: str) -> Iterator[None]:
+    """Print `prompt`, and turn off echo for the block. Line buffering is off too, because it truncates lines at 4095
+    characters. Unread input is discarded afterwards."""
     former = termios.tcgetattr(0)
     tty.setcbreak(0, termios.TCSANOW)
     click.echo(prompt, nl=False, err=True)  # not earlier, or a fast paste would be echoed

@@ -88,7 +88,7 @@ def ping(node: str | None, daemon: Daemon) -> None:
 
 
 def _list_expected_peers(status: NodeStatus) -> list[ListedPeer]:
-    """Return the peers that should answer through a tunnel. --peers at one end leaves some out."""
+    """Return the peers to test, including failed ones: all but those that left, or that --peers at one end excludes."""
     left_out = status.names_not_in_peers
     there = [peer for peer in status.peers if peer.state != "left" and peer.name not in left_out]
     return [peer for peer in there if not is_unused_by_choice(peer)]

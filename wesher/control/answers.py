@@ -52,19 +52,19 @@ def _read_endpoint(text: str) -> Endpoint:
     return Endpoint(_read_address(host.strip("[]")), _read_port(int(port)))
 
 
-def _read_dns_name(text: str) -> str:
+def _validate_dns_name(text: str) -> str:
     if not is_dns_name(text):
         raise ValueError("not a DNS name")
     return text
 
 
-def _read_owners(text: str) -> str:
+def _validate_owners(text: str) -> str:
     if text:
         parse_owners(text)
     return text
 
 
-def _make_text_reader(pattern: str) -> Callable[[str], str]:
+def _make_pattern_validator(pattern: str) -> Callable[[str], str]:
     compiled = re.compile(pattern)
 
     def read(text: str) -> str:
@@ -81,7 +81,7 @@ def _read_signature(text: str) -> bytes:
     return b64decode(text)
 
 
-def _read_time(text: str) -> str:
+def _validate_time(text: str) -> str:
     if re.fullmatch(r"2[0-9]{3}(?:-[0-9]{2}){2}T(?:[01][0-9]|2[0-3])(?::[0-5][0-9]){2}Z", text) is None:
         raise ValueError("not a valid time")
     if not 1 <= int(text[8:10]) <= monthrange(int(text[:4]), int(text[5:7]))[1]:
@@ -95,14 +95,14 @@ Subnet = Annotated[Network, _read_network]
 GossipAddress = Annotated[Endpoint, _read_endpoint]
 Problem = Annotated[Diagnosis, read_fault]
 Reason = Annotated[Explanation, read_reason]
-Word = Annotated[str, _make_text_reader("[a-z]{1,16}")]
-Version = Annotated[str, _make_text_reader("(?:go )?[0-9A-Za-z.+~_-]{1,16}")]
-Fingerprint = Annotated[str, _make_text_reader("[0-9a-f]{8}")]
-PublicKey = Annotated[str, _make_text_reader("[0-9A-Za-z+/]{0,43}=?")]
+Word = Annotated[str, _make_pattern_validator("[a-z]{1,16}")]
+Version = Annotated[str, _make_pattern_validator("(?:go )?[0-9A-Za-z.+~_-]{1,16}")]
+Fingerprint = Annotated[str, _make_pattern_validator("[0-9a-f]{8}")]
+PublicKey = Annotated[str, _make_pattern_validator("[0-9A-Za-z+/]{0,43}=?")]
 ClusterKey = Annotated[bytes, parse_cluster_key]
 Signature = Annotated[bytes, _read_signature]
-Digest = Annotated[str, _make_text_reader("[0-9a-f]{64}")]
-Time = Annotated[str, _read_time]
+Digest = Annotated[str, _make_pattern_validator("[0-9a-f]{64}")]
+Time = Annotated[str, _validate_time]
 Port = Annotated[int, _read_port]
 ErrorNumber = Annotated[int, _read_errno]
 State = Literal["alive", "suspect", "failed", "left", "evicted"]
@@ -161,8 +161,7 @@ class _KnownMember:
 
     @property
     def is_hidden(self) -> bool:
-        """Whether the member is behind NAT or a firewall, in which case it advertises its overlay address for
-        gossip."""
+        """Whether the member is behind NAT or a firewall, and so advertises its overlay address for gossip."""
         return self.gossip_addr is not None and self.gossip_addr.ip == self.overlay_addr
 
 
@@ -396,15 +395,15 @@ class InvitationData:
     cluster_port: Port
     wireguard_port: Port
     hosts_suffix: MemberName
-    owner: Annotated[str, _read_owners]
+    owner: Annotated[str, _validate_owners]
     name: MemberName
     hidden: bool
-    dns_names: tuple[Annotated[str, _read_dns_name], ...]
+    dns_names: tuple[Annotated[str, _validate_dns_name], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tunnel:
-    """How a member reaches another one (`TunnelReport` in wesher/wire/extensions.py)."""
+    """One member's report on its tunnel to another (`TunnelReport` in wesher/wire/extensions.py)."""
 
     last_handshake_s: int | None
     rx_bytes: int

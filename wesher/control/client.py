@@ -61,8 +61,8 @@ class ControlSocketError(UserError):
 
 
 def get(socket_path: str, kind: type[_T], timeout_s: float | None = None) -> _T:
-    """Send the query that `kind` answers. Raises DaemonNotRunning or ControlSocketError."""
-    return _request(socket_path, _format_query(kind.PATH), kind, timeout_s or _REQUEST_TIMEOUT_S)
+    """GET `kind.PATH`, and return the answer as a `kind`. Raises DaemonNotRunning or ControlSocketError."""
+    return _request(socket_path, _format_get_request(kind.PATH), kind, timeout_s or _REQUEST_TIMEOUT_S)
 
 
 def stream(socket_path: str, kind: type[_T], subpath: str = "", *, is_endless: bool = True) -> Iterator[_T]:
@@ -71,27 +71,27 @@ def stream(socket_path: str, kind: type[_T], subpath: str = "", *, is_endless: b
     An endless stream only has to begin within the timeout, whereas any other must never pause for that long. Raises
     DaemonNotRunning or ControlSocketError.
     """
-    query = _format_query(kind.PATH + subpath)
+    query = _format_get_request(kind.PATH + subpath)
     with _translate_errors(socket_path, _REQUEST_TIMEOUT_S):
         pieces = _exchange(socket_path, query, _REQUEST_TIMEOUT_S, is_stream=True, is_endless=is_endless)
         with closing(pieces):
             lines = _split_lines(pieces)
-            status = _parse_status(next(lines, b""))
+            status = _parse_http_status(next(lines, b""))
             for line in lines:
                 if line == b"\r":  # the end of the headers
                     break
             for line in lines:
-                yield _read_answer(socket_path, status, line, kind)
+                yield _parse_answer(socket_path, status, line, kind)
 
 
 def post(socket_path: str, kind: type[_T], arguments: Mapping[str, Any]) -> _T:
-    """Send the command that `kind` answers. Raises like `get`, and CommandError if the daemon refuses."""
+    """POST to `kind.PATH`, and return the answer. Raises like `get`, and CommandError if the daemon refuses."""
     body = json.dumps(arguments).encode("ascii")
     head = f"POST {kind.PATH} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode("ascii")
     return _request(socket_path, head + body, kind, _COMMAND_TIMEOUT_S)
 
 
-def _read_answer(socket_path: str, status: int, body: bytes | bytearray, kind: type[_T]) -> _T:
+def _parse_answer(socket_path: str, status: int, body: bytes | bytearray, kind: type[_T]) -> _T:
     """Parse the body of a successful response, or raise ValueError. Other statuses raise ControlSocketError or
     CommandError."""
     match status:
@@ -106,7 +106,7 @@ def _read_answer(socket_path: str, status: int, body: bytes | bytearray, kind: t
     raise ControlSocketError(f"unexpected answer from {socket_path} (HTTP status {status}); restart the daemon")
 
 
-def _format_query(path: str) -> bytes:
+def _format_get_request(path: str) -> bytes:
     return f"GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode("ascii")
 
 
@@ -119,7 +119,7 @@ def _request(socket_path: str, request: bytes, kind: type[_T], timeout_s: float)
                 if len(received) > _MAX_ANSWER_BYTES:
                     raise ValueError(f"more than {_MAX_ANSWER_BYTES >> 20} MiB")
         head, _, body = received.partition(b"\r\n\r\n")
-        return _read_answer(socket_path, _parse_status(head), body, kind)
+        return _parse_answer(socket_path, _parse_http_status(head), body, kind)
 
 
 @contextmanager
@@ -196,7 +196,7 @@ def _remaining_seconds(deadline: float) -> float:
     return left
 
 
-def _parse_status(head: bytes | bytearray) -> int:
+def _parse_http_status(head: bytes | bytearray) -> int:
     match = _STATUS_LINE.match(head)
     if match is None:
         raise ValueError("not HTTP")

@@ -33,8 +33,8 @@ class Daemon:
 
     @property
     def socket_path(self) -> str:
-        """An instance such as wesher@lab has a runtime directory of its own, RUNTIME_DIR-INTERFACE. If that exists, it
-        is the only place we look, because another agent could have put a socket of the same name in the shared one."""
+        """The control socket. An instance such as wesher@lab has its own directory, RUNTIME_DIR-INTERFACE. If that
+        exists, we look only there, because another agent could have put a socket of that name in the shared one."""
         own_directory = f"{self.runtime_dir}-{self.interface}"
         has_own_directory = os.path.isdir(own_directory) and own_directory != _HELPER_DIRECTORY
         return f"{own_directory if has_own_directory else self.runtime_dir}/{self.interface}.sock"
@@ -47,12 +47,12 @@ class Daemon:
         return ConfiguredSettings(self.interface)
 
     def get(self, kind: type[_T]) -> _T:
-        """Send the query that `kind` answers."""
+        """GET `kind.PATH`, and return the answer as a `kind`."""
         with self._explain_absence():
             return client.get(self.socket_path, kind)
 
     def post(self, kind: type[_T], arguments: Mapping[str, Any]) -> _T:
-        """Send the command that `kind` answers. Raises CommandError if the daemon refuses it."""
+        """POST to `kind.PATH`, and return the answer as a `kind`. Raises CommandError if the daemon refuses."""
         with self._explain_absence():
             return client.post(self.socket_path, kind, arguments)
 

@@ -79,6 +79,7 @@ def probe_contacts(contacts: Sequence[Contact], settings: ProbeSettings) -> tupl
 
 
 def _probe_contact(host: str, port: int, is_own: Callable[[Endpoint], bool], prober: EndpointProbe) -> ContactResult:
+    """Resolve `host`, and probe those of its addresses that are not our own."""
     try:
         answers = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:

@@ -20,14 +20,14 @@ from wesher.control.answers import (
 )
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_contacts_as_agent
-from wesher.diagnosis.firewall import suggest_commands
+from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.health import (
     StatusFault,
     find_admission_fault,
     find_broken_tunnels,
     find_faults,
-    is_choice,
-    list_tunnels,
+    is_excluded_by_peer,
+    list_expected_tunnels,
 )
 from wesher.diagnosis.probes import ProbeSettings
 from wesher.diagnosis.proof import Proof, measure_round_trip, prove_tunnels
@@ -55,7 +55,7 @@ MAX_EXAMINED_PEERS: Final = 4
 """How many peers `wesher status --check` examines, all at once. More would be too slow for monitoring."""
 
 HEALING_S: Final = 2.0
-"""How long `wesher status --check` waits before it believes a fault. Starts and restarts cause brief ones."""
+"""How long `wesher status --check` waits before it confirms a fault. Starts and restarts cause brief ones."""
 
 _MAX_WITNESSES: Final = 3  # nodes behind NAT to ask a public one about
 
@@ -72,39 +72,41 @@ class TunnelExaminer:
         self.own_name = self._status.node.name
 
     def explain_status(self) -> list[str]:
-        """Return the lines of `status --check`: one for each fault in the status, and for each broken tunnel. If a peer
-        doesn't answer, its line includes the cause that `wesher why` would find. Any fault makes this take seconds."""
+        """Test the tunnels, and return the lines of `status --check`: one per fault in the status and per broken
+        tunnel, with the cause that `wesher why` would find. A fault makes this wait and refresh the status."""
         if find_admission_fault(self._status):  # without tunnels, there is nothing to examine
             return [str(problem) for problem in self._status.problems]
         if any(find_faults(self._status)):
             time.sleep(HEALING_S)
             self._refresh_status()
-        errors, found = [], [*self._find_rules_in_front()]
+        errors, found = [], [*self._find_diverting_rules()]
         try:
-            self._proofs = proofs = prove_tunnels(list_tunnels(self._status).values(), self._daemon)
+            self._proofs = proofs = prove_tunnels(list_expected_tunnels(self._status).values(), self._daemon)
             if not all(proof.works for proof in proofs.values()):
                 self._refresh_status()  # a peer may have failed in the meantime
-                found += find_broken_tunnels(self._status, proofs, self._read_ports()[1], self._get_open_command())
+                found += find_broken_tunnels(
+                    self._status, proofs, self._read_ports()[1], self._suggest_firewall_commands()
+                )
         except CommandError as error:
             errors = [str(error)]
         faults = [*find_faults(self._status), *found]
         names = [*dict.fromkeys(fault.examined for fault in faults if fault.examined is not None)][:MAX_EXAMINED_PEERS]
         with ThreadPoolExecutor(MAX_EXAMINED_PEERS) as pool:
             steps: dict[Name | None, Mapping[str, Step]] = dict(
-                zip(names, pool.map(self._try_examine, names), strict=True)
+                zip(names, pool.map(self._examine_tunnel_or_skip, names), strict=True)
             )
         explained = [(fault, steps.get(fault.examined, {})) for fault in faults]
         return errors + [
             fault.explain(find_cause(chain))
             for fault, chain in explained
-            if not _is_obsolete(fault.fault.fault, chain, has_broken_tunnels=bool(found))
-            if not is_choice(self._status, fault.examined, find_cause(chain))
+            if not _is_superseded_by_tests(fault.fault.fault, chain, has_broken_tunnels=bool(found))
+            if not is_excluded_by_peer(self._status, fault.examined, find_cause(chain))
         ]
 
     def _refresh_status(self) -> None:
         self._status = complete_remedies(self._daemon.get(NodeStatus), self._daemon)
 
-    def _try_examine(self, name: Name) -> Mapping[str, Step]:
+    def _examine_tunnel_or_skip(self, name: Name) -> Mapping[str, Step]:
         try:
             return self.examine_tunnel(self.own_name, name)
         except UserError:  # for example, ping is not installed
@@ -114,7 +116,8 @@ class TunnelExaminer:
         return next((peer for peer in self._status.peers if peer.name == name), None)
 
     def examine_tunnel(self, near: Name, far: Name, *, follows_relay: bool = True) -> dict[str, Step]:
-        """Return the steps of the tunnel from `near` to `far`. Raises CommandError if `near` is unknown."""
+        """Query both ends, send test packets if `near` is this node, and return the steps of `wesher why`. This may
+        take seconds. Raises CommandError if `near` is unknown or a test cannot run."""
         if fault := find_admission_fault(self._status):
             return {"member": broken(fault)}
         is_own, peer, tests = near == self.own_name, self.find_peer(far), None
@@ -130,7 +133,7 @@ class TunnelExaminer:
             return {"member": broken(fault)}
         facts = self._build_facts(ends, tests)
         if tests is not None and facts.far.addr is not None and not facts.is_hidden(facts.far):
-            facts = replace(facts, local=self._test_path(tests, facts.far.addr))
+            facts = replace(facts, local=self._add_outer_probe(tests, facts.far.addr))
         local = facts.local
         if local is not None and not local.proof.works and local.outer is not None and local.outer.has_cluster_key:
             facts = replace(facts, witness=self._find_witness(far))
@@ -147,7 +150,7 @@ class TunnelExaminer:
         return next((peer.name for peer in self._status.peers if peer.state == "alive" and not peer.is_hidden), None)
 
     def _find_witness(self, public: Name) -> Name | None:
-        """Return a node behind NAT that `public` reaches right now, which shows that their tunnel works."""
+        """Ask `public` about a few nodes behind NAT, and return one that it reaches, which proves its port is open."""
 
         def is_reached(hidden: Name) -> bool:
             report = self._daemon.post(TunnelEnds, {"name": public.raw, "other": hidden.raw}).ends[1].tunnel
@@ -159,7 +162,7 @@ class TunnelExaminer:
             return next(compress(names, pool.map(is_reached, names)), None)
 
     def _find_relay_fault(self, relay: Name, far: Name) -> Diagnosis | None:
-        """Return the first fault on the relayed path to `far`, or None. The two legs are examined without their
+        """Test the relayed path to `far`, and return its first fault or None. The two legs are examined without their
         own relays, because endpoints can form a cycle."""
         for ends in ((self.own_name, relay), (relay, far)):
             if (fault := find_cause(self.examine_tunnel(*ends, follows_relay=False))) is not None:
@@ -172,7 +175,7 @@ class TunnelExaminer:
         return Fault.TUNNELLED_DROPPED(name=relay, interface=self._daemon.interface) if is_dropped else None
 
     def _test_tunnel(self, peer: ListedPeer) -> LocalTests:
-        """Test the tunnel to a peer. This takes some seconds if the peer does not answer."""
+        """Test the tunnel to a peer, its route and its name. This takes some seconds if the peer does not answer."""
         overlay, mtu = peer.overlay_addr, self._read_mtu()
         with ThreadPoolExecutor(2) as pool:
             through = [pool.submit(measure_round_trip, overlay, size) for size in (None, mtu)] if overlay else []
@@ -186,14 +189,14 @@ class TunnelExaminer:
                 named_addr=resolve(peer.name.raw),
             )
 
-    def _test_path(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
-        """Probe the peer's gossip port outside the tunnel, and add the results to `tests`."""
+    def _add_outer_probe(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
+        """Probe the peer's gossip port outside the tunnel, and return a copy of `tests` with the results."""
         outer = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
         is_silent = outer is not None and outer.tcp_errno != 0
         return replace(tests, outer=outer, answers_echo=is_silent and measure_round_trip(gossip.ip) is not None)
 
     def _probe_contact(self, contact: Contact) -> ContactResult:
-        """Probe `contact` as the agent's user, which is recognized as the owner of the control socket."""
+        """Probe `contact` as the agent's user, taken to be the one that the control socket's file belongs to."""
         own = self._status.node.gossip_addr
         settings = ProbeSettings(
             keys=(self._daemon.get(Key).cluster_key,),
@@ -219,6 +222,7 @@ class TunnelExaminer:
             return _DEFAULT_MTU
 
     def _build_facts(self, ends: tuple[End, End], tests: LocalTests | None) -> TunnelFacts:
+        """Combine the ends' reports and `tests` with the status and this host's routing rules, ports and firewall."""
         near, far = ends
         overlay = {peer.name: peer.overlay_addr for peer in self._status.peers}
         overlay[self.own_name] = self._status.node.overlay_addr
@@ -236,11 +240,11 @@ class TunnelExaminer:
             relay=None if peer is None else peer.relay,
             has_public_member=any(one.state == "alive" and not one.is_hidden for one in self._status.peers),
             hosts_refusal=next(hosts_refusals, None),
-            rule_in_front=next((finding.fault for finding in self._find_rules_in_front()), None),
+            rule_in_front=next((finding.fault for finding in self._find_diverting_rules()), None),
             interface=self._daemon.interface,
             gossip_port=gossip_port,
             wireguard_port=wireguard_port,
-            open_ports_command=self._get_open_command(),
+            open_ports_command=self._suggest_firewall_commands(),
         )
 
     def _diagnose_non_member(self, host: str) -> Diagnosis:
@@ -258,10 +262,10 @@ class TunnelExaminer:
         if contact.port not in (0, gossip_port) and not is_node:  # probably the port of some other service
             return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
         ports = contact.port or gossip_port, wireguard_port
-        fault = find_contact_fault(name, found, ports, self._get_open_command)
+        fault = find_contact_fault(name, found, ports, self._suggest_firewall_commands)
         return fault or Fault.NO_MEMBER_HERE(name=name)
 
-    def _find_rules_in_front(self) -> Iterator[StatusFault]:
+    def _find_diverting_rules(self) -> Iterator[StatusFault]:
         """Yield a fault for each routing rule that diverts mesh traffic from the tunnels."""
         version = self._status.node.overlay_addr.version
         members = [peer.overlay_addr for peer in self._status.peers if peer.overlay_addr and peer.state == "alive"]
@@ -276,14 +280,14 @@ class TunnelExaminer:
             configured.get("wireguard-port", node.wireguard_port),
         )
 
-    def _get_open_command(self) -> str:
+    def _suggest_firewall_commands(self) -> str:
         is_ipv6 = self._status.node.gossip_addr.ip.version == 6
-        return suggest_commands(*self._read_ports(), lambda: is_ipv6)
+        return suggest_firewall_commands(*self._read_ports(), lambda: is_ipv6)
 
 
-def _is_obsolete(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
-    """Return whether the tests supersede a fault. The agent infers these from past suspicions and missed pings, so
-    they say little about their cause, and outlast it."""
+def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_broken_tunnels: bool) -> bool:
+    """The agent infers three faults from past suspicions and missed pings, so they say little about their cause and
+    outlast it. Return whether `fault` is one of them, and the tests have explained or disproved it."""
     if fault is Fault.FEW_ANSWERS:
         return has_broken_tunnels
     if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again

@@ -20,9 +20,9 @@ _IPTABLES: Final = "/usr/sbin/iptables"
 _NFT: Final = "/usr/sbin/nft"
 
 
-def suggest_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
-    """Return the commands that open these two ports on this host, for the tool that manages its firewall. `is_ipv6`
-    tells whether the nodes talk over IPv6, and is only called if the two IP versions have separate rules."""
+def suggest_firewall_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
+    """Return the commands that open the `gossip` and WireGuard (`tunnels`) ports with this host's firewall tool.
+    `is_ipv6` tells whether the nodes talk over IPv6, and is only called if the IP versions have separate rules."""
     if os.path.exists(_FIREWALLD):
         ports = f"--add-port={gossip}/tcp --add-port={gossip}/udp --add-port={tunnels}/udp"
         return f"sudo firewall-cmd --permanent {ports} && sudo firewall-cmd --reload"

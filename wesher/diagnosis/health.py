@@ -101,7 +101,7 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             yield StatusFault(Fault.SHARED_ADDRESS(names=names, endpoint=sharing[0].gossip_addr))
     explained = renamed | _list_unapproved_names(status) | _list_names_without_relay(status)
     failed = [peer for peer in status.peers if peer.state == "failed" and peer.name not in explained]
-    for group in _group_by_time(failed):
+    for group in _group_by_failure_time(failed):
         since = _format_since(group[0])
         if len(group) == 1:
             fault = Fault.FAILED(name=group[0].name, since=since, cure="start it")
@@ -122,8 +122,8 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
 
 
 def _without_former_name(status: NodeStatus) -> NodeStatus:
-    """Drop this node's previous name, which lingers in the mesh for a few seconds after a rename. Behind NAT, the
-    gossip address changes along with the name, so only the key identifies it."""
+    """Return `status` without this node's previous name, which lingers as a peer for a few seconds after a rename.
+    Behind NAT, the gossip address changes along with the name, so only the key identifies it."""
     node = status.node
     former = {
         peer.name
@@ -139,10 +139,9 @@ def _without_former_name(status: NodeStatus) -> NodeStatus:
     )
 
 
-def list_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
-    """Return the peers whose tunnels should work. That includes suspected ones, because a node whose tunnel is down
-    may be suspected again and again, and those behind NAT that have no endpoint, since they must supply it
-    themselves."""
+def list_expected_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
+    """Return the peers whose tunnels should work. That includes suspected ones, because a broken tunnel causes repeated
+    suspicion, and those behind NAT without an endpoint, since they must supply it themselves."""
     unreached = _list_names_without_relay(status) | {one.name for one in status.refused if one.peer_reason}
     return {
         peer.name: peer
@@ -163,18 +162,18 @@ def list_stale_tunnels(status: NodeStatus) -> list[Name]:
         # The peer's own age says nothing: without a tunnel, it is suspected and alive again every few seconds.
         return status.node.uptime_s >= FIRST_HANDSHAKE_S
 
-    kept_open = (peer for peer in list_tunnels(status).values() if peer.is_hidden != status.node.hidden)
+    kept_open = (peer for peer in list_expected_tunnels(status).values() if peer.is_hidden != status.node.hidden)
     return [peer.name for peer in kept_open if is_stale(peer)]
 
 
 def is_unused_by_choice(peer: ListedPeer) -> bool:
-    """Return whether the peer chooses its peers (--peers), and probably not this node. `wesher why` knows it."""
+    """Return whether the peer's --peers probably excludes this node: it has the option, and never had a handshake."""
     return peer.chooses_peers and peer.last_handshake_s is None
 
 
-def is_choice(status: NodeStatus, examined: Name | None, cause: Diagnosis | None) -> bool:
-    """Return whether the `examined` peer has --peers, and this is the `cause` of its fault. If both nodes are hidden,
-    only the report of a relay can show this."""
+def is_excluded_by_peer(status: NodeStatus, examined: Name | None, cause: Diagnosis | None) -> bool:
+    """Return whether `cause` is just that the `examined` peer's --peers excludes this node, which is not a fault. If
+    both nodes are behind NAT, only a relay's report can show this."""
     is_left_out = cause is not None and cause.fault is Fault.PEER_NOT_IN_PEERS
     return is_left_out and any(peer.name == examined and peer.chooses_peers for peer in status.peers)
 
@@ -184,7 +183,7 @@ def find_broken_tunnels(
 ) -> Iterator[StatusFault]:
     """Yield the faults that `proofs` reveal, grouping peers with the same symptom. `port` is WireGuard's, and
     `open_ports` is the command that opens it on this host."""
-    tunnels, found = list_tunnels(status), dict[Fault, list[Name]]()  # a peer may have failed during the test
+    tunnels, found = list_expected_tunnels(status), dict[Fault, list[Name]]()  # a peer may have failed during the test
     is_port_open = any(proof.works for name, proof in proofs.items() if name in tunnels and tunnels[name].is_hidden)
     hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
     for name, proof in proofs.items():
@@ -212,7 +211,7 @@ def classify_broken_tunnel(proof: Proof) -> Fault:
 
 
 def is_peer_degraded(peer: ListedPeer) -> bool:
-    """Return whether the peer has failed, is suspected, or is unreachable over TCP or UDP."""
+    """Return whether the peer has failed, has been suspected for a few seconds, or is unreachable over TCP or UDP."""
     return peer.state == "failed" or _find_gossip_fault(peer) is not None
 
 
@@ -245,7 +244,7 @@ def _is_long_failed(peer: ListedPeer) -> bool:
     return peer.state == "failed" and (peer.since_s is None or peer.since_s >= MIN_RENAMED_S)
 
 
-def _group_by_time(failed: Iterable[ListedPeer]) -> list[list[ListedPeer]]:
+def _group_by_failure_time(failed: Iterable[ListedPeer]) -> list[list[ListedPeer]]:
     """Group peers that failed in quick succession, the most recent first."""
     groups: list[list[ListedPeer]] = []
     for peer in sorted(failed, key=lambda peer: peer.since_s or inf):
@@ -258,6 +257,7 @@ def _group_by_time(failed: Iterable[ListedPeer]) -> list[list[ListedPeer]]:
 
 
 def _format_since(peer: ListedPeer) -> str:
+    """Return ` 5m ago`, with the leading space, for the peer's last change of state, or "" if that is unknown."""
     return "" if peer.since_s is None else f" {format_duration(peer.since_s)} ago"
 
 

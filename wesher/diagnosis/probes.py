@@ -180,8 +180,8 @@ class EndpointProbe:
         self._own_port_lock = threading.Lock()
 
     def probe_endpoints(self, endpoints: Sequence[Endpoint]) -> list[EndpointResult]:
-        """Try the endpoints of one name in turn until one answers over TCP, and return the result for each. If TCP
-        fails for all of them, still try UDP on the first two."""
+        """Try the endpoints of one name over TCP until a node answers, and run the other probes on that one. Return a
+        result for each endpoint tried. If no connection succeeds, still try UDP on the first two."""
         deadline = time.monotonic() + TCP_TIMEOUT_S
         tried: list[EndpointResult] = []
         for endpoint in endpoints:
@@ -196,8 +196,9 @@ class EndpointProbe:
     # --- TCP
 
     def _probe_tcp(self, endpoint: Endpoint, deadline: float) -> EndpointResult:
+        """Connect and, if we have a key, send a ping, whose answer shows whether this is a node with our key."""
         try:
-            stream = socket.create_connection((str(endpoint.ip), endpoint.port), timeout=_remaining_seconds(deadline))
+            stream = socket.create_connection((str(endpoint.ip), endpoint.port), timeout=_timeout_until(deadline))
         except OSError as error:
             return EndpointResult(endpoint, error.errno or errno.ETIMEDOUT)
         with stream:
@@ -216,7 +217,7 @@ class EndpointProbe:
         return EndpointResult(endpoint, 0, is_foreign=True)
 
     def _ask_for_own_address(self, reached: EndpointResult) -> EndpointResult:
-        """Add to `reached` the address at which the node sees this host, and whether it can connect back."""
+        """Return `reached` plus our address as the node sees it and whether it can connect back, if it tells us."""
         name, answer = self._settings.node_name, None
         if name and self._keyring is not None and self._own_port.is_answering:
             request = make_view_query(AddressRequest(reached.endpoint.ip, name))
@@ -234,6 +235,7 @@ class EndpointProbe:
     # --- UDP
 
     def _probe_udp(self, reached: EndpointResult) -> EndpointResult:
+        """Return `reached` plus the UDP results: gossip in both directions, the path MTU and the WireGuard port."""
         endpoint = reached.endpoint
         wanted = compute_packet_size(self._settings.overlay_mtu, endpoint.ip.version)
         try:
@@ -245,9 +247,9 @@ class EndpointProbe:
                 return replace(
                     reached,
                     is_udp_answered=True,
-                    is_own_port_reached=self._is_own_port_reached(udp, reached),
+                    is_own_port_reached=self._probe_own_port(udp, reached),
                     max_packet_bytes=self._measure_max_packet(udp, endpoint, wanted),
-                    is_wireguard_port_closed=_is_port_closed(Endpoint(endpoint.ip, self._settings.wireguard_port)),
+                    is_wireguard_port_closed=_probe_if_closed(Endpoint(endpoint.ip, self._settings.wireguard_port)),
                 )
         except OSError:  # no route for a datagram: TCP has failed for the same reason
             return reached
@@ -266,7 +268,7 @@ class EndpointProbe:
             number = _new_sequence_number()
             numbers.add(number)
             try:
-                udp.send(self._encode_ping(number, source, size))
+                udp.send(self._make_encrypted_ping(number, source, size))
             except OSError as error:  # left over from an earlier datagram, so carry on
                 if error.errno == errno.EMSGSIZE:
                     raise
@@ -274,9 +276,9 @@ class EndpointProbe:
                 return receiver
         return None
 
-    def _is_own_port_reached(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
-        """Return whether an answer arrives at the gossip port itself. Return None if this cannot be tried, or if the
-        node only replies to the source port."""
+    def _probe_own_port(self, udp: socket.socket, reached: EndpointResult) -> bool | None:
+        """Ping with our gossip port as the reply address, and return whether the answer arrives there. Return None if
+        this cannot be tried, or if the node only replies to the source port."""
         ours, own = self._own_port.udp, ip_address(udp.getsockname()[0].partition("%")[0])
         if ours is None or self._settings.advertised_addr not in (None, own):
             return None  # a NAT may be in between, so other nodes send to another address
@@ -309,7 +311,7 @@ class EndpointProbe:
             for size in sizes:
                 number = _new_sequence_number()
                 try:
-                    udp.send(self._encode_ping(number, size=size - headers))
+                    udp.send(self._make_encrypted_ping(number, size=size - headers))
                 except OSError:
                     continue
                 sent[number] = size
@@ -320,7 +322,7 @@ class EndpointProbe:
                 return answered
         return set()
 
-    def _encode_ping(self, number: int, source: tuple[bytes, int] = (b"", 0), size: int = 0) -> bytes:
+    def _make_encrypted_ping(self, number: int, source: tuple[bytes, int] = (b"", 0), size: int = 0) -> bytes:
         assert self._keyring is not None  # noqa: S101 - the caller checks this
         if not size:
             return encrypt_packet([encode(Ping(number, "", *source))], self._keyring, _new_nonce())
@@ -365,7 +367,7 @@ def exchange(
                 return answer
             if time.monotonic() >= deadline:
                 raise TimeoutError
-            stream.settimeout(_remaining_seconds(deadline))
+            stream.settimeout(_timeout_until(deadline))
     except WireError as error:
         if error.code == Reason.UNDECRYPTABLE:
             raise OtherClusterKey from None
@@ -392,8 +394,8 @@ def _read_path_mtu(udp: socket.socket, endpoint: Endpoint) -> int:
     return udp.getsockopt(*_PATH_MTU_OPTION[endpoint.ip.version])
 
 
-def _is_port_closed(tunnel: Endpoint) -> bool:
-    """Return whether the other host reports by ICMP that the port is closed. WireGuard itself never answers."""
+def _probe_if_closed(tunnel: Endpoint) -> bool:
+    """Send a datagram, and return whether ICMP reports the port as closed. WireGuard itself never answers."""
     try:
         with _open_connected_udp(tunnel) as udp:
             udp.send(b"\0")
@@ -406,7 +408,8 @@ def _is_port_closed(tunnel: Endpoint) -> bool:
     return False
 
 
-def _remaining_seconds(deadline: float) -> float:
+def _timeout_until(deadline: float) -> float:
+    """Return the seconds left, but at least 10 ms, even after `deadline`."""
     return max(0.01, deadline - time.monotonic())
 
 

@@ -97,17 +97,17 @@ def prove_tunnels(peers: Iterable[ListedPeer], daemon: Daemon) -> dict[Name, Pro
     silent = [name for name in tunnels if name not in answers and by_name[name].state != "failed"]
     deadline = time.monotonic() + MAX_SILENCE_S
 
-    def watch(name: Name) -> Proof | None:
-        return _watch_ends(by_name[name], tunnels[name], daemon, deadline)
+    def probe(name: Name) -> Proof | None:
+        return _probe_silent_peer(by_name[name], tunnels[name], daemon, deadline)
 
     with ThreadPoolExecutor(_MAX_THREADS) as pool:
-        watched = dict(zip(silent, pool.map(watch, silent), strict=True))
+        watched = dict(zip(silent, pool.map(probe, silent), strict=True))
     return {name: proof for name, proof in (proofs | watched).items() if proof is not None}
 
 
 def measure_connect_times(endpoints: Mapping[Name, Endpoint], interface: str) -> dict[Name, float]:
-    """Connect to all `endpoints` at once, and return how many milliseconds each took to accept or refuse. Those that
-    stay silent are left out."""
+    """Connect to all `endpoints` at once through `interface`, and return how many milliseconds each took to accept or
+    refuse. Silent ones are left out. This raises the process's file descriptor limit to its maximum."""
     answers: dict[Name, float] = {}
     most = getrlimit(RLIMIT_NOFILE)[1]
     setrlimit(RLIMIT_NOFILE, (most, most))  # each peer needs a socket, and the usual limit is 1024
@@ -153,7 +153,7 @@ def measure_round_trip(
     return float(times[-1]) if times else None  # the first packet may have waited for the handshake
 
 
-def _watch_ends(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
+def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
     """Send packets to a silent peer until it answers, or until the counters at both ends show whether they arrive.
     Return None if the deadline has already passed."""
     near: list[ListedPeer | Tunnel | None] = [peer]
@@ -164,7 +164,7 @@ def _watch_ends(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: fl
         near.append(ends[0].tunnel)
         far.append(ends[1].tunnel)
         refusal = ends[1].tunnel and ends[1].tunnel.refusal
-        proof = Proof(None, has_arrived(near[1:], far), has_arrived(far, near), refusal or None)
+        proof = Proof(None, infer_packet_arrival(near[1:], far), infer_packet_arrival(far, near), refusal or None)
         if answer is not None and proof.comes_back:
             return Proof(answer)
         is_certain = False in proof or (proof.works and (proof.arrives or is_repeated))
@@ -181,7 +181,7 @@ def _watch_ends(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: fl
     return None
 
 
-def has_arrived(
+def infer_packet_arrival(
     sender: Sequence[ListedPeer | Tunnel | None], receiver: Sequence[ListedPeer | Tunnel | None]
 ) -> bool | None:
     """Tell from successive byte counters of both ends whether packets arrive. Return None if they are inconclusive."""

@@ -24,10 +24,11 @@ from wesher.text import Name
 def complete_remedies(status: NodeStatus, daemon: Daemon) -> NodeStatus:
     """Return `status` with its fixes filled in for this host. From now on, all fixes name this host's service."""
     use_service(find_helper_service(daemon.interface))
-    return replace(status, problems=tuple(_complete(problem, status, daemon) for problem in status.problems))
+    return replace(status, problems=tuple(_complete_remedy(problem, status, daemon) for problem in status.problems))
 
 
-def _complete(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
+def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> Diagnosis:
+    """Fill in the key file for a revoked node, or the approve command for an unapproved one. Others are unchanged."""
     settings, interface = daemon.settings, daemon.interface
     if problem.fault is Fault.EVICTED_HERE:
         from wesher.launcher.keys import locate_node_key  # noqa: PLC0415 - loads much of the launcher

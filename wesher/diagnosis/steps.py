@@ -116,7 +116,7 @@ def unknown(text: str) -> Step:
 
 
 def is_ignoring(end: End) -> bool:
-    """Return whether this end discards the other's gossip, and therefore doesn't list it as a member."""
+    """Return whether this end discards the other's gossip because of its clock, a missing approval or a revocation."""
     fault = None if end.tunnel is None else end.tunnel.refusal.fault
     return fault in (Fault.CLOCK, Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED)
 
@@ -129,7 +129,7 @@ def _check_member(facts: TunnelFacts) -> Step:
     far, near = facts.far, facts.near
     for here, there in ((near, far), (far, near)):
         if here.tunnel is not None and is_ignoring(here):
-            return _describe_refusal(here, there, here.tunnel.refusal)
+            return _make_refusal_step(here, there, here.tunnel.refusal)
     if near.state is None and near.failure:
         return unknown(f"{near.name} could not be asked: {near.failure}")
     if near.state is None:
@@ -145,10 +145,10 @@ def _check_gossip(facts: TunnelFacts) -> Step:
     far, near, local = facts.far, facts.near, facts.local
     outer = None if local is None else local.outer
     if local is None or outer is None:
-        return _describe_reported_ports(near, far, facts)
+        return _check_reported_ports(near, far, facts)
     is_silent = outer.tcp_errno != 0 and not outer.is_udp_answered
     if is_silent and (source := _get_proven_source(facts, near)) is not None:
-        return _describe_undetected_nat(far, source)
+        return _make_undetected_nat_step(far, source)
     ports = facts.gossip_port, facts.wireguard_port
     fault = find_contact_fault(
         far.name, outer, ports, lambda: facts.open_ports_command, answers_echo=local.answers_echo
@@ -159,7 +159,7 @@ def _check_gossip(facts: TunnelFacts) -> Step:
 
 
 def _blame_own_network(facts: TunnelFacts) -> Diagnosis:
-    """The witness got in from behind NAT, so the far end's port is open, and UDP must be blocked at this end."""
+    """Return the fault that UDP is blocked at this end: the witness got through, so the far end's port is open."""
     ports = {"port": facts.gossip_port, "wireguard_port": facts.wireguard_port}
     return Fault.UDP_BLOCKED(name=facts.far.name, other=facts.witness, **ports)
 
@@ -174,8 +174,7 @@ def _get_proven_source(facts: TunnelFacts, reporting: End) -> Address | None:
     return reporting.tunnel.source_ip if proof and proof.answer_ms and reporting.tunnel else None
 
 
-def _describe_undetected_nat(node: End, source: Address | None) -> Step:
-    """Return the step for a node that is behind NAT without knowing it."""
+def _make_undetected_nat_step(node: End, source: Address | None) -> Step:
     values = {"name": node.name, "ip": node.addr and node.addr.ip, "source": source or "another address"}
     return broken(Fault.HIDDEN(**values))
 
@@ -189,11 +188,11 @@ def _check_return_path(facts: TunnelFacts) -> Step:
     if far.tunnel is None:
         return unknown(f"{far.name} runs the Go wesher, which does not report this")
     if far.tunnel.is_tcp_open is False and far.tunnel.source_ip is not None and not facts.is_hidden(near):
-        return _describe_undetected_nat(near, _get_proven_source(facts, far))
-    return _describe_reported_ports(far, near, facts)
+        return _make_undetected_nat_step(near, _get_proven_source(facts, far))
+    return _check_reported_ports(far, near, facts)
 
 
-def _describe_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
+def _check_reported_ports(asking: End, target: End, facts: TunnelFacts) -> Step:
     """Return the step for the gossip port of `target`, as `asking` reports it."""
     if asking.tunnel is None or asking.tunnel.is_tcp_open is None:
         return unknown(f"{asking.name} has not reported whether it reaches {target.name}")
@@ -219,18 +218,18 @@ def _describe_reported_ports(asking: End, target: End, facts: TunnelFacts) -> St
     )
 
 
-def _check_peers(facts: TunnelFacts) -> Step:
+def _check_acceptance(facts: TunnelFacts) -> Step:
     """Both nodes must accept the tunnel."""
     for here, there in ((facts.near, facts.far), (facts.far, facts.near)):
         if here.tunnel is not None and here.tunnel.refusal:
-            return _describe_refusal(here, there, here.tunnel.refusal)
+            return _make_refusal_step(here, there, here.tunnel.refusal)
     if facts.near.tunnel is None or facts.far.tunnel is None:
         silent = facts.near if facts.near.tunnel is None else facts.far
         return unknown(f"{silent.name} has not reported whether it accepts the tunnel")
     return good(f"both nodes accept the tunnel, with {facts.near_addr} and {facts.far_addr}")
 
 
-def _describe_refusal(here: End, there: End, reason: Diagnosis) -> Step:
+def _make_refusal_step(here: End, there: End, reason: Diagnosis) -> Step:
     return broken(reason, f"{here.name} has no tunnel to {there.name}: ")
 
 
@@ -275,13 +274,13 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
 
 
 def _has_no_session(end: End) -> bool:
-    """A node behind NAT sends a keepalive every 25 s, so its tunnel always has a current session unless it is down."""
+    """Return whether `end` reports no recent handshake. A peer behind NAT sends keepalives, so its tunnel is down."""
     age = None if end.tunnel is None else end.tunnel.last_handshake_s
     return end.tunnel is not None and (age is None or age > SESSION_LIFETIME_S)
 
 
 def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
-    """Explain a silent tunnel with an end behind NAT, which is the one that must open it. None if both are public."""
+    """Return the relay's fault, or why an end behind NAT has not opened a silent tunnel. None if neither applies."""
     near, far, relay = facts.near, facts.far, facts.relay
     if facts.relay_fault is not None:
         return facts.relay_fault
@@ -329,7 +328,7 @@ RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
     "member": _check_member,
     "gossip": _check_gossip,
     "way back": _check_return_path,
-    "peers": _check_peers,
+    "peers": _check_acceptance,
     "route": _check_route,
     "tunnel": _check_tunnel,
     "packet size": _check_packet_size,

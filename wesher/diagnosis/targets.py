@@ -38,8 +38,8 @@ _ANSWER_TIMEOUT_S: Final = 3.0
 
 
 def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Name, dict[str, Step]]:
-    """Return the name of `target` and the steps from this node to it. It may be a node, a host in a subnet or any other
-    host, with or without a port. Raises CommandError."""
+    """Test the path from this node to `target`, and return its name and the steps. It may be a node, a host in a subnet
+    or any other host, with or without a port. Raises CommandError."""
     examiner, members = TunnelExaminer(daemon, status), daemon.get(MemberList).members
     by_name = {member.name.raw: member for member in members}
     host, port = (target, 0) if target in by_name else _split_port(target)
@@ -96,7 +96,7 @@ def _examine_subnet_host(
 
 
 def _examine_tcp_port(member: Name, service: Endpoint) -> Step:
-    """Return the step for a TCP port at a node's overlay address."""
+    """Connect to a TCP port at a node's overlay address, and return the result as a step."""
     values = {"name": member, "address": service.ip, "port": service.port}
     try:
         socket.create_connection((str(service.ip), service.port), _ANSWER_TIMEOUT_S).close()
@@ -160,7 +160,7 @@ def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
 
 
 def _probe_host(target: Endpoint) -> str | None:
-    """Return a line on how the target answers, or None. Refusing a connection counts as an answer."""
+    """Ping the target or connect to it, and describe its answer, which may be a refusal. None if it stays silent."""
     if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
         return f"{target.ip} answers in {round_trip:.1f} ms"
     begin = time.monotonic()

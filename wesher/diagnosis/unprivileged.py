@@ -42,7 +42,7 @@ def call_unprivileged(user: Credentials, kind: type[_T], function: Callable[...,
 
 
 def main() -> None:
-    """Read the function and its arguments from standard input, and write the result to standard output."""
+    """Drop privileges, call the function pickled on standard input, and print its result as JSON."""
     drop_privileges()
     function, arguments = pickle.load(sys.stdin.buffer)  # noqa: S301 - from root
     json.dump(to_json(function(*arguments)), sys.stdout)

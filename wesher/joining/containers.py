@@ -1,4 +1,4 @@
-"""The files with which a token configures the helper's and the agent's container (docs/containers.md)."""
+"""Write a token's settings to files for the helper's and the agent's containers (docs/containers.md)."""
 
 from __future__ import annotations
 

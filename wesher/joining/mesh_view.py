@@ -88,10 +88,11 @@ def view_mesh(
     `own_name` is the name we would have in the mesh. If our daemon is already running, it may be among the contacts,
     and `own_public_key` identifies it.
     """
-    return call_unprivileged(agent, MeshView, _view, contacts, key, own_name, own_public_key)
+    return call_unprivileged(agent, MeshView, _query_mesh, contacts, key, own_name, own_public_key)
 
 
-def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes) -> MeshView:
+def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes) -> MeshView:
+    """Do the work of `view_mesh` in the unprivileged child, including the probes for `namesake` and `unreached`."""
     keyring, now = Keyring([key]), seconds_since_2020()
 
     def query(contact: Contact) -> tuple[Address, PushPull] | int:
@@ -115,17 +116,17 @@ def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key
         # A server that doesn't know its public address yet advertises another, but it always lists itself first.
         reached.setdefault(names.get(ip) or answer.nodes[0].name, ip)
 
-    def answers(name: str) -> bool:
+    def answers_ping(name: str) -> bool:
         """Return whether a member answers at its advertised address."""
         contact, ping = Contact(str(advertised[name]), contacts[0].port), Ping(secrets.randbits(32), name)
         return not isinstance(_ask(contact, ping, Ack, keyring), int)
 
-    def is_there(name: str) -> bool:
-        """Return whether a member answers at all. The mesh may still list our own name from an earlier life."""
+    def probe_member(name: str) -> bool:
+        """Return whether a member answers by any path. The mesh may still list our name from an earlier run."""
         if name in reached:
             return True
         if not is_hidden(advertised[name], live[name].meta):
-            return answers(name)
+            return answers_ping(name)
         # Only members can reach a hidden node, so a contact tries on our behalf.
         contact = Contact(str(first), contacts[0].port)
         answer = _ask(contact, make_view_query(TunnelRequest(name)), PushPull, keyring)
@@ -136,8 +137,8 @@ def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key
     public = [name for name in others if not is_hidden(advertised[name], live[name].meta)]
     # A lone member may advertise the wrong address, which it corrects once others join.
     is_doubtful = is_private(first) and len(public) > 1 and all(reached.get(one) != advertised[one] for one in public)
-    is_elsewhere = is_doubtful and not any(map(answers, public[:_MAX_ASKED]))
-    namesakes = (name for name in others if name.casefold() == own_name.casefold() and is_there(name))
+    is_elsewhere = is_doubtful and not any(map(answers_ping, public[:_MAX_ASKED]))
+    namesakes = (name for name in others if name.casefold() == own_name.casefold() and probe_member(name))
     return MeshView(
         failures=failures,
         cluster_key=keys.primary.key,
@@ -153,7 +154,7 @@ def _view(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key
 
 
 def _ask(contact: Contact, request: Ping | PushPull, kind: type[_T], keyring: Keyring) -> tuple[Address, _T] | int:
-    """Return the contact's address and its answer, or else its failure."""
+    """Send `request` over TCP, and return the contact's address and answer, or a number as in `MeshView.failures`."""
     try:
         stream = socket.create_connection(contact, _TIMEOUT_S)
     except socket.gaierror:

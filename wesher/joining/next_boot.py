@@ -25,7 +25,7 @@ class NextBoot:
 
     @classmethod
     def read(cls, daemon: Daemon) -> NextBoot:
-        """Call this before leaving, while the helper can still be asked for its --key-dir."""
+        """Find the daemon's service and --key-dir. Call this before leaving, while the helper is still running."""
         service, helper = _find_service(daemon), find_helper(daemon.interface)
         if helper is not None and "key-dir" in helper.settings:
             key_dir = helper.settings["key-dir"]
@@ -36,21 +36,21 @@ class NextBoot:
         return cls(daemon.interface, key_dir, service)
 
     def disable_service(self) -> bool:
-        """If this is root, disable and stop the service. Return whether that disabled it. Raises UserError."""
+        """As root, disable and stop the service, and return whether it had been enabled. Raises UserError."""
         if self.service is None or self.service.unit.helper is None or os.geteuid() != 0:
             return False
         systemctl("disable", "--quiet", self.service.name)
         systemctl("stop", self.service.name, self.service.unit.helper["Id"])
-        return _is_enabled(self.service)
+        return _was_enabled_when_read(self.service)
 
     def describe(self) -> list[str]:
         """Return lines that tell the user what to expect of the next boot, after `disable_service`."""
         if self.service is None:
             return []
         name, settings, lines = self.service.name, self.service.unit.settings, []
-        if _is_enabled(self.service) and os.geteuid() == 0:
+        if _was_enabled_when_read(self.service) and os.geteuid() == 0:
             lines.append(f"{name}.service is disabled; to rejoin, run: sudo systemctl enable --now {name}")
-        elif _is_enabled(self.service):
+        elif _was_enabled_when_read(self.service):
             lines.append(f"{name}.service rejoins at the next boot, unless you run: sudo systemctl disable {name}")
         others = sorted({*settings["WantedBy"], *settings["RequiredBy"]} - {"multi-user.target"})
         if others:
@@ -70,12 +70,12 @@ class NextBoot:
                 ) from None
 
 
-def _is_enabled(service: InstalledService) -> bool:
+def _was_enabled_when_read(service: InstalledService) -> bool:
     return bool(service.unit.settings["UnitFileState"] == "enabled")
 
 
 def _find_service(daemon: Daemon) -> InstalledService | None:
-    """Return the service with this control socket. A daemon that was started by hand next to it has another."""
+    """Return the installed service that uses this daemon's control socket, or None."""
     instance = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
     for name in ("wesher", f"wesher@{daemon.interface}"):
         with suppress(CommandError):

@@ -24,7 +24,7 @@ from wesher.options import Contact
 from wesher.text import abbreviate_list
 
 
-def _refuse(fault: Diagnosis) -> NoReturn:
+def _refuse_to_join(fault: Diagnosis) -> NoReturn:
     raise CommandError(f"nothing was changed, because {fault}")
 
 
@@ -37,8 +37,8 @@ def has_held_key(saved: SavedState, key: bytes) -> bool:
 
 
 def is_partitioned(service: InstalledService, status: NodeStatus, contacts: Sequence[Contact], key: bytes) -> bool:
-    """Return whether this node has live peers, but none of them is a contact that answers. That happens when neighbours
-    lose their server and still have each other."""
+    """Query the contacts, and return whether some answer but none of those is among this node's live peers. That
+    happens when neighbours lose their server and still have each other. A node without live peers gets False."""
     live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
     if not live:
         return False
@@ -59,14 +59,14 @@ def probe_mesh(
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
-        _refuse(_diagnose_silence(contacts, view.failures))
+        _refuse_to_join(_diagnose_silence(contacts, view.failures))
     if view.namesake is not None:
         fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
-        _refuse(fault(ip=view.namesake.addr, name=view.namesake.name, path=service.settings_file))
+        _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name, path=service.settings_file))
     if not view.contacts:
-        _refuse(Fault.ONLY_MEMBER())
+        _refuse_to_join(Fault.ONLY_MEMBER())
     if view.unreached is not None:
-        _refuse(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
+        _refuse_to_join(Fault.IN_OTHER_NETWORK(name=view.unreached.name, ip=view.unreached.addr))
     return view
 
 
@@ -79,14 +79,14 @@ def _diagnose_silence(contacts: Sequence[Contact], errors: Sequence[int]) -> Dia
         return Fault.NOT_WESHER(endpoint=hosts[errors.index(NOT_WESHER)])
     reasons = {number: os.strerror(number) for number in errors} | {UNRESOLVED: "unknown name"}
     failures = abbreviate_list([f"{host}: {reasons[number]}" for host, number in zip(hosts, errors, strict=True)])
-    versions = {_name_ip_version(host) for host in hosts}
+    versions = {_describe_ip_version(host) for host in hosts}
     if set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(versions) == 1:
         return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
     fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(_is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
     return fault(failures=failures, port=contacts[0].port)
 
 
-def _name_ip_version(host: str) -> str:
+def _describe_ip_version(host: str) -> str:
     """Return IPv4 or IPv6 for an address, and IP for a DNS name."""
     try:
         return f"IPv{ip_address(host).version}"
@@ -107,7 +107,7 @@ def check_previous_mesh(service: InstalledService, saved: SavedState, view: Mesh
     members = {(member.name.raw, str(member.addr)) for member in view.members}
     if saved.cluster_key is None or any((node.name, node.gossip_addr) in members for node in saved.nodes):
         return
-    _refuse(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
+    _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
 
 
 def check_configured_key(service: InstalledService, key: bytes) -> None:

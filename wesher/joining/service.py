@@ -120,8 +120,8 @@ class InstalledService:
         ]
 
     def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
-        """Enable and start the service with these settings and members, and with these cluster keys unless they are
-        None.
+        """Stop the service, write `settings` and the state file, then enable and start it. The saved cluster keys stay
+        if `keys` is None.
 
         If either file can't be written, neither changes. Ctrl-C is deferred until everything is done. Raises UserError.
         """
@@ -152,7 +152,7 @@ class InstalledService:
         return now["ActiveState"] not in ("inactive", "failed")
 
     def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
-        """Replace the state file. The service must be stopped, or it would overwrite the file."""
+        """Put `members` and any `keys` in the state file. The service must be stopped, or it would overwrite them."""
         file = self.state_file
         directory = os.path.dirname(file.path)
         if not os.path.isdir(directory):

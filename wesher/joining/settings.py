@@ -61,14 +61,14 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
     own = read_variables(strip_join_settings(text))
     for source, settings in ((path, own), ("the service", others)):
         for name, value in values.items():
-            if value and settings.get(name) and not _are_equal(name, settings[name], value):
+            if value and settings.get(name) and not _parse_to_same_value(name, settings[name], value):
                 raise CommandError(
                     f"{source} has {name}={settings[name]}, but the mesh needs {value}; nothing was changed. If you "
                     "trust the mesh, remove that setting and try again"
                 )
     wanted = {name: value for name, value in values.items() if value and not own.get(name) and not others.get(name)}
     net = wanted.get("WESHER_OVERLAY_NET")
-    if net and not _is_private(net):
+    if net and not _is_private_net(net):
         raise CommandError(
             f"the token has the public overlay net {net}, which would divert traffic for servers in that range to the "
             f"mesh; nothing was changed. To accept it, add WESHER_OVERLAY_NET={net} to {path} and try again"
@@ -93,14 +93,14 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
 def check_owner(place: str, text: str, invited: str) -> None:
     """Raise CommandError if `text`, the WESHER_OWNER in `place`, differs from the token's. Even an owner from an
     earlier `join` is kept, because anyone with the cluster key can forge a token with another one."""
-    if text and not _are_equal("WESHER_OWNER", text, invited):
+    if text and not _parse_to_same_value("WESHER_OWNER", text, invited):
         raise CommandError(
             f"the token has {'a different' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing "
             "was changed. If you trust the token, remove that setting and try again"
         )
 
 
-def _are_equal(name: str, text: str, value: str) -> bool:
+def _parse_to_same_value(name: str, text: str, value: str) -> bool:
     parse = _OPTIONS[name].parse
     try:
         return bool(parse(text) == parse(value))
@@ -108,6 +108,6 @@ def _are_equal(name: str, text: str, value: str) -> bool:
         return False
 
 
-def _is_private(text: str) -> bool:
+def _is_private_net(text: str) -> bool:
     net = ip_network(text)
     return any(net[0] in private and net[-1] in private for private in _PRIVATE_NETS)

@@ -97,7 +97,7 @@ def decode_token(text: str) -> Invitation:
     prefixes = re.findall(r"wesher[0-9]+_", characters)
     for rest in characters.split(_PREFIX)[1:]:
         with suppress(TypeError, ValueError, RecursionError, msgpack.UnpackException):
-            return _parse(_unpack(rest))
+            return _parse_invitation(_unpack(rest))
     if _PREFIX in prefixes:
         raise ValueError("the token is incomplete; copy the line again, from wesher1_ to its end")
     if prefixes:
@@ -106,7 +106,7 @@ def decode_token(text: str) -> Invitation:
 
 
 def _unpack(characters: str) -> Any:
-    """Return the fields of the token at the start of `characters`. msgpack itself shows where it ends."""
+    """Return the fields of the token at the start of `characters`, having verified its checksum."""
     data = base64.urlsafe_b64decode(characters[:_MAX_CHARS].ljust(_MAX_CHARS, "A"))
     unpacker = msgpack.Unpacker(strict_map_key=True, max_buffer_size=len(data))
     unpacker.feed(data)
@@ -120,7 +120,7 @@ def _checksum(content: bytes) -> bytes:
     return hashlib.sha256(content).digest()[:_CHECKSUM_BYTES]
 
 
-def _parse(fields: Any) -> Invitation:
+def _parse_invitation(fields: Any) -> Invitation:
     _, _, _, key, _, owners, contacts, net, cluster_port, wireguard_port, suffix = fields
     if not isinstance(key, bytes) or len(key) != CLUSTER_KEY_SIZE or not contacts:
         raise ValueError

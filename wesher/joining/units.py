@@ -37,11 +37,12 @@ def block_known_addresses() -> None:
         interface=find_former_interface(key_dir, interface) or interface,
         accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
     )
-    _block(pinned, key_dir, is_net_known=_read_option("overlay-net") is not None)
+    _block_addresses(pinned, key_dir, is_net_known=_read_option("overlay-net") is not None)
 
 
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
-    """Restart the helper of `unit` if its settings have changed, and tell `report` about each step."""
+    """Restart the helper of `unit` if its settings have changed or its key was deleted, and tell `report` about each
+    step. If the interface has a new name, also move its files and blocking routes, even if no helper is running."""
     try:
         found = read_service(unit)
         if found.helper is None:
@@ -59,19 +60,19 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     if running is None:
         former = find_former_interface(wanted.key_dir, interface)
         if former and find_helper(former) is None:
-            _rename_interface(former, wanted, found, report)
+            _migrate_interface_state(former, wanted, found, report)
     elif not _is_current(running.settings, wanted):
         report(f"restarting {helper_unit}, because its settings have changed")
         if running.settings["interface"] == interface:
             systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit)
         else:
             systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
-            _rename_interface(running.settings["interface"], wanted, found, report)
+            _migrate_interface_state(running.settings["interface"], wanted, found, report)
             systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit.replace("-privhelper", "-wireguard-go", 1))
 
 
 def _read_option(name: str, text: str | None = None) -> Any:
-    """Parse `text`, which defaults to the option's environment variable. Return None if it is invalid."""
+    """Parse `text`, or else the option's variable. Empty text means the default, and invalid text gives None."""
     option = OPTIONS_BY_NAME[name]
     text = (os.environ.get(option.env_var, "") if text is None else text) or option.default
     try:
@@ -80,14 +81,16 @@ def _read_option(name: str, text: str | None = None) -> Any:
         return None
 
 
-def _block(pinned: Pinned, key_dir: str, *, is_net_known: bool = True) -> None:
+def _block_addresses(pinned: Pinned, key_dir: str, *, is_net_known: bool = True) -> None:
     try:
         block_at_boot(pinned, key_dir, is_net_known=is_net_known)
     except OSError as error:
         raise messages.UserError(f"cannot block the addresses of the mesh: {error.strerror}") from None
 
 
-def _rename_interface(former: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]) -> None:
+def _migrate_interface_state(
+    former: str, wanted: HelperArguments, agent: Service, report: Callable[[str], None]
+) -> None:
     """Carry the files and blocking routes, which are named after the interface, over to its new name. Without its
     state, the node would found a new mesh."""
     interface = wanted.pinned.interface
@@ -103,9 +106,9 @@ def _rename_interface(former: str, wanted: HelperArguments, agent: Service, repo
                 os.rename(old, new)
         except OSError as error:
             raise messages.UserError(f"cannot rename {old}: {error.strerror}") from None
-    _block(wanted.pinned, wanted.key_dir)
+    _block_addresses(wanted.pinned, wanted.key_dir)
     unblock_as_root(former)
-    _block(wanted.pinned, wanted.key_dir)  # IPv6 has room for only one such route to an address
+    _block_addresses(wanted.pinned, wanted.key_dir)  # IPv6 has room for only one such route to an address
 
 
 def _is_current(running: Mapping[str, str], wanted: HelperArguments) -> bool:

@@ -88,7 +88,7 @@ class OwnerKey:
             return
         if not os.path.exists(self.path):
             raise CommandError(_NO_AGENT)
-        raise CommandError(f"ssh-keygen cannot sign with {self.path}: {_find_reason(done.stderr)}")
+        raise CommandError(f"ssh-keygen cannot sign with {self.path}: {_find_failure_reason(done.stderr)}")
 
 
 def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
@@ -151,14 +151,13 @@ def _read_signature(path: str) -> bytes:
     return base64.b64decode("".join(lines[1:-1]), validate=True)[-SIGNATURE_SIZE:]
 
 
-def _find_reason(stderr: str) -> str:
-    """Return the line in which ssh-keygen explains its failure."""
+def _find_failure_reason(stderr: str) -> str:
     lines = [line.removeprefix("Enter passphrase: ") for line in stderr.splitlines()]
     return replace_unprintable(next((line for line in lines if not _NOISE.fullmatch(line)), "no reason given"))
 
 
 def _find_ssh_agent() -> dict[str, str]:
-    """Return SSH_AUTH_SOCK from this process, or from the nearest ancestor that has it."""
+    """Return {SSH_AUTH_SOCK: path} from this process or the nearest ancestor that has it, or else {}."""
     if _AGENT_VARIABLE in os.environ:
         return {_AGENT_VARIABLE: os.environ[_AGENT_VARIABLE]}
     pid = os.getppid()

@@ -34,7 +34,7 @@ _MAX_STATEMENTS: Final = 10
 
 _MAX_CLOCK_ERROR_S: Final = 60
 """How far the time of a new cluster key may be ahead of the clock. The order with the latest time wins, so a
-compromised agent could otherwise have the owner sign one that outranks the orders to come."""
+compromised agent could otherwise have the owner sign one that outranks all future orders."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class OwnedMesh:
         return read_record(self.key)
 
     def is_signed(self, member: ListedMember) -> bool:
-        """Return whether the member advertises a valid certificate."""
+        """Return whether the member advertises a certificate that one of the owners has signed."""
         if not member.certificate or not member.public_key or member.overlay_addr is None:
             return False
         try:

@@ -41,7 +41,7 @@ def parse_record(text: str) -> OwnerRecord:
 def read_record(owner_key: OwnerKey) -> OwnerRecord:
     """Return the record next to this key, or an empty one if it is missing or unreadable."""
     try:
-        with open(_locate(owner_key), encoding="ascii", errors="replace") as file:
+        with open(_get_record_path(owner_key), encoding="ascii", errors="replace") as file:
             return parse_record(file.read())
     except OSError:
         return OwnerRecord()
@@ -49,7 +49,7 @@ def read_record(owner_key: OwnerKey) -> OwnerRecord:
 
 def add_to_record(owner_key: OwnerKey, lines: Iterable[str]) -> None:
     """Append `lines` to the record next to this key. A failure is only a warning."""
-    path = _locate(owner_key)
+    path = _get_record_path(owner_key)
     try:
         with act_as(owner_key.user), open(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "r+b") as file:
             end = file.read()[-1:]  # if the disk was full, the last line may be incomplete
@@ -58,5 +58,5 @@ def add_to_record(owner_key: OwnerKey, lines: Iterable[str]) -> None:
         messages.warn(f"cannot write {path}: {error.strerror}; there is no record of what was just signed")
 
 
-def _locate(owner_key: OwnerKey) -> str:
+def _get_record_path(owner_key: OwnerKey) -> str:
     return f"{owner_key.path}.signed"

@@ -52,7 +52,7 @@ def examine(monkeypatch: pytest.MonkeyPatch) -> Examine:
             "measure_round_trip": lambda *_: proof.answer_ms,
             "find_source_address": lambda _: ip_address("10.9.9.9"),
             "find_rules_in_front": lambda *_: (),
-            "suggest_commands": lambda *_: "open it",
+            "suggest_firewall_commands": lambda *_: "open it",
             "resolve": lambda _: None,
         }.items():
             monkeypatch.setattr(tunnel_examiner, name, fake)

@@ -35,7 +35,7 @@ def test_no_tunnel_is_expected_if_one_end_leaves_the_other_one_out():
     chosen, other = peer(name="a", chooses_peers=True), peer(name="b", chooses_peers=True, last_handshake_s=None)
     refused = peer(**DESK | {"name": "c"})
     answer = read(NodeStatus, status(chosen, other, refused, refused=(refusal("c", "PEER_NOT_IN_PEERS"),)))
-    assert [*health.list_tunnels(answer)] == [Name("a")]
+    assert [*health.list_expected_tunnels(answer)] == [Name("a")]
     late = {Name("a"): Proof(refusal=Fault.PEER_NOT_IN_PEERS())}
     assert [*health.find_broken_tunnels(answer, late, 51820, "")] == []
 
@@ -44,8 +44,8 @@ def test_a_hidden_member_may_leave_out_this_node_or_its_relay():
     """A member without --peers has chosen nobody, so its missing tunnel stays a problem."""
     answer = read(NodeStatus, status(peer(name="a", chooses_peers=True), peer(name="b")))
     left_out = Fault.PEER_NOT_IN_PEERS()
-    assert [health.is_choice(answer, Name(name), left_out) for name in "ab"] == [True, False]
-    assert not health.is_choice(answer, Name("a"), Fault.HIDDEN_SILENT(name="a", other="b"))
+    assert [health.is_excluded_by_peer(answer, Name(name), left_out) for name in "ab"] == [True, False]
+    assert not health.is_excluded_by_peer(answer, Name("a"), Fault.HIDDEN_SILENT(name="a", other="b"))
 
 
 def find_degraded(answer: dict[str, Any]) -> list[str]:
@@ -180,7 +180,7 @@ def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():
     answer = make_hidden(status(peer(name="web"), peer(**DESK), problems=("NO_RELAY desk node-a",)))
     (found,) = find_degraded(answer)
     assert found.startswith("desk and node-a are behind NAT, and no public node relays; ")
-    assert list(health.list_tunnels(read(NodeStatus, answer))) == [Name("web")]
+    assert list(health.list_expected_tunnels(read(NodeStatus, answer))) == [Name("web")]
 
 
 def test_the_former_name_of_a_hidden_machine_is_no_fault():
@@ -196,8 +196,8 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
     silent = peer(**DESK, endpoint=None, state="suspect", since_s=1.0)
     at_public = read(NodeStatus, status(silent))
     at_hidden = read(NodeStatus, make_hidden(status(peer(name="web"), peer(**LAPTOP, relay="web"), silent)))
-    assert [*health.list_tunnels(at_public)] == [Name("desk")]
-    assert [*health.list_tunnels(at_hidden)] == [Name("web"), Name("laptop"), Name("desk")]
+    assert [*health.list_expected_tunnels(at_public)] == [Name("desk")]
+    assert [*health.list_expected_tunnels(at_hidden)] == [Name("web"), Name("laptop"), Name("desk")]
 
     def find(answer: NodeStatus) -> list[str]:
         proofs = {peer.name: Proof(None, True, False) for peer in answer.peers}

@@ -16,7 +16,7 @@ from tests.unit.cli.status_answers import peer, status
 from tests.unit.diagnosis.samples import REPORT
 from wesher.control.answers import NodeStatus, Tunnel
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.proof import has_arrived, measure_connect_times, prove_tunnels
+from wesher.diagnosis.proof import infer_packet_arrival, measure_connect_times, prove_tunnels
 from wesher.messages import CommandError
 from wesher.swim.io import Endpoint
 from wesher.text import Name
@@ -94,4 +94,4 @@ def report(sent: int, received: int) -> Tunnel:
     ],
 )
 def test_packets_have_arrived_if_the_other_end_has_received_something(sender, receiver, arrived):
-    assert has_arrived(sender, receiver) is arrived
+    assert infer_packet_arrival(sender, receiver) is arrived
