@@ -34,7 +34,7 @@ from tests.sim.loop import VirtualLoop
 from tests.sim.network import KEY, PORT
 from tests.sim.sockets import LineEnd, Ports
 from tests.sim.underlay import START, TODAY, Underlay
-from wesher.agent.address.advertised import replace_advertised_address
+from wesher.agent.address.advertised import with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.config import AgentConfig
 from wesher.agent.process import _open_session_unless_stopped
@@ -411,7 +411,7 @@ class Machine:
         if helper_session is None:
             return 0
         if self.follows_addresses:
-            config = await replace_advertised_address(config, interfaces, saved)
+            config = await with_advertised_address(config, interfaces, saved)
         state = prepare_state(config, disk, saved)
         agent = Agent(config, disk, state, helper, helper_session, signals, ServiceManager({}), sockets, interfaces)
         life.agent = agent

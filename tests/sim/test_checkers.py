@@ -131,7 +131,7 @@ def test_an_unhandled_error_is_a_fault(monkeypatch):
     def broken(self):
         raise KeyError("nobody handles this")
 
-    monkeypatch.setattr("wesher.agent.local_node.LocalNode._check_format", broken)
+    monkeypatch.setattr("wesher.agent.local_node.LocalNode._update_format", broken)
     assert ends_with_fault("an error that nobody handles", "start_together")
 
 

@@ -35,7 +35,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Answers]:
         await asyncio.sleep(0.001 if is_there else 1)
         return is_there
 
-    monkeypatch.setattr(subnets, "_is_answered", is_answered)
+    monkeypatch.setattr(subnets, "_run_health_check", is_answered)
     with virtual_system():
         yield table
 

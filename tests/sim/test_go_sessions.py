@@ -63,7 +63,7 @@ def mesh(monkeypatch: pytest.MonkeyPatch) -> Iterator[MixedMesh]:
 def test_sessions_are_renewed_when_this_gateways_health_changes(mesh: MixedMesh) -> None:
     office = AdvertisedSubnet(ip_network("192.168.7.0/24"))
     for health in (office, office._replace(is_silent=True)):
-        set_health = partial(mesh.ours.agent.core.local_node.set_subnets, [health])
+        set_health = partial(mesh.ours.agent.core.local_node.advertise_subnets, [health])
         mesh.assert_renewed_after(partial(mesh.ours.life.loop.call_later, 0.1, set_health))
 
 

@@ -127,7 +127,7 @@ _EVERYWHERE: Final = {
 
 _IN_ONE_MODULE: Final = {
     "tunnels.tunnels.RelayIndexFile": _RelayIndexFile,
-    "subnets._read_verdict": lambda *_: Fault.ACCEPTED,
+    "subnets._read_forwarding_verdict": lambda *_: Fault.ACCEPTED,
     "tunnels.first_packets.random": _Random,
     "tunnels.helper_client.VERSION": "0",
     "tunnels.session.socket": _Socket,

@@ -103,17 +103,18 @@ class Agent:
         """
         try:
             await self._start_gossip()
-            has_left = await self._gossip_until_stopped()
+            has_left = await self._run_tasks_then_stop_gossip()
             await self.core.local_node.save()
             if has_left:
                 await self.leave.take_down_tunnels()
             else:
-                self.leave.detach()
+                self.leave.record_detach()
             self._helper.close()
         finally:
             self.leave.on_agent_stopped()
 
     async def _start_gossip(self) -> None:
+        """Get ready to join: resume relaying, save the claim, check the subnets, start gossip and detect NAT."""
         core = self.core
         if self._config.is_relay:
             self.tunnels.start_relay()
@@ -128,8 +129,8 @@ class Agent:
         await self.addresses.outer.ask_before_join()
         core.gossip.ignored_ip = None
 
-    async def _gossip_until_stopped(self) -> bool:
-        """Return whether this node has left the mesh. If not, it should detach."""
+    async def _run_tasks_then_stop_gossip(self) -> bool:
+        """Run all tasks until a stop request, announce a leave unless detaching, and return whether this node left."""
         try:
             await self._run_until_stopped(
                 *self.tunnels.tasks(),
@@ -138,24 +139,24 @@ class Agent:
                 self.discovery.run(),
                 *self.addresses.tasks(),
                 self.subnets.probe.run(),
-                self._send_heartbeats(),
+                self._report_ready_and_feed_watchdog(),
                 self._handle_notices(),
             )
             self._service_manager.send("STOPPING=1")
             is_leaving = await self._should_leave()
             if is_leaving:
-                await self._announce_leave()
+                await self._announce_leave_unless_name_taken()
         except AddressGone:
             # Without a leave, members would keep the old address until they declare this node failed.
             self.core.gossip.unbind()
-            await self._announce_leave()
+            await self._announce_leave_unless_name_taken()
             raise
         finally:
             self.core.gossip.stop()
         return is_leaving
 
     async def _run_until_stopped(self, *coroutines: Coroutine[Any, Any, None]) -> None:
-        """Run `coroutines` concurrently. Raise HelperGone if the helper exits, or the error of the first to fail."""
+        """Run `coroutines` until a stop request or an error. If the helper exits, save state and raise HelperGone."""
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
         stopping = asyncio.create_task(self._signals.stop_requested.wait())
         waiting: set[asyncio.Future[Any]] = {*tasks, stopping, self._helper.gone}
@@ -172,13 +173,13 @@ class Agent:
                 task.cancel()
 
     async def _should_leave(self) -> bool:
-        """Decide between leaving and detaching, by the table at the top of this file."""
+        """Choose between leaving and detaching (see the table above), waiting briefly to see if the helper stops."""
         if self._signals.is_leave_requested or not self._config.has_separate_helper:
             return True
         await wait_for_event(self._signals.helper_stopping, HELPER_STOP_TIMEOUT_S)
         return self._signals.helper_stopping.is_set()
 
-    async def _announce_leave(self) -> None:
+    async def _announce_leave_unless_name_taken(self) -> None:
         if self.monitor.name_problem:  # members would believe that the other node with this name is leaving
             log.debug("leaving silently, because another node has this name")
             return
@@ -186,8 +187,8 @@ class Agent:
 
     # --- the service manager, signals and the helper
 
-    async def _send_heartbeats(self) -> None:
-        """Report readiness, then feed the watchdog for as long as gossip's timer keeps firing.
+    async def _report_ready_and_feed_watchdog(self) -> None:
+        """Report readiness after the first peer sync, then feed the watchdog while gossip's timer keeps firing.
 
         Where the helper is the service's main process, it feeds the watchdog, and needs a request as a sign of life.
         """
@@ -203,7 +204,7 @@ class Agent:
             await asyncio.sleep(self._config.watchdog_interval / 4)
 
     async def _wait_for_first_tunnel(self) -> None:
-        """Return once a live member has its tunnel and its name, which units after wesher.service rely on."""
+        """Wait up to JOIN_TIMEOUT_S for a live member's tunnel and name, which later units rely on, unless alone."""
         has_others = bool(self._config.join or self.core.known_nodes.nodes)
         deadline = monotonic() + JOIN_TIMEOUT_S
         while has_others and monotonic() < deadline:
@@ -216,11 +217,11 @@ class Agent:
         while True:
             match await self._signals.notices.get():
                 case HelperEvent.RELOAD:
-                    self._reload()
+                    self._retry_discovery_on_reload()
                 case HelperEvent.REPAIRED:
                     self.tunnels.on_interface_repaired()
 
-    def _reload(self) -> None:
+    def _retry_discovery_on_reload(self) -> None:
         log.warning("reload: retrying all contacts and missing nodes now; changed options need a restart")
         self.discovery.retry_now()
         self._service_manager.reloaded()
@@ -228,12 +229,12 @@ class Agent:
     # --- what spans several parts
 
     def _on_event(self, event: Event) -> None:
-        """Pass an event of gossip to every part. Each picks out what concerns it."""
+        """Pass a gossip event to every part, and after a push/pull record changed problems in the history."""
         parts = self.member_log, self.core, self.monitor, self.tunnels, self.keys, self.addresses, self.discovery
         for part in (*parts, self.leave):
             part.on_event(event)
         if isinstance(event, PushPullFinished) and not event.failure:
-            self.history.check_problems()
+            self.history.record_problem_changes()
 
     def list_problems(self) -> list[str]:
         """Return the encoded faults that `wesher status` lists as problems, in the order in which it shows them."""
@@ -259,7 +260,7 @@ class Agent:
         return [problem for problem in problems if problem]
 
     def _explain_absence(self, name: str) -> str:
-        """Return the encoded fault for which gossip ignores the node `name`, or an empty string."""
+        """Return the encoded fault that explains why gossip ignores the node `name`, or an empty string."""
         if name in self.monitor.clock_skew.list_names(monotonic()):
             return Fault.CLOCK.encode()
         return self.keys.statements.explain_absence(name)

@@ -103,7 +103,7 @@ class Core:
             await self.local_node.save()
 
     def on_event(self, event: Event) -> None:
-        """Keep the known nodes and the state file up to date."""
+        """Update the known nodes, and schedule a save and a check of the metadata format where `event` needs them."""
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
                 self.local_node.on_members_changed()

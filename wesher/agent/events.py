@@ -73,7 +73,7 @@ class EventHistory:
         self._count += 1
         self._drop_old()
 
-    def check_problems(self) -> None:
+    def record_problem_changes(self) -> None:
         """Record an event for each problem that has appeared or disappeared since the last call."""
         before, self._problems = self._problems, self._list_problems()
         for text in before:
@@ -83,13 +83,13 @@ class EventHistory:
             if text not in before:
                 self.add("problem", detail=text)
 
-    def read(self, *, old: bool = True, new: bool = True) -> Iterator[Entry | None]:
-        """Yield the stored events if `old`, then later ones if `new`. Yield None whenever there is nothing new yet.
+    def refresh_and_read(self, *, old: bool = True, new: bool = True) -> Iterator[Entry | None]:
+        """Yield the stored events if `old`, then later ones if `new`, with None whenever there is nothing new yet.
 
-        A reader is only a position, so a slow one costs no memory. If events are dropped before it gets to them, it
-        receives a "missed" event with their number.
+        Iterating also records changed problems as events. A reader is only a position, so a slow one costs no memory;
+        if events are dropped before it gets to them, it receives a "missed" event with their number.
         """
-        self.check_problems()
+        self.record_problem_changes()
         self._drop_old()
         position = self._count - len(self._events) if old else self._count
         while True:
@@ -102,7 +102,7 @@ class EventHistory:
                 yield self._events[position - 1 - first][1]
             elif new:
                 yield None
-                self.check_problems()
+                self.record_problem_changes()
             else:
                 return
 
@@ -164,7 +164,7 @@ class MemberLog:
                 self.report("forgotten", name)
 
     def report(self, kind: str, name: str, member: Member | None = None) -> None:
-        """Report an event about the member `name`. `kind` is a key of _LEVELS."""
+        """Add an event about the member `name` to the history and the rate-limited log. `kind` is a key of _LEVELS."""
         address = None if member is None else str(member.endpoint.ip)
         self.history.add(kind, member=name, address=address)
         self._failed.discard(name)
@@ -173,13 +173,13 @@ class MemberLog:
                 self._failed.clear()
             self._failed.add(name)
         if not self._this_minute:
-            asyncio.get_running_loop().call_later(_SUMMARY_INTERVAL_S, self._log_summary)
+            asyncio.get_running_loop().call_later(_SUMMARY_INTERVAL_S, self._log_suppressed_and_reset)
         self._this_minute[kind] += 1
         if self._this_minute[kind] <= MAX_LINES_PER_MINUTE:
             where = f" at {address}" if address else ""
             log.log(_LEVELS[kind], "node %s %s%s", ascii(name), _VERBS.get(kind, kind), where)
 
-    def _log_summary(self) -> None:
+    def _log_suppressed_and_reset(self) -> None:
         counts, self._this_minute = self._this_minute, Counter()
         for kind, count in counts.items():
             if count > MAX_LINES_PER_MINUTE:

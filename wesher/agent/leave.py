@@ -74,8 +74,8 @@ class LeaveCommand:
         else:
             self._failure = None
 
-    def detach(self) -> None:
-        """Record that the agent is stopping without leaving, so that a waiting `wesher leave` fails."""
+    def record_detach(self) -> None:
+        """Make a waiting `wesher leave` fail, because the agent is stopping without leaving."""
         self._failure = Fault.DETACHED.encode()
         log.debug("stopping without leaving the mesh; the helper keeps the tunnels")
 

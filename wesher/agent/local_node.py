@@ -116,7 +116,7 @@ class LocalNode:
         self._recorded: set[tuple[str, Address]] = set()
         self._changed = asyncio.Event()
         self._format_timer: asyncio.TimerHandle | None = None
-        self._set_keys(keys, keys.open_keys)
+        self._give_keys_to_gossip(keys, keys.open_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
 
     @property
@@ -138,14 +138,14 @@ class LocalNode:
 
         Gossip encrypts with `encryption_key` if that is one of the keys, and with the primary key otherwise. If the
         disk is full, a new overlay address is advertised anyway, because the helper already uses it; new keys are used
-        but not advertised.
+        but not advertised. Setting the attribute `keys` is left to the caller.
         """
         self.session = session or self.session
         raw_keys = sorted(keys.open_keys, key=lambda key: key != encryption_key) if keys is not None else []
         fingerprints = tuple(map(fingerprint, raw_keys))
         is_saved = (keys is not None and fingerprints == self._advertised_fingerprints) or await self.save(keys)
         if keys is not None:
-            self._set_keys(keys, raw_keys)
+            self._give_keys_to_gossip(keys, raw_keys)
             if is_saved:
                 self._advertised_fingerprints = fingerprints
         if self._node.identity.is_hidden and self._node.identity.endpoint.ip != self.session.address:
@@ -168,12 +168,12 @@ class LocalNode:
     def save_soon(self) -> None:
         self._changed.set()
 
-    def _set_keys(self, keys: ClusterKeys, open_keys: Sequence[bytes]) -> None:
-        """Hand the keys to gossip. In a mesh with an owner, it gets no key records to pass on."""
+    def _give_keys_to_gossip(self, keys: ClusterKeys, open_keys: Sequence[bytes]) -> None:
+        """Have gossip encrypt with the first of `open_keys`. In a mesh with an owner, it passes on no key records."""
         self._node.set_keys(open_keys, () if self.ownership.has_owner else keys.records, keys.closed_keys)
 
     async def save(self, keys: ClusterKeys | None = None) -> bool:
-        """Write the state file, with `keys` in place of the current ones if given. Return whether that succeeded."""
+        """Update `known_nodes` from gossip and write the state file, with `keys` if given. Return whether it worked."""
         keys = keys or self.keys
         self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
         # An address that still counts as working must not replace one at which the member has answered since.
@@ -219,7 +219,7 @@ class LocalNode:
         return True
 
     async def keep_saving(self) -> None:
-        """Save soon after every change of membership, at a limited rate. Never return."""
+        """Save soon after every change, at a limited rate, as well as hourly and after a failed write. Never return."""
         while True:
             interval = RETRY_INTERVAL_S if self._file.write_error else MAX_SAVE_INTERVAL_S
             await wait_for_event(self._changed, interval)
@@ -228,7 +228,7 @@ class LocalNode:
             await asyncio.sleep(MIN_SAVE_INTERVAL_S)
 
     async def join(self, endpoint: Endpoint) -> PushPullFinished:
-        """Do a push/pull with the node at `endpoint`, and return the result.
+        """Do a push/pull with the node at `endpoint`. If the metadata format is unknown, ask for its members first.
 
         If that node can't decrypt the request, it may have missed a key rotation, so the request is repeated with each
         of this node's other keys. In a mesh with an owner, this node may be the one that missed it, and asks for the
@@ -241,7 +241,7 @@ class LocalNode:
             view = await self._gossip.query_view(endpoint, request=None)
             if view.failure and not view.is_unreadable:
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
-            self._choose_format([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
+            self._adopt_format_for([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
             own = next((entry.meta for entry in view.nodes if entry.name == self._node.me.name), b"")
             self.ownership.recover_certificate(own)
             self.advertise()
@@ -255,23 +255,24 @@ class LocalNode:
         return result
 
     def on_members_changed(self) -> None:
-        """Save soon, and check the metadata format. A burst of changes causes only one check."""
+        """Save soon, and update the metadata format. A burst of changes causes only one update."""
         self._changed.set()
-        self._check_format_in(0.0)
+        self._schedule_format_update(0.0)
 
-    def _check_format_in(self, seconds: float) -> None:
+    def _schedule_format_update(self, seconds: float) -> None:
         if self._format_timer is not None:
             self._format_timer.cancel()
-        self._format_timer = asyncio.get_running_loop().call_later(seconds, self._check_format)
+        self._format_timer = asyncio.get_running_loop().call_later(seconds, self._update_format)
 
-    def _check_format(self) -> None:
+    def _update_format(self) -> None:
         """Switch to the format that the Go nodes can read. If the switch has to wait, check again when it is due."""
-        self._choose_format(self._node.members())
+        self._adopt_format_for(self._node.members())
         due = self._meta_format.next_change()
         if due is not None:
-            self._check_format_in(max(0.0, due - monotonic()))
+            self._schedule_format_update(max(0.0, due - monotonic()))
 
-    def _choose_format(self, members: Iterable[Member]) -> None:
+    def _adopt_format_for(self, members: Iterable[Member]) -> None:
+        """Advertise and save the format that `members` need. Push/pull replies are deferred until it is known."""
         before = self._meta_format.requested_format
         if self._meta_format.observe(members, monotonic()):
             log.info("advertising metadata in the format of Go wesher %s", self._meta_format.current.value)
@@ -281,8 +282,7 @@ class LocalNode:
         if before is not self._meta_format.requested_format:
             self._changed.set()
 
-    def set_subnets(self, subnets: Sequence[AdvertisedSubnet]) -> None:
-        """Advertise routes to these subnets."""
+    def advertise_subnets(self, subnets: Sequence[AdvertisedSubnet]) -> None:
         self.subnets = subnets
         self.advertise()
 

@@ -87,18 +87,19 @@ class ProblemMonitor:
         return describe_lag(self._last_run, seconds_since_2020())
 
     def list_reachability_problems(self, peer_names: Collection[str] | None) -> list[str]:
-        """`peer_names` are the members that have a tunnel, or None until the helper has accepted the first set."""
+        """Return encoded faults, some empty. `peer_names` have a tunnel; it is None until the first peer sync."""
         identity, members = self._node.identity, self._node.members()
         neighbours = [member.name for member in members if self._node.locate(member) != member.endpoint]
         problems = [
             self._reachability.describe_problem(identity, monotonic()),
-            find_missing_relay(identity, members, neighbours, monotonic()),
+            describe_missing_relay(identity, members, neighbours, monotonic()),
         ]
         if self._pinned.chooses_peers and peer_names is not None:
-            problems.append(find_missing_public_peer(identity, members, peer_names))
+            problems.append(describe_missing_public_peer(identity, members, peer_names))
         return problems
 
     def on_event(self, event: Event) -> None:
+        """Track and log the suspicions, name conflicts and clock skew that `event` reveals."""
         match event:
             case MemberSuspected(member):
                 log.debug("node %s does not answer", ascii(member.name))
@@ -106,7 +107,7 @@ class ProblemMonitor:
                 self._reachability.on_local_node_suspected(self._node.identity.endpoint, monotonic())
             case NamesakeRefuted():
                 self._reachability.on_namesake_refuted(monotonic())
-            case NameConflictDetected(member, rival) if self._may_log(("conflict", member.name)):
+            case NameConflictDetected(member, rival) if self._take_log_slot(("conflict", member.name)):
                 log.warning(
                     "two nodes have the name %s, at %s and at %s; rename one of them",
                     ascii(member.name),
@@ -114,23 +115,23 @@ class ProblemMonitor:
                     rival,
                 )
             case PushPullFinished() if not event.failure:
-                self._check_own_name(event.name_owner)
+                self._update_name_problem(event.name_owner)
             case ClockSkewDetected(name):
                 self.clock_skew.on_clock_skew_detected(name, monotonic())
-                if self._may_log(("ahead", name)):
+                if self._take_log_slot(("ahead", name)):
                     log.warning(
                         "ignoring node %s, whose clock is more than a day ahead; correct whichever clock is wrong",
                         ascii(name),
                     )
 
-    def _check_own_name(self, holder: Endpoint | None) -> None:
-        """The node that came first keeps a name. This one carries on, because `holder` may be its own old address."""
+    def _update_name_problem(self, holder: Endpoint | None) -> None:
+        """Set and log the problem if `holder` has this node's name. Carry on, as it may be this node's old address."""
         name = escape_name(self._node.identity.name)
         self.name_problem = "" if holder is None else Fault.NAME_TAKEN.encode(holder.ip, name)
-        if self.name_problem and self._may_log(self.name_problem):
+        if self.name_problem and self._take_log_slot(self.name_problem):
             log.error("%s", read_fault(self.name_problem))
 
-    def _may_log(self, what: object) -> bool:
+    def _take_log_slot(self, what: object) -> bool:
         return self._log_limit.allow(what, monotonic())
 
 
@@ -146,13 +147,14 @@ class ReachabilityMonitor:
         """Record that this node was suspected while it advertised `endpoint`, and has refuted that."""
         if endpoint != self._endpoint:
             self._endpoint, self._suspected_at = endpoint, []
-        self._suspected_at = _add_time(self._suspected_at, now)
+        self._suspected_at = _with_occurrence(self._suspected_at, now)
 
     def on_namesake_refuted(self, now: float) -> None:
-        self._namesakes_at = _add_time(self._namesakes_at, now)
+        """Record that this node has refuted gossip that came from another node with its name."""
+        self._namesakes_at = _with_occurrence(self._namesakes_at, now)
 
     def describe_problem(self, identity: Identity, now: float) -> str:
-        """Return the encoded fault, or an empty string if the members can reach this node."""
+        """Return the encoded fault if this node is persistently unreachable or shares its name, else ""."""
         if _is_recurring(self._namesakes_at, now):
             return Fault.NAME_SHARED.encode(escape_name(identity.name))
         if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
@@ -162,7 +164,7 @@ class ReachabilityMonitor:
         return Fault.NOT_REACHED.encode(identity.endpoint)
 
 
-def _add_time(times: list[float], now: float) -> list[float]:
+def _with_occurrence(times: list[float], now: float) -> list[float]:
     """Return the unexpired `times` plus `now`. Events less than a second apart count as one."""
     if times and now - times[-1] < 1.0:
         return times
@@ -174,7 +176,7 @@ def _is_recurring(times: list[float], now: float) -> bool:
     return len(recent) >= MIN_SUSPICIONS and recent[-1] - recent[0] >= MIN_SUSPICION_SPAN_S
 
 
-def find_missing_public_peer(identity: Identity, members: Iterable[Member], active_names: Collection[str]) -> str:
+def describe_missing_public_peer(identity: Identity, members: Iterable[Member], active_names: Collection[str]) -> str:
     """Return an encoded fault if this node is hidden and --peers excludes every public member, else "".
 
     Gossip reaches a hidden node only through its tunnels. `active_names` are the members that have one.
@@ -185,8 +187,10 @@ def find_missing_public_peer(identity: Identity, members: Iterable[Member], acti
     return Fault.NO_PUBLIC_PEER.encode() if is_cut_off else ""
 
 
-def find_missing_relay(identity: Identity, members: Iterable[Member], neighbours: Collection[str], now: float) -> str:
-    """Return an encoded fault if this node is hidden and other hidden members can't reach it, else "".
+def describe_missing_relay(
+    identity: Identity, members: Iterable[Member], neighbours: Collection[str], now: float
+) -> str:
+    """Return an encoded fault if this node is hidden and has no live public member, or lacks a relay it needs, else "".
 
     `neighbours` are the members that reach it over a local path, and so need no relay.
     """

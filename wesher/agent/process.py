@@ -26,7 +26,7 @@ from privhelper import log as logs
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from privhelper.service_manager import ServiceManager
 from wesher import messages
-from wesher.agent.address.advertised import AddressGone, replace_advertised_address
+from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
@@ -57,7 +57,7 @@ def _read_config() -> AgentConfig:
 
 
 async def _run_and_exit(config: AgentConfig) -> NoReturn:
-    """Exit from inside the loop, because asyncio.run starts a thread to shut down, which the sandbox forbids."""
+    """Run the agent, report any error, and exit from inside the loop, as asyncio.run's shutdown needs a new thread."""
     status = 1
     try:
         await _run(config)
@@ -99,7 +99,7 @@ async def _run(config: AgentConfig) -> None:
         if config.no_address_error:
             await _open_session_unless_stopped(config, saved, helper, signals)
             raise StartError(config.no_address_error)
-        config = await replace_advertised_address(config, interfaces, saved)
+        config = await with_advertised_address(config, interfaces, saved)
         session = await _open_session_unless_stopped(config, saved, helper, signals)
         if session is None:
             return
@@ -136,7 +136,7 @@ async def _open_session_unless_stopped(
 
 
 def enter_sandbox(config: AgentConfig) -> list[str]:
-    """Enter the sandbox, and return warnings about it for the log. Raise NoSandbox or OSError on failure.
+    """Drop privileges, enter the sandbox, and return warnings for the log. Raise NoSandbox or OSError on failure.
 
     Since the sandbox forbids new threads, the running loop gets a single worker thread for all its blocking calls.
     """

@@ -30,6 +30,7 @@ class Signals:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _BLOCKED_SIGNALS)  # the launcher has blocked them
 
     def on_helper_event(self, event: HelperEvent) -> None:
+        """Request a stop if the helper is terminating, and queue any other event in `notices`."""
         if event is HelperEvent.TERMINATE:
             self.helper_stopping.set()
             self.stop_requested.set()

@@ -68,6 +68,7 @@ class StateFile:
         return state
 
     def _load_legacy_file(self) -> SavedState | None:
+        """Return the state in Go wesher 0.2.6's file, with a remark saying so, or None if there is no such file."""
         path = os.path.join(os.path.dirname(self.path), _LEGACY_FILE_NAME)
         try:
             state = _read_state(path)
@@ -88,7 +89,7 @@ class StateFile:
         if content == self._last_content and self.write_error is None:
             return None
         try:
-            if self._has_unread_content or self._key_on_disk not in (None, *_list_keys(state)):
+            if self._has_unread_content or self._key_on_disk not in (None, *_list_cluster_keys(state)):
                 self._unreported_backup = self.back_up()
             self._write_atomically(content, self.path)
         except OSError as error:
@@ -133,7 +134,7 @@ class StateFile:
         write_file(path, content, temporary=f"{self.path}.new")
 
 
-def _list_keys(state: SavedState) -> tuple[bytes | None, ...]:
+def _list_cluster_keys(state: SavedState) -> tuple[bytes | None, ...]:
     return (state.cluster_key,) if state.keys is None else tuple(key.key for key in state.keys.held)
 
 
@@ -154,10 +155,10 @@ def _read_state(path: str) -> SavedState | None:
 
 def _open(path: str) -> BinaryIO:
     """Open a regular file for reading. Raise OSError for a symlink, and for a FIFO, which could block forever."""
-    return open(path, "rb", opener=_open_regular)
+    return open(path, "rb", opener=_open_regular_fd)
 
 
-def _open_regular(path: str, flags: int) -> int:
+def _open_regular_fd(path: str, flags: int) -> int:
     fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK)
     if not stat.S_ISREG(os.fstat(fd).st_mode):
         os.close(fd)
@@ -176,14 +177,14 @@ def read_state(config: AgentConfig, file: StateFile) -> SavedState:
         saved = file.load()
     except StateError as error:
         if config.cluster_key is None:
-            raise _no_key_error(file, str(error)) from None
+            raise _make_no_key_error(file, str(error)) from None
         return replace(EMPTY_STATE, remark=str(error))
     if saved is not None and saved.cluster_key is None and config.cluster_key is None:
-        raise _no_key_error(file, "it has no cluster key")
+        raise _make_no_key_error(file, "it has no cluster key")
     return saved or EMPTY_STATE
 
 
-def _no_key_error(file: StateFile, reason: str) -> StartError:
+def _make_no_key_error(file: StateFile, reason: str) -> StartError:
     fix = "run `sudo wesher join`, or pass --cluster-key, or --init to start a new mesh"
     return StartError(f"state file {file.path}: {reason}; {fix}")
 
@@ -195,7 +196,7 @@ def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> Sa
     Other write errors are only logged. A new key is printed if `config.show_key` is set.
     """
     if config.init:
-        _back_up_file(file)
+        _back_up_for_init(file)
     known = config.cluster_key or saved.cluster_key
     remarks = [saved.remark] if saved.remark is not None else []
     keys = _choose_keys(config, saved, remarks)
@@ -219,7 +220,7 @@ def prepare_state(config: AgentConfig, file: StateFile, saved: SavedState) -> Sa
 
 
 def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> ClusterKeys:
-    """Return the keys to run with. Append warnings about the state file to `remarks`, and log any others."""
+    """Return the configured or saved keys, or a new one. Add state file warnings to `remarks`, and log any others."""
     if saved.cluster_key is None:
         return ClusterKeys.from_key(config.cluster_key or secrets.token_bytes(CLUSTER_KEY_SIZE))
     keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
@@ -238,7 +239,8 @@ def _choose_keys(config: AgentConfig, saved: SavedState, remarks: list[str]) -> 
     return new
 
 
-def _back_up_file(file: StateFile) -> None:
+def _back_up_for_init(file: StateFile) -> None:
+    """Back up the state file, if any, and log where to. Raise StartError on failure."""
     try:
         backup_path = file.back_up()
     except OSError as error:

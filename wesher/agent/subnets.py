@@ -56,7 +56,7 @@ class Subnets:
 
     def __init__(self, core: Core, history: EventHistory) -> None:
         pinned, routes = core.local_node.session.pinned, core.config.routes
-        self.probe = SubnetProbe(pinned.interface, routes, core.local_node.set_subnets)
+        self.probe = SubnetProbe(pinned.interface, routes, core.local_node.advertise_subnets)
         self.gateways = SubnetGateways(core.node, core.known_nodes, pinned.accept_routes, routes, self._on_switched)
         self.report = SubnetReport(core.node, self.gateways, self.probe, history)
 
@@ -86,7 +86,7 @@ class SubnetProbe:
 
     async def check_all(self) -> None:
         """Check every subnet once, and advertise them if anything has changed or this is the first call."""
-        answers = await asyncio.gather(*map(_is_answered, self._health))
+        answers = await asyncio.gather(*map(_run_health_check, self._health))
         for (route, health), is_answered in zip(self._health.items(), answers, strict=True):
             if not health.on_result(is_answered=is_answered):
                 continue
@@ -100,16 +100,17 @@ class SubnetProbe:
             else:
                 del self.silent_since[route.network]
                 log.info("subnet %s: health check to %s succeeds again", route.network, route.address)
-        self._check_forwarding()
+        self._update_unforwarded()
         unhealthy = {*self.silent_since, *self.unforwarded}
         subnets = [AdvertisedSubnet(route.network, route.network in unhealthy) for route in self.routes]
         if subnets != self._advertised:
             self._advertised = subnets
             self._advertise(subnets)
 
-    def _check_forwarding(self) -> None:
+    def _update_unforwarded(self) -> None:
+        """Read the verdict of `wesher gateway` for each subnet, and log what has changed."""
         for network, health in self._forwarding.items():
-            verdict = _read_verdict(self._interface, network)
+            verdict = _read_forwarding_verdict(self._interface, network)
             health.on_result(is_answered=verdict is Fault.ACCEPTED)
             if health.is_silent and verdict is not self.unforwarded.get(network):
                 self.unforwarded[network] = verdict
@@ -126,7 +127,7 @@ class SubnetProbe:
             await asyncio.sleep(max(0.0, checked_at + INTERVAL_S - monotonic()))
 
 
-def _read_verdict(interface: str, network: Network) -> Fault:
+def _read_forwarding_verdict(interface: str, network: Network) -> Fault:
     try:
         with open(VERDICTS_FILE, "rb") as file:
             return find_verdict(file.read().decode(errors="replace"), interface, network, monotonic())
@@ -136,8 +137,8 @@ def _read_verdict(interface: str, network: Network) -> Fault:
         return Fault.GATEWAY_UNREADABLE
 
 
-async def _is_answered(route: Route) -> bool:
-    """Return whether the health-check host of `route` answers in time. Without a route to it, fail at once."""
+async def _run_health_check(route: Route) -> bool:
+    """Return whether the health-check host of `route` accepts or refuses a TCP connection within INTERVAL_S."""
     with socket.socket(socket.AF_INET if route.network.version == 4 else socket.AF_INET6, socket.SOCK_STREAM) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
@@ -206,9 +207,9 @@ class SubnetReport:
             for route in self._probe.routes
             if route.network in self._probe.silent_since
         ]
-        return [*unforwarded, *silent, *self._find_missing()]
+        return [*unforwarded, *silent, *self._describe_unreachable()]
 
-    def _find_missing(self) -> Iterator[str]:
+    def _describe_unreachable(self) -> Iterator[str]:
         """Yield an encoded fault for each accepted subnet that is unreachable."""
         own = [route.network for route in self._probe.routes]
         for one, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True):

@@ -152,7 +152,7 @@ class GossipTransport:
             for action in actions:
                 self._perform(action)
             for event in events:
-                self._finish_exchange(event)
+                self._record_exchange_result(event)
                 self._on_event(event)
             actions, events = self._node.drain_actions(), self._node.drain_events()
         self._arrivals.clear()
@@ -188,8 +188,8 @@ class GossipTransport:
         finished: _Result = await asyncio.shield(result)  # another caller may be waiting for it too
         return finished
 
-    def _finish_exchange(self, event: Event) -> None:
-        """Hand the result of an exchange to whoever is waiting for it, and update `failed_dials`."""
+    def _record_exchange_result(self, event: Event) -> None:
+        """If `event` ends an exchange, hand it to whoever is waiting. Update `failed_dials`, which a join resets."""
         match event:
             case MemberJoined(member):
                 self.failed_dials.pop(member.endpoint, None)
@@ -209,12 +209,13 @@ class GossipTransport:
     # --- input
 
     def _on_timer(self) -> None:
+        """Update the node's wall clock, read waiting datagrams, and then run the node's timer."""
         self._timer_ran.set()
         self._timer_ran.clear()
         try:
             self._node.set_wall_clock(seconds_since_2020(), monotonic())
             for _ in range(_MAX_DRAINS_BEFORE_TIMER):  # an ack may be queued behind many other datagrams
-                if not self._drain():
+                if not self._drain_datagrams():
                     break
             self._node.handle_timer(monotonic())
         finally:
@@ -222,11 +223,11 @@ class GossipTransport:
 
     def _on_readable(self) -> None:
         try:
-            self._drain()
+            self._drain_datagrams()
         finally:
             self.process_output()
 
-    def _drain(self) -> bool:
+    def _drain_datagrams(self) -> bool:
         """Pass waiting datagrams to the relay or the node, up to a limit. Return whether there may be more."""
         for _ in range(_MAX_DATAGRAMS_PER_DRAIN):
             try:
@@ -242,7 +243,7 @@ class GossipTransport:
             endpoint, now = _parse_endpoint(source), monotonic()
             local_ip, interface = _parse_arrival(ancillary)
             is_tunnelled = interface == self._relay_interface
-            receivers = self.relay.forward(data, endpoint, now) if self.relay is not None and is_tunnelled else None
+            receivers = self.relay.route(data, endpoint, now) if self.relay is not None and is_tunnelled else None
             if receivers is None:
                 if local_ip is not None and local_ip not in ALL_ON_LINK.values():
                     self._arrivals[endpoint.ip] = local_ip
@@ -286,13 +287,12 @@ class GossipTransport:
                     transport.close()
                     # Buffered bytes are still sent, but not forever: a peer that doesn't read must not exhaust memory.
                     self._loop.call_later(_LINGER_TIMEOUT_S, _abort_unsent, transport)
-                    self._abort_oldest_unsent(transport)
+                    self._add_lingering_stream(transport)
                 elif stream in self._dials:  # or it would hold a file descriptor for two minutes
                     self._dials[stream].cancel()
 
-    def _abort_oldest_unsent(self, closing: asyncio.Transport) -> None:
-        """Add `closing` to the lingering streams, and abort the oldest of them until they fit into
-        _MAX_UNSENT_BYTES."""
+    def _add_lingering_stream(self, closing: asyncio.Transport) -> None:
+        """Track `closing`, and abort the oldest lingering streams until their buffers fit into _MAX_UNSENT_BYTES."""
         self._closing = [transport for transport in self._closing if transport.get_write_buffer_size()]
         self._closing.append(closing)
         while sum(transport.get_write_buffer_size() for transport in self._closing) > _MAX_UNSENT_BYTES:
@@ -305,9 +305,9 @@ class GossipTransport:
         source = self._arrivals.get(to.ip)
         if self._overlay_addr is not None and to.ip in self._peer_addrs:
             source = self._overlay_addr
-        ancillary = [] if source is None else [_make_source(source)]
+        ancillary = [] if source is None else [_make_source_pktinfo(source)]
         if to.ip in ALL_ON_LINK.values():
-            ancillary = [_make_source(self._node.identity.own_ip, self.link_index)]
+            ancillary = [_make_source_pktinfo(self._node.identity.own_ip, self.link_index)]
         try:
             self._udp.sendmsg([data], ancillary, 0, (host, to.port))
         except OSError:
@@ -355,7 +355,7 @@ def _abort_unsent(transport: asyncio.Transport) -> None:
         transport.abort()
 
 
-def _make_source(own: Address, interface: int = 0) -> tuple[int, int, bytes]:
+def _make_source_pktinfo(own: Address, interface: int = 0) -> tuple[int, int, bytes]:
     """Return the ancillary data that sends a datagram from `own`. An IPv6 address may need the index of its
     `interface`; 0 leaves that to the routing table."""
     if own.version == 4:

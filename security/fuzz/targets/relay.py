@@ -47,7 +47,7 @@ def check(data: bytes) -> None:
             continue
         source = NODES[tape.number() % len(NODES)]
         packet = tape.text() if kind == ANYTHING else _make_packet(kind, tape)
-        receivers = relay.forward(packet, source, now)
+        receivers = relay.route(packet, source, now)
         assert (receivers is None) == (source not in hidden)
         if not receivers:
             continue

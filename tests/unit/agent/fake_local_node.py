@@ -31,7 +31,7 @@ class Transport(GossipTransport):
         nothing: Any = None
         super().__init__(node, nothing, nothing, lambda _: None)
         self.dialled: list[Endpoint] = []
-        self.finish = self._finish_exchange
+        self.finish = self._record_exchange_result
 
     def process_output(self) -> None:
         """Take the node's actions."""

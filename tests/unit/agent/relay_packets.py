@@ -27,7 +27,7 @@ class Fixture:
 
     def send(self, data: bytes, source: Endpoint) -> Sequence[Endpoint] | None:
         """Return the receivers of a packet."""
-        return self.relay.forward(data, source, self.now)
+        return self.relay.route(data, source, self.now)
 
     def initiate(self, source: Endpoint, to: Endpoint, index: bytes | None = None) -> tuple[bytes, bool]:
         """Begin a handshake. Return the index that `source` has chosen, and whether the packet arrives."""

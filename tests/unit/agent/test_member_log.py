@@ -53,7 +53,9 @@ def test_each_change_of_a_member_is_one_line_and_one_event(caplog: pytest.LogCap
         ("INFO", "node 'a' forgotten"),
         ("INFO", f"node 'a' joined at {at}"),
     ]
-    seen = [event and (event["kind"], event["member"], event["address"]) for event in history.read(new=False)]
+    seen = [
+        event and (event["kind"], event["member"], event["address"]) for event in history.refresh_and_read(new=False)
+    ]
     kinds = ["joined", "failed", "returned", "left", "joined", "failed", "forgotten", "joined"]
     assert seen == [(kind, "a", None if kind == "forgotten" else at) for kind in kinds]
 
@@ -66,7 +68,7 @@ def test_only_a_few_of_a_thousand_joins_are_logged(caplog: pytest.LogCaptureFixt
     assert len(lines) == MAX_LINES_PER_MINUTE + 2
     assert lines[-2][1].startswith("node 'a' failed")
     assert lines[-1] == ("INFO", f"{1000 - MAX_LINES_PER_MINUTE} more nodes joined; see wesher members")
-    assert len(list(history.read(new=False))) == 1001
+    assert len(list(history.refresh_and_read(new=False))) == 1001
 
 
 def test_the_number_of_remembered_failures_is_limited(caplog: pytest.LogCaptureFixture) -> None:

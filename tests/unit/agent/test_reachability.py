@@ -13,8 +13,8 @@ from wesher.agent.problems import (
     MIN_SUSPICIONS,
     SUSPICION_EXPIRY_S,
     ReachabilityMonitor,
-    find_missing_public_peer,
-    find_missing_relay,
+    describe_missing_public_peer,
+    describe_missing_relay,
 )
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.swim.member import Identity, Member
@@ -107,8 +107,8 @@ def test_hidden_nodes_miss_a_public_member_or_a_relay(
     members: list[Member], neighbours: tuple[str, ...], problem: str
 ) -> None:
     """Neighbours need neither of them."""
-    assert find_missing_relay(HIDDEN, members, neighbours, MIN_ABSENCE_S) == problem
-    assert find_missing_relay(PUBLIC, members, neighbours, MIN_ABSENCE_S) == ""
+    assert describe_missing_relay(HIDDEN, members, neighbours, MIN_ABSENCE_S) == problem
+    assert describe_missing_relay(PUBLIC, members, neighbours, MIN_ABSENCE_S) == ""
 
 
 @pytest.mark.parametrize(
@@ -126,8 +126,8 @@ def test_a_hidden_node_needs_a_tunnel_to_a_public_member(
     members: list[Member], active: set[str], is_cut_off: bool
 ) -> None:
     """If there is none at all, another problem says so."""
-    assert find_missing_public_peer(HIDDEN, members, active) == "NO_PUBLIC_PEER" * is_cut_off
-    assert find_missing_public_peer(PUBLIC, members, active) == ""
+    assert describe_missing_public_peer(HIDDEN, members, active) == "NO_PUBLIC_PEER" * is_cut_off
+    assert describe_missing_public_peer(PUBLIC, members, active) == ""
 
 
 @pytest.mark.parametrize(
@@ -140,5 +140,5 @@ def test_a_hidden_node_needs_a_tunnel_to_a_public_member(
 )
 def test_a_relay_that_restarts_is_no_problem(members: list[Member]) -> None:
     """Neither is a hidden member that has just come."""
-    assert find_missing_relay(HIDDEN, members, (), MIN_ABSENCE_S) == ""
-    assert find_missing_relay(HIDDEN, members, (), MIN_ABSENCE_S + 1.0) != ""
+    assert describe_missing_relay(HIDDEN, members, (), MIN_ABSENCE_S) == ""
+    assert describe_missing_relay(HIDDEN, members, (), MIN_ABSENCE_S + 1.0) != ""

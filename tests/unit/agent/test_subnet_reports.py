@@ -70,7 +70,7 @@ def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch
     assert reporting.get_problems() == []
     reporting.clock += MISSING_AFTER_S
     assert len(reporting.get_problems()) == 1
-    events = [event["detail"] for event in reporting.events.read(new=False) if event is not None]
+    events = [event["detail"] for event in reporting.events.refresh_and_read(new=False) if event is not None]
     assert [read_fault(str(event)).cause for event in events] == [f"{OFFICE}: no longer routed through gw1"]
 
 

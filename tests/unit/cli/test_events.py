@@ -48,7 +48,7 @@ def make_event(kind: str, **fields: str) -> dict[str, str | None]:
     """Return an event of the agent with a known time."""
     history = EventHistory(list)
     history.add(kind, **fields)
-    (event,) = history.read(new=False)
+    (event,) = history.refresh_and_read(new=False)
     assert event is not None
     return event | {"time": "2026-12-23T07:12:01Z"}
 

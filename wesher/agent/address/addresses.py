@@ -42,14 +42,14 @@ class Addresses:
         return [self.advertiser.run(), self.outer.run()]
 
     def on_event(self, event: Event) -> None:
-        """Check the outer address again when it may be wrong, or when there is a better member to ask."""
+        """Recheck the outer address if it may be wrong or a better member appears, and learn from address requests."""
         match event:
             case MemberJoined() | MemberUpdated() | MemberGone() | MemberEvicted():
                 self.outer.on_member_changed(event.member)
             case LocalNodeSuspected() | PingsMissed():
                 self.outer.ask_soon()
             case PushPullFinished() if not event.failure and event.responder:
-                self.outer.on_joined(event.endpoint.ip)
+                self.outer.on_push_pull_answered(event.endpoint.ip)
             case ReportRequested(AddressRequest() as request):
                 self.outer.on_address_request(request)
 

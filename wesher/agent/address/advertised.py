@@ -49,9 +49,7 @@ class AddressGone(Exception):
     """The address that gossip is bound to is gone and the host has another, so the agent must be restarted."""
 
 
-async def replace_advertised_address(
-    config: AgentConfig, interfaces: InterfaceReader, saved: SavedState
-) -> AgentConfig:
+async def with_advertised_address(config: AgentConfig, interfaces: InterfaceReader, saved: SavedState) -> AgentConfig:
     """Return `config` with the address to advertise at startup. This may wait up to RESOLVE_TIMEOUT_S for DNS."""
     advertised, _ = find_fixed_address(config, interfaces, saved) or choose_advertised_address(
         config, interfaces, saved, await resolve_contacts(config)
@@ -155,25 +153,25 @@ class AddressAdvertiser:
         self._discover_at = monotonic()
         # An address set by --advertise-addr may belong to a router.
         self._is_own = config.is_advertised_addr_automatic or is_of_this_host(node.identity.endpoint.ip)
-        self._check_alternate()
+        self._update_alternate()
 
     async def run(self) -> None:
-        """Check the address until cancelled. The checks ride on gossip's timer, at most one per second, so that an idle
-        node rarely wakes up. Raises AddressGone."""
+        """Keep the address and its alternate current, and search the link while alone, until cancelled. This rides on
+        gossip's timer, at most once per second, so that an idle node rarely wakes up. Raises AddressGone."""
         due = monotonic() + MIN_CHECK_INTERVAL_S
         while True:
             await self._gossip.wait_for_timer()
             if monotonic() >= due:
-                self._check_address()
+                self._switch_address_if_due()
                 if monotonic() >= self._alternate_checked_at + ALTERNATE_CHECK_INTERVAL_S:
-                    self._check_alternate()
+                    self._update_alternate()
                 self._discover_on_link()
                 due = monotonic() + MIN_CHECK_INTERVAL_S
 
-    def _check_address(self) -> None:
-        """Switch to a better address once several checks in a row have found the same one, since the old address may
-        come back. While members still reach the old one, the number of checks is random, or every node on a renumbered
-        network would move in the same second."""
+    def _switch_address_if_due(self) -> None:
+        """Update `problem`, and switch to a better address once several checks in a row have found it, since the old
+        one may come back. While members still reach the old one, the number of checks is random, or every node on a
+        renumbered network would move in the same second."""
         identity, config = self._node.identity, self._config
         if identity.local_ip is not None:
             identity = Identity("", encode_address(identity.local_ip), identity.port, is_reached=True)
@@ -193,9 +191,9 @@ class AddressAdvertiser:
         self._replacement = found
         if found is not None and self._confirmations >= (self._patience if is_reached else 2):
             self._confirmations = 0
-            self._advertise(found, is_held=is_held)
+            self._switch_to(found, is_held=is_held)
 
-    def _check_alternate(self) -> None:
+    def _update_alternate(self) -> None:
         """Advertise this host's public address in the other IP version. Only members can see a translated address
         (outer.py), so one that they have reported is kept as long as the host has a private one."""
         identity, self._alternate_checked_at = self._node.identity, monotonic()
@@ -225,8 +223,8 @@ class AddressAdvertiser:
         """Have packets that address the whole link leave through the interface that has `address`."""
         self._gossip.link_index = next((own.index for own in self._interfaces.read() if own.address == address), 0)
 
-    def _advertise(self, address: Address, *, is_held: bool) -> None:
-        """Leave at the old address and advertise the new one. Raises AddressGone if gossip is bound to the old one."""
+    def _switch_to(self, address: Address, *, is_held: bool) -> None:
+        """Advertise `address`, as the local one if behind NAT. Raises AddressGone if gossip is bound to the old one."""
         identity = self._node.identity
         before = identity.own_ip
         if self._config.bind_iface:
@@ -246,5 +244,5 @@ class AddressAdvertiser:
         else:
             identity.local_ip = address
             self._local_node.advertise()
-        self._check_alternate()
+        self._update_alternate()
         self._on_changed()

@@ -55,4 +55,5 @@ class MemberAddresses:
         return ip != own and not covers((subnet for subnet in self._accepted if own not in subnet), ip)
 
     def _has_route(self, ip: Address) -> bool:
+        """Return whether this host can send to `ip`. That is taken for granted in its own IP version."""
         return ip.version == self._identity.own_ip.version or find_source_address(ip) is not None

@@ -74,7 +74,7 @@ class AddressAnswer(NamedTuple):
 
 @dataclass(eq=False)
 class OuterAddress:
-    """Asks members how they reach this node, and has the local node advertise the address that follows."""
+    """Asks members how they reach this node, and advertises the address that their answers call for."""
 
     _config: AgentConfig
     _node: Node
@@ -105,7 +105,7 @@ class OuterAddress:
             self._local_node.change_address(translated, local_ip=own)
 
     async def ask_before_join(self) -> None:
-        """Ask the contacts in --join and some remembered members, unless one has already answered. If only Go members
+        """Detect NAT by asking the contacts and some remembered members, unless that is settled. If only Go members
         respond, ask the members they know, because Go nodes may refuse a later change of address for a minute."""
         if not self._is_automatic or self._witness is not None or self._node.identity.is_hidden:
             return  # a hidden node's address works in any case, so it need not wait
@@ -114,33 +114,35 @@ class OuterAddress:
         known.sort(key=lambda one: one[1].last_state is not LastState.ALIVE)
         found += [at for ip, node in known if not is_hidden(ip, node.meta) for at in (ip, node.proven_ip) if at]
         others = [ip for ip in dict.fromkeys(found) if not is_of_this_host(ip) and self._has_route(ip)]
-        referrals = await self._ask(others[:MAX_ASKED]) if others else []
+        referrals = await self._ask_and_advertise(others[:MAX_ASKED]) if others else []
         if referrals and self._witness is None:
             self._rng.shuffle(referrals)
-            await self._ask(sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)[:MAX_ASKED])
+            await self._ask_and_advertise(
+                sorted(dict.fromkeys(referrals), key=self._measure_distance, reverse=True)[:MAX_ASKED]
+            )
 
     async def run(self) -> None:
         """Ask again whenever a query is due, until cancelled."""
         while True:
-            due = self._get_next_query()
+            due = self._get_next_query_time()
             await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
             self._changed.clear()
-            if monotonic() >= self._get_next_query():
+            if monotonic() >= self._get_next_query_time():
                 self._is_wanted = False
-                await self._ask(await self._choose_members())
+                await self._ask_and_advertise(await self._take_addresses_to_ask())
 
     def on_member_changed(self, member: Member) -> None:
-        """Schedule a query if the member is farther away than any that has answered."""
+        """Schedule a query if the member is farther away than any that has answered, or forget it if it is gone."""
         if not member.is_live:
             self._asked.difference_update(at.ip for at in list_endpoints(member))
-        for ip in filter(self._is_farther, self._list_addresses(member)):
+        for ip in filter(self._outranks_witness, self._list_askable_addresses(member)):
             self._new = self._new if ip in self._asked else ip
             self.ask_soon()
 
-    def on_joined(self, ip: Address) -> None:
+    def on_push_pull_answered(self, ip: Address) -> None:
         """Schedule a query to the member that has answered at `ip` if that is a public address which nobody advertises,
         because the member may not know that it has it."""
-        if not is_private(ip) and not self._is_advertised(ip):
+        if not is_private(ip) and not self._is_advertised_by_member(ip):
             self._new = ip
             self.ask_soon()
 
@@ -159,7 +161,12 @@ class OuterAddress:
         self._is_dialled |= is_public
         if dialled == identity.endpoint.ip:
             return
-        if witness and witness.version == dialled.version and not is_private(witness) and self._is_advertised(witness):
+        if (
+            witness
+            and witness.version == dialled.version
+            and not is_private(witness)
+            and self._is_advertised_by_member(witness)
+        ):
             if is_public:
                 self.ask_soon()
             return
@@ -168,18 +175,18 @@ class OuterAddress:
             self._witness = None
             self._advertise(dialled, is_reached=True)
 
-    def _get_next_query(self) -> float:
+    def _get_next_query_time(self) -> float:
         """Return the monotonic time of the next query, or infinity."""
         if self._is_wanted:
             return self._asked_at + (MIN_INTERVAL_S if self._new is None else MIN_INTERVAL_FOR_NEWS_S)
         return self._asked_at + HIDDEN_INTERVAL_S if self._node.identity.is_hidden else inf
 
-    async def _choose_members(self) -> list[Address]:
-        """Return the addresses of a few members to ask, farthest first.
+    async def _take_addresses_to_ask(self) -> list[Address]:
+        """Return the addresses of a few members to ask, farthest first. A pending new address leads, and is cleared.
 
         The choice is random, so that this node doesn't keep asking a member that lies. It includes a public contact
         from --join: if somebody has lied to that member about its address, it learns the right one from the request."""
-        found = [ip for member in self._node.get_live_others() for ip in self._list_addresses(member)]
+        found = [ip for member in self._node.get_live_others() for ip in self._list_askable_addresses(member)]
         self._asked.intersection_update(found)
         self._rng.shuffle(found)
         contacts = [contact.ip for contact in await resolve_contacts(self._config)]
@@ -191,9 +198,9 @@ class OuterAddress:
         ipv4 = [ip for ip in found if ip.version == 4] if own_version == 6 else []
         return [*dict.fromkeys([*chosen, *ipv4[:1]])]
 
-    async def _ask(self, members: Sequence[Address]) -> list[Address]:
-        """Ask `members`, and advertise the address that follows from their answers. Go members reply with their member
-        list instead; return the addresses in it that could answer."""
+    async def _ask_and_advertise(self, members: Sequence[Address]) -> list[Address]:
+        """Ask `members` how they reach this node, and advertise accordingly. Go members reply with their member list
+        instead; return the addresses in it that could answer."""
         self._asked_at, identity, port = monotonic(), self._node.identity, self._config.cluster_port
         if not members:
             return []
@@ -236,7 +243,7 @@ class OuterAddress:
             decisive = choose_answer(answers, identity.own_ip)
             self._witness = decisive.asked
             # A neighbour sees neither the public address, nor the router that keeps the Internet out.
-            is_settled = is_translated or (identity.is_hidden and self._knows_public_member())
+            is_settled = is_translated or (identity.is_hidden and self._knows_member_on_internet())
             if not (is_private(decisive.asked) and is_settled):
                 self._advertise(decisive.report.source, is_reached=decisive.report.is_reached)
         elif other_version:
@@ -253,7 +260,7 @@ class OuterAddress:
         members = (member for member in self._node.get_live_others() if member.endpoint.ip == ip)
         return not is_private(ip) and any(is_private(self._node.locate(member).ip) for member in members)
 
-    def _knows_public_member(self) -> bool:
+    def _knows_member_on_internet(self) -> bool:
         known = ((ip_address(node.gossip_addr), node.meta) for node in self._known_nodes.nodes)
         return any(not is_private(ip) and not is_hidden(ip, meta) for ip, meta in known)
 
@@ -269,7 +276,7 @@ class OuterAddress:
         ]
 
     def _advertise(self, seen: Address, *, is_reached: bool) -> None:
-        """Advertise what the table in this module's docstring gives for an answer, unless it is advertised already."""
+        """Advertise the address for a node that is `seen` there, by the module's table, unless nothing changes."""
         identity = self._node.identity
         self._is_dialled &= is_reached
         own, is_own = identity.own_ip, is_of_this_host(seen)
@@ -291,7 +298,7 @@ class OuterAddress:
         """Return whether a member can be asked. Hidden members can't be dialled, and Go members ignore the request."""
         return has_claim(member.meta) and not is_hidden(member.endpoint.ip, member.meta)
 
-    def _list_addresses(self, member: Member) -> list[Address]:
+    def _list_askable_addresses(self, member: Member) -> list[Address]:
         """Return the addresses at which a member can be asked."""
         endpoints = list_endpoints(member) if member.is_live and self._can_answer(member) else []
         return [at.ip for at in endpoints if self._has_route(at.ip)]
@@ -299,13 +306,14 @@ class OuterAddress:
     def _has_route(self, ip: Address) -> bool:
         return ip.version == self._node.identity.own_ip.version or find_source_address(ip) is not None
 
-    def _is_advertised(self, ip: Address) -> bool:
+    def _is_advertised_by_member(self, ip: Address) -> bool:
         return any(at.ip == ip for member in self._node.get_live_others() for at in list_endpoints(member))
 
-    def _is_farther(self, ip: Address) -> bool:
+    def _outranks_witness(self, ip: Address) -> bool:
         return self._witness is None or self._rank(ip) > self._rank(self._witness)
 
     def _rank(self, ip: Address) -> tuple[bool, bool, bool]:
+        """Return a sort key for whom to ask: on the Internet, then in this node's IP version, then on another link."""
         is_on_internet, is_on_other_link = self._measure_distance(ip)
         return is_on_internet, ip.version == self._node.identity.own_ip.version, is_on_other_link
 

@@ -40,7 +40,7 @@ class MetricsPage:
         self._made_at = -inf
 
     async def get(self) -> bytes:
-        """Return the page. Concurrent requests share one."""
+        """Return the page, rebuilding it if it is stale. Concurrent requests share one rebuild."""
         async with self._lock:
             if monotonic() - self._made_at >= MIN_UPDATE_INTERVAL_S:
                 self._page = await self._make_page()
@@ -62,7 +62,7 @@ def format_metrics(
     relayed_bytes: int,
     ignored_nodes: int = 0,
 ) -> bytes:
-    """Return the page.
+    """Return the metrics in Prometheus' text format.
 
     status                  the result of `build_status` at `unix_time`
     active_names            the members that have a tunnel
@@ -172,9 +172,9 @@ def _get_handshake_time(peer: Mapping[str, Any], unix_time: float) -> int:
 def _format_metric(name: str, kind: str, text: str, samples: Iterable[_Sample]) -> Iterator[str]:
     yield f"# HELP {name} {text}\n# TYPE {name} {kind}\n"
     for labels, value in samples:
-        pairs = ",".join(f'{label}="{_escape(content)}"' for label, content in labels.items())
+        pairs = ",".join(f'{label}="{_escape_label_value(content)}"' for label, content in labels.items())
         yield f"{name}{{{pairs}}} {value}\n" if pairs else f"{name} {value}\n"
 
 
-def _escape(text: str) -> str:
+def _escape_label_value(text: str) -> str:
     return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")

@@ -79,14 +79,14 @@ class ControlApi:
         return {
             "/status": self.get_status,
             "/members": self.get_members,
-            "/graph": self.get_graph,
+            "/graph": self.query_graph,
             "/key": self.get_cluster_key,
             "/keys": self._keys.rotation.list_keys,
             "/invitation": self.get_invitation,
-            "/events": self.get_events,
-            "/events/old": partial(self.get_events, new=False),
-            "/events/new": partial(self.get_events, old=False),
-            "/metrics": MetricsPage(self.make_metrics).get,
+            "/events": self.stream_events,
+            "/events/old": partial(self.stream_events, new=False),
+            "/events/new": partial(self.stream_events, old=False),
+            "/metrics": MetricsPage(self.render_metrics).get,
         }
 
     def get_commands(self) -> dict[str, CommandHandler]:
@@ -99,7 +99,7 @@ class ControlApi:
             "/key/order": self._keys.rotation.order_key,
             "/key/replace": self._keys.rotation.replace_keys,
             "/statements": self._keys.statements.add_statements,
-            "/tunnel": self.get_tunnel_ends,
+            "/tunnel": self.query_tunnel_ends,
         }
 
     async def get_status(self) -> dict[str, Any]:
@@ -141,14 +141,14 @@ class ControlApi:
             revoked=ownership.revoked,
         )
 
-    async def get_graph(self) -> dict[str, Any]:
+    async def query_graph(self) -> dict[str, Any]:
         """Return the answer to `wesher graph --json`, after asking the members whom they can see."""
         own = await self._tunnels.status.read_handshakes()
         views = await self._topology.query_members()
         return build_graph(me=self._node.me, members=self._node.members(), own_handshakes=own, views=views)
 
     async def get_cluster_key(self) -> dict[str, str]:
-        """Return the answer to `wesher key show`."""
+        """Return the key that gossip encrypts with, for `wesher key show`."""
         return {"cluster_key": base64.b64encode(self._node.keyring.keys()[0]).decode("ascii")}
 
     async def get_invitation(self) -> dict[str, Any]:
@@ -179,22 +179,21 @@ class ControlApi:
             "owner": describe_value(pinned.owners),
         }
 
-    async def get_tunnel_ends(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the answer to `wesher why`: how `name` and `other` (by default this node) reach each other.
+    async def query_tunnel_ends(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Ask `name` and `other` (by default this node) how they reach each other, for `wesher why`.
 
-        It changes nothing, and is a POST only because it takes arguments.
+        It is a POST only because it takes arguments. Raise CommandRefused if they aren't strings.
         """
         name, other = arguments.get("name"), arguments.get("other", self._node.identity.name)
         if not isinstance(name, str) or not isinstance(other, str):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
         return await self._topology.query_ends(other, name)
 
-    async def get_events(self, *, old: bool = True, new: bool = True) -> Iterator[object]:
+    async def stream_events(self, *, old: bool = True, new: bool = True) -> Iterator[object]:
         """Return the lines of `wesher events --json`: those of the last hour if `old`, and later ones if `new`."""
-        return self._history.read(old=old, new=new)
+        return self._history.refresh_and_read(old=old, new=new)
 
-    async def make_metrics(self) -> bytes:
-        """Return the metrics in Prometheus' text format."""
+    async def render_metrics(self) -> bytes:
         unix_time = time.time()
         relay = self._core.gossip.relay
         return format_metrics(

@@ -110,6 +110,7 @@ class ControlServer:
             os.unlink(self._path)
 
     async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one request and close. Untrusted clients are dropped, and at the limit an idle client is evicted."""
         if self._served_net is not None and not _is_trusted_client(writer, self._served_net):
             writer.transport.abort()
             return
@@ -139,8 +140,9 @@ class ControlServer:
     async def _handle_request(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: asyncio.Timeout
     ) -> None:
+        """Read a request, run it and send the answer. A command extends the `deadline`, and a stream lifts it."""
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=16384)
-        request = await _read_request(connection, reader)
+        request = await _read_request_head(connection, reader)
         if request is None:
             return
         path = request.target.decode("ascii", "replace").partition("?")[0]
@@ -194,6 +196,7 @@ class ControlServer:
             self._open_streams -= 1
 
     async def _handle_query(self, request: h11.Request, path: str) -> tuple[int, object]:
+        """Return the HTTP status and the answer for any request other than a POST to a known command."""
         if not self._routes:
             return 503, {"error": Fault.STARTING.encode()}
         if path in self._commands:
@@ -206,6 +209,7 @@ class ControlServer:
         return 200, await handler()
 
     async def _run_command(self, path: str, arguments: Mapping[str, Any] | None) -> tuple[int, object]:
+        """Return the HTTP status and the answer. `arguments` is None if the body was invalid."""
         if arguments is None:
             return 400, {"error": "the request body must be a short JSON object"}
         task = asyncio.current_task()
@@ -248,7 +252,7 @@ async def _close(writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
 
 
-async def _read_request(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
+async def _read_request_head(connection: h11.Connection, reader: asyncio.StreamReader) -> h11.Request | None:
     while True:
         event = connection.next_event()
         if event is h11.NEED_DATA:

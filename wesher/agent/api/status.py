@@ -170,7 +170,7 @@ def build_members(
             "signed": None if is_certified is None else is_signed and not is_revoked,
             "chooses_peers": found is not None and found.chooses_peers,
             "networks": [] if found is None else [str(one.network) for one in found.networks],
-            "certificate": _read_certificate(found),
+            "certificate": _encode_certificate(found),
             "incarnation": member and member.incarnation,
             "last_seen_s": 0.0 if is_live else last_seen,
             "in_gossip": member is not None,
@@ -193,8 +193,8 @@ def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, st
     }
 
 
-def _read_certificate(meta: NodeMeta | None) -> str | None:
-    """Return the owner's signature that a member advertises. It is empty if the member has yet to be approved."""
+def _encode_certificate(meta: NodeMeta | None) -> str | None:
+    """Return a member's certificate in base64: empty while it awaits approval, and None if it advertises none."""
     return None if meta is None or meta.certificate is None else _encode_base64(meta.certificate)
 
 

@@ -95,6 +95,7 @@ class TopologyQuery:
         return {"ends": list(await asyncio.gather(self._query_end(name, other), self._query_end(other, name)))}
 
     async def _query_end(self, name: str, other: str) -> dict[str, Any]:
+        """Ask the member `name`, which may be this node, how it reaches `other`. Return one entry of `ends`."""
         members = {member.name: member for member in self._node.members()}
         if name not in members:
             return {"name": name, "addr": None, "failure": Fault.NOT_A_MEMBER.encode(), "state": None, "tunnel": None}
@@ -115,7 +116,7 @@ class TopologyQuery:
             "addr": str(self._node.locate(members[name])),
             "failure": failure,
             "state": STATE_NAMES[states[other]] if other in states else None,
-            "tunnel": report and _build_tunnel(report),
+            "tunnel": report and _tunnel_report_to_json(report),
         }
 
 
@@ -153,14 +154,14 @@ def build_graph(
     return {
         "from": me.name,
         "names": names,
-        "observers": [_build_row(name, rows[name], names) for name in sorted(rows)],
+        "observers": [_build_observer_entry(name, rows[name], names) for name in sorted(rows)],
         "not_asked": len(present - rows.keys()),
         "names_left_out": len(strangers[MAX_UNKNOWN_NAMES:]),
         "choosing": sorted(present & choosing),
     }
 
 
-def _build_row(name: str, view: ViewQueryFinished, names: list[str]) -> dict[str, Any]:
+def _build_observer_entry(name: str, view: ViewQueryFinished, names: list[str]) -> dict[str, Any]:
     sees = {entry.name: STATE_NAMES[entry.state] for entry in view.nodes}
     ages = None if view.handshakes is None else {tunnel.peer: tunnel.age for tunnel in view.handshakes}
     return {
@@ -171,7 +172,7 @@ def _build_row(name: str, view: ViewQueryFinished, names: list[str]) -> dict[str
     }
 
 
-def _build_tunnel(report: TunnelReport) -> dict[str, Any]:
+def _tunnel_report_to_json(report: TunnelReport) -> dict[str, Any]:
     return {
         "last_handshake_s": report.handshake_age,
         "rx_bytes": report.rx_bytes,

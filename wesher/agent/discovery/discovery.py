@@ -62,7 +62,7 @@ class MemberDiscovery:
             node,
             local_node,
             lambda: config.join or list_last_known_contacts(known_nodes),
-            self._is_own,
+            self._is_own_endpoint,
             rng,
             Backoff(rng),
             ask_address,
@@ -104,7 +104,7 @@ class MemberDiscovery:
         return found
 
     def on_event(self, event: Event) -> None:
-        """Wake the search for missing members after any change of membership."""
+        """Wake the search for missing members after any membership change, and retry the contacts if one has gone."""
         if isinstance(event, MemberJoined | MemberUpdated | MemberGone | MemberEvicted | MemberForgotten):
             self._reconnector.on_members_changed()
         if isinstance(event, MemberGone) and not self._cluster_join.resolved.isdisjoint(list_endpoints(event.member)):
@@ -120,6 +120,7 @@ class MemberDiscovery:
         await asyncio.gather(self._join_contacts(), self._reconnector.run())
 
     async def _join_contacts(self) -> None:
+        """Join the mesh. With --join, go on retrying the contacts that aren't members, forever."""
         await self._cluster_join.join()
         if self._has_join_contacts:
             await self._cluster_join.keep_retrying()
@@ -130,7 +131,7 @@ class MemberDiscovery:
         found = self._addresses.list(advertised, node.meta, node.proven_ip)
         return [advertised, *found] if is_hidden(advertised, node.meta) else found
 
-    def _is_own(self, endpoint: Endpoint) -> bool:
+    def _is_own_endpoint(self, endpoint: Endpoint) -> bool:
         """Return whether `endpoint` is this node, at any address to which gossip is bound."""
         own = self._node.identity
         if endpoint.port != own.port or not self._is_bound_to_all:

@@ -79,7 +79,7 @@ class ClusterJoin:
         """The contacts other than this node itself, for as long as the attempts to join fail."""
         if self._has_joined or self._list_live_endpoints() or self.contact_fault is Fault.ACCEPTED:
             return []
-        return [self._describe(contact) for contact in self._get_contacts() if contact not in self._self_contacts]
+        return [self._format_contact(contact) for contact in self._get_contacts() if contact not in self._self_contacts]
 
     @property
     def self_contacts(self) -> list[str]:
@@ -132,11 +132,11 @@ class ClusterJoin:
             else:
                 refusals = [f"{endpoint}: {answer.failure}" for endpoint, answer in answers.items() if answer.failure]
                 why = (
-                    _summarize((*unresolved, *refusals))
+                    _abbreviate_reasons((*unresolved, *refusals))
                     or "this node and the hosts that answer do not accept each other"
                 )
                 log.error("could not join cluster, retrying in %.1fs: %s", wait, why)
-            await self._pause(wait)
+            await self._wait_for_next_attempt(wait)
             if self._ask_address is not None:
                 await self._ask_address()
         self._has_joined = True
@@ -144,7 +144,7 @@ class ClusterJoin:
     async def keep_retrying(self) -> None:
         """Keep trying the contacts that aren't members. Return only if there are no contacts."""
         while self._get_contacts():
-            await self._pause(self._backoff.get_next_delay())
+            await self._wait_for_next_attempt(self._backoff.get_next_delay())
             await self._try_contacts(skip_members=True)
 
     def retry_now(self) -> None:
@@ -152,7 +152,7 @@ class ClusterJoin:
         self._backoff.reset()
         self._retry_requested.set()
 
-    def _describe(self, contact: Contact) -> str:
+    def _format_contact(self, contact: Contact) -> str:
         """Format the contact as an argument for `wesher why`.
 
         An unusual port is kept, because the same host may run another mesh on the usual one.
@@ -160,8 +160,8 @@ class ClusterJoin:
         has_other_port = contact.port not in (0, self._node.identity.port) and ":" not in contact.host
         return f"{contact.host}:{contact.port}" if has_other_port else contact.host
 
-    async def _pause(self, seconds: float) -> None:
-        """Wait until `seconds` after the last attempt began, so that a silent contact's timeout isn't added on top."""
+    async def _wait_for_next_attempt(self, seconds: float) -> None:
+        """Wait for `retry_now`, or until `seconds` after the last attempt began, so that its timeout counts too."""
         await wait_for_event(self._retry_requested, max(0.0, self._attempted_at + seconds - monotonic()))
         self._retry_requested.clear()
 
@@ -171,7 +171,7 @@ class ClusterJoin:
         return {at for member in members for at in (*list_endpoints(member), self._node.locate(member))}
 
     async def _try_contacts(self, *, skip_members: bool = False) -> tuple[dict[Endpoint, PushPullFinished], list[str]]:
-        """Resolve the contacts and do a push/pull with each, except with live members if `skip_members` is set.
+        """Resolve the contacts, push/pull with each (except live members if `skip_members`), and record the outcome.
 
         Return the result for each endpoint, and an error message for each contact that didn't resolve.
         """
@@ -226,5 +226,5 @@ def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:
     return Fault.OTHER_KEY if any(answer.has_other_key for answer in answers) else Fault.NO_ANSWER
 
 
-def _summarize(reasons: Sequence[str]) -> str:
+def _abbreviate_reasons(reasons: Sequence[str]) -> str:
     return abbreviate_list(reasons, _MAX_LOGGED_FAILURES, separator="; ", last="; and ")

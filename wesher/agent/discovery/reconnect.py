@@ -58,7 +58,7 @@ class Reconnector:
         self._changed.set()
 
     async def run(self) -> None:
-        """Try the missing members when they are due. Never return."""
+        """Keep `known_nodes` in step with gossip, and try the missing members when they are due. Never return."""
         try:
             while True:
                 self._changed.clear()
@@ -67,7 +67,7 @@ class Reconnector:
                 )
                 room = MAX_CONCURRENT_EXCHANGES - len(self._attempts)
                 for to in self._schedule.take_due(self._find_targets(), self._attempts, room, monotonic()):
-                    self._attempts[to] = asyncio.create_task(self._try(to))
+                    self._attempts[to] = asyncio.create_task(self._attempt_join(to))
                 await self._wait_until_due()
                 await asyncio.sleep(MIN_CHECK_INTERVAL_S)
         finally:
@@ -93,14 +93,14 @@ class Reconnector:
         return targets
 
     def _get_longest_delay(self, node: SavedNode) -> float:
-        """A node leaves at every reboot and calls the others when it is back, so they can wait longer.
+        """Return the backoff limit in seconds. It is higher for a node that left, as it will call when it is back.
 
-        It can't call a hidden node, however, which therefore has to keep trying.
+        A hidden node can't be called, however, so it has to keep trying.
         """
         will_call = node.last_state is LastState.LEFT and not self._node.identity.is_hidden
         return MAX_DELAY_AFTER_LEAVE_S if will_call else MAX_DELAY_S
 
-    async def _try(self, to: Endpoint) -> None:
+    async def _attempt_join(self, to: Endpoint) -> None:
         await self._local_node.join(to)
         del self._attempts[to]
         self._changed.set()

@@ -43,8 +43,7 @@ SLOW_REQUEST_INTERVAL_S: Final = 30.0
 
 
 class KeyExchange:
-    """The task that gets ordered keys, and gives them to members. `add_statements` handles statements that came with a
-    key."""
+    """Fetches the key that an owner has ordered and hands it to members. `add_statements` takes what comes with it."""
 
     def __init__(
         self,
@@ -71,28 +70,28 @@ class KeyExchange:
 
     @property
     def problem(self) -> str:
-        """The fault if a revoked node may have the key in use, or if this node does not get the ordered one."""
-        order = self._missing_order
+        """An encoded fault if a revoked node may have the key in use or the ordered key is overdue, else ""."""
+        order = self._order_without_key
         if order is not None and monotonic() - self._order_seen_at > PENDING_KEY_WARNING_DELAY_S:
             return Fault.KEY_UNUSED.encode(order.digest[:FINGERPRINT_SIZE].hex())
         is_unsafe = may_evicted_node_have_key(self._ownership.statements) and not self._ownership.is_evicted
         return Fault.KEY_BEFORE_EVICTION.encode() if is_unsafe else ""
 
     @property
-    def _missing_order(self) -> KeyOrder | None:
-        """The highest order if this node does not have its key."""
+    def _order_without_key(self) -> KeyOrder | None:
+        """The owner's highest order for a cluster key, or None if there is none or this node has that key."""
         order = self._ownership.statements.order
         return order if find_ordered_key(self._local_node.keys, order) is None else None
 
     def on_statements_changed(self) -> None:
-        """Use the ordered key, or ask for it."""
+        """If the owner has ordered another key, wake the tasks that fetch it and switch to it."""
         if self._order != self._ownership.statements.order:
             self._order, self._order_seen_at = self._ownership.statements.order, monotonic()
             self._key_rotation.on_order_changed()
             self._changed.set()
 
     def on_key_requested(self, request: KeyRequest, source: IPv4Address | IPv6Address | None = None) -> None:
-        """Answer a member, or a node that was revoked. If the sender has a newer key, ask it in turn."""
+        """Reply with the sealed key if the sender may have it, else without. If it has a newer key, ask it in turn."""
         statements = self._ownership.statements
         key = find_ordered_key(self._local_node.keys, statements.order)
         recipient = find_recipient(request, statements, self._ownership.is_signed)
@@ -103,19 +102,19 @@ class KeyExchange:
 
     async def run(self) -> None:
         """Ask members for newer keys. Never return. Raise HelperGone."""
-        await asyncio.gather(self._ask_for_ordered_key(), self._ask_in_turn())
+        await asyncio.gather(self._ask_for_ordered_key(), self._fetch_from_newer_holders())
 
-    async def _ask_in_turn(self) -> None:
-        """Ask the nodes that have asked this one, and have a newer key. An attacker's silence delays no other task."""
+    async def _fetch_from_newer_holders(self) -> None:
+        """Keep asking requesters that claim a newer key. This is its own task, so a silent attacker delays nothing."""
         while True:
             await self.fetch_key(await self._newer_holders.get())
 
     async def _ask_for_ordered_key(self) -> None:
-        """Ask members for the ordered key while this node lacks it."""
+        """Ask members for the ordered key whenever this node lacks it. Never return."""
         while True:
             self._changed.clear()
             interval = None
-            if (order := self._missing_order) is not None:
+            if (order := self._order_without_key) is not None:
                 await self._ask_holder(order)
                 is_fast = monotonic() - self._order_seen_at < FAST_REQUESTS_S
                 interval = REQUEST_INTERVAL_S if is_fast else SLOW_REQUEST_INTERVAL_S
@@ -126,19 +125,19 @@ class KeyExchange:
         others = self._node.get_live_others()
         keys = find_key_holders(others, ()).fingerprints
         if holders := [one for one in others if order.digest[:FINGERPRINT_SIZE] in keys.get(one.name, ())]:
-            await self._ask(self._rng.choice(holders).endpoint, None)
+            await self._request_key(self._rng.choice(holders).endpoint, None)
 
     async def fetch_key(self, endpoint: Endpoint) -> bool:
-        """Ask the node at `endpoint`, which understands no key of this node. It may have closed them. Return whether
-        this node has a new key now. Raise HelperGone."""
+        """Ask the node at `endpoint` for the ordered key under each key held here, since it may accept only a closed
+        one. Return whether a new key was installed. Raise HelperGone."""
         for key in self._local_node.keys.raw_keys:
-            if await self._ask(endpoint, key):
+            if await self._request_key(endpoint, key):
                 return True
         return False
 
-    async def _ask(self, endpoint: Endpoint, key: bytes | None) -> bool:
-        """Send a request that `key` encrypts. Return whether a new key came. If the answer has brought a new order or
-        this node's certificate, ask again."""
+    async def _request_key(self, endpoint: Endpoint, key: bytes | None) -> bool:
+        """Request the ordered key, encrypting with `key` or the primary one, and return whether it was installed. Merge
+        the statements in the answer, and ask again if they include a new order or this node's certificate."""
         previous = None
         while (request := self._make_request()) != previous:
             answer = await self._gossip.query_view(endpoint, request, key)
@@ -153,9 +152,9 @@ class KeyExchange:
         return False
 
     def _make_request(self) -> KeyRequest:
-        """Return the request with the epoch of the ordered key. It is 0 if this node lacks this key."""
+        """Return a request with this node's certificate and the ordered key's epoch, or 0 if it lacks that key."""
         order = self._ownership.statements.order
-        has_key = order is not None and self._missing_order is None
+        has_key = order is not None and self._order_without_key is None
         return KeyRequest(order.epoch if order is not None and has_key else 0, self._ownership.signed_certificate)
 
 

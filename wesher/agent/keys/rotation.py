@@ -95,8 +95,8 @@ class KeyRotation:
 
     @property
     def problem(self) -> str:
-        """An encoded fault if a new key is still unused after PENDING_KEY_WARNING_DELAY_S, else an empty string."""
-        self._advance_time()
+        """An encoded fault if a new key is still unused after PENDING_KEY_WARNING_DELAY_S, else "". Ages the keys."""
+        self._age_keys()
         key = self._local_node.keys.pending_key
         if (
             key is None
@@ -107,14 +107,14 @@ class KeyRotation:
         return Fault.KEY_UNUSED.encode(key.fingerprint.hex())
 
     def on_key_record_received(self, record: KeyRecord) -> None:
-        """Merge a member's `record` into this node's keys, which either adds its key or updates it."""
+        """Add or update the key in a member's `record`. In a mesh with an owner, records are ignored."""
         if self._ownership.has_owner:
             return
-        self._advance_time()
+        self._age_keys()
         self._set_keys(rotation.merge_record(self._local_node.keys, record, seconds_since_2020()))
 
     def on_order_changed(self) -> None:
-        """Use the key that the owner has ordered, if this node has it."""
+        """Wake `run`, which switches to the key that the owner has ordered if this node has it."""
         self._changed.set()
 
     async def add_ordered_key(self, key: bytes) -> bool:
@@ -122,7 +122,7 @@ class KeyRotation:
         order = self._ownership.statements.order
         if order is None or digest_key(key) != order.digest:
             return False
-        self._advance_time()
+        self._age_keys()
         if key not in self._local_node.keys.raw_keys:
             self._set_keys(ordered_keys.add_key(self._local_node.keys, key, order, 0))
         await self._apply()
@@ -146,11 +146,11 @@ class KeyRotation:
     # --- commands
 
     async def list_keys(self) -> dict[str, Any]:
-        """Handle `wesher key list`: return this node's cluster keys, each with the members that lack it."""
-        self._advance_time()
-        holders = self._find_holders()
+        """Handle `wesher key list`: drop expired keys, and return the others, each with the members that lack it."""
+        self._age_keys()
+        holders = self._find_key_holders()
 
-        def undetermined(key: HeldKey) -> list[str]:
+        def list_undetermined_members(key: HeldKey) -> list[str]:
             return (
                 holders.get_undetermined_members(key.fingerprint)
                 if self._local_node.keys.get_role(key) is KeyRole.RETIRING
@@ -166,9 +166,11 @@ class KeyRotation:
                     "fingerprint": key.fingerprint.hex(),
                     "part": self._local_node.keys.get_role(key).value,
                     "epoch": key.epoch or None,
-                    "seconds_left": None if self._is_kept(key) else round(key.seconds_left or 0),
-                    "without": sorted({*holders.get_members_without(key.fingerprint)} - {*undetermined(key)}),
-                    "untold": undetermined(key),
+                    "seconds_left": None if self._is_exempt_from_expiry(key) else round(key.seconds_left or 0),
+                    "without": sorted(
+                        {*holders.get_members_without(key.fingerprint)} - {*list_undetermined_members(key)}
+                    ),
+                    "untold": list_undetermined_members(key),
                     "not_sealing": holders.get_members_not_using(key.fingerprint),
                 }
                 for key in sorted(self._local_node.keys.held, key=lambda key: key.rank, reverse=True)
@@ -181,15 +183,15 @@ class KeyRotation:
 
         With `dry_run` in `arguments`, change nothing. Raise CommandRefused if the key can't be rotated now.
         """
-        self._refuse_with_owner()
+        self._require_no_owner()
         grace = arguments.get("grace")
         if type(grace) is not int or not MIN_GRACE_S <= grace <= MAX_GRACE_S:
             raise CommandRefused(Fault.WRONG_GRACE.encode(MIN_GRACE_S, MAX_GRACE_S // 86_400))
         if seconds_since_2020() < MIN_VALID_TIME_S:
             raise CommandRefused(Fault.CLOCK_NOT_SET.encode())
         self._require_no_go_members()
-        self._advance_time()
-        holders = self._find_holders()
+        self._age_keys()
+        holders = self._find_key_holders()
         key, today = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020()
 
         def with_pending_key(keys: ClusterKeys) -> ClusterKeys:
@@ -213,7 +215,7 @@ class KeyRotation:
 
         Raise CommandRefused if a member lacks the key, unless the list `without` in `arguments` names it.
         """
-        self._refuse_with_owner()
+        self._require_no_owner()
         key = next(
             (key for key in self._local_node.keys.held if key.fingerprint.hex() == arguments.get("fingerprint")), None
         )
@@ -225,18 +227,20 @@ class KeyRotation:
         excused = arguments.get("without", [])
         if not isinstance(excused, list):
             raise CommandRefused(Fault.BAD_REQUEST.encode())
-        lacking = [name for name in self._find_holders().get_members_without(key.fingerprint) if name not in excused]
+        lacking = [
+            name for name in self._find_key_holders().get_members_without(key.fingerprint) if name not in excused
+        ]
         if lacking:
             raise CommandRefused(Fault.KEY_LACKING.encode(encode_names(lacking, _MAX_LISTED_MEMBERS)))
         await self._save_and_apply(lambda keys: rotation.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
     async def order_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Make a new key, and return what its order needs: the epoch, the digest, and the number of revocations. This
-        node uses the key only when an owner has signed the order. Raise CommandRefused if a member would not get it.
+        """Create and save a key, and return what the owner's order needs: its epoch, digest and number of revocations.
 
-        `revoking` lists the public keys that the owner revokes along with this order. Each counts once, because no
-        node hands out the key if the order counts more revocations than there are.
+        The key is used only once an owner has signed the order. Raise CommandRefused if there is no owner, or a member
+        would not get it. `revoking` lists the public keys that are revoked along with this order. Each counts once,
+        because no node hands out the key if the order counts more revocations than there are.
         """
         revoking = arguments.get("revoking", [])
         if not isinstance(revoking, list) or not all(isinstance(text, str) for text in revoking):
@@ -266,7 +270,7 @@ class KeyRotation:
         await self._save_and_apply(lambda keys: rotation.replace_all_keys(keys, key, today))
         return {"fingerprint": rotation.fingerprint(key).hex()}
 
-    def _refuse_with_owner(self) -> None:
+    def _require_no_owner(self) -> None:
         if self._ownership.has_owner:
             raise CommandRefused(Fault.OWNER_ORDERS_KEYS.encode())
 
@@ -282,13 +286,13 @@ class KeyRotation:
         return sorted(found)
 
     def _require_no_go_members(self) -> None:
-        if go := self._find_holders().go_nodes:
+        if go := self._find_key_holders().go_nodes:
             raise CommandRefused(Fault.GO_MEMBERS.encode(encode_names(go, _MAX_LISTED_MEMBERS)))
 
     # --- applying changes
 
     def _set_keys(self, keys: ClusterKeys) -> None:
-        """Replace the keys and wake `run`. Call `_advance_time` before deriving `keys`, or new keys expire early."""
+        """Replace the keys and wake `run`. Call `_age_keys` before deriving `keys`, or new keys expire early."""
         if keys is not self._local_node.keys:
             self._local_node.keys = keys
             self._changed.set()
@@ -299,11 +303,11 @@ class KeyRotation:
         The change is applied again after the write, because members may have sent other keys in the meantime.
         """
         async with self._applying:
-            self._advance_time()
+            self._age_keys()
             keys = change(self._local_node.keys)
             if keys is not self._local_node.keys and not await self._local_node.save(keys):
                 raise CommandRefused(Fault.KEY_NOT_SAVED.encode())
-        self._advance_time()
+        self._age_keys()
         self._set_keys(change(self._local_node.keys))
         keys = self._local_node.keys
         await self._apply()
@@ -312,7 +316,7 @@ class KeyRotation:
     async def _apply(self) -> bool:
         """Bring the state file, gossip and the metadata in line with the keys. Return False if the write fails."""
         async with self._applying:
-            self._advance_time()
+            self._age_keys()
             keys = self._local_node.keys
             if keys.primary.key != self._logged_keys.primary.key:
                 self._switch_until = monotonic() + MAX_SWITCH_DELAY_S
@@ -331,28 +335,28 @@ class KeyRotation:
         if self._ownership.has_owner:
             holders = find_key_holders(self._node.get_live_others(), ())
             return ordered_keys.choose_encryption_key(keys, holders, is_new=is_new)
-        holders = self._find_holders()
+        holders = self._find_key_holders()
         lagging = {member.name for member in self._node.members() if member.is_live} & {*holders.go_nodes}
         if is_new:
             lagging.update(holders.get_members_without(keys.primary.fingerprint))
         needed = {node.working_key for node in self._known_nodes.nodes if node.name in lagging}
         return next((key.key for key in keys.held if key.fingerprint in needed), keys.primary.key)
 
-    def _find_holders(self) -> KeyHolders:
+    def _find_key_holders(self) -> KeyHolders:
         is_admitted = self._ownership.is_admitted  # a revoked node gets no key
         known = [node for node in self._known_nodes.nodes if is_admitted(node.name, node.meta or b"")]
         return find_key_holders(self._node.members(), known)
 
-    def _may_log(self, what: object) -> bool:
+    def _take_log_slot(self, what: object) -> bool:
         return self._log_limit.allow(what, monotonic())
 
-    def _is_kept(self, key: HeldKey) -> bool:
-        """Return whether `key` is exempt from expiry: it is the primary key, or a missing member needs it."""
+    def _is_exempt_from_expiry(self, key: HeldKey) -> bool:
+        """Return whether `key` is the primary key, or is about to expire while a missing member needs it."""
         left = key.seconds_left
         return left is None or (left <= MIN_GRACE_S and key.fingerprint in self._needed_keys)
 
-    def _advance_time(self) -> None:
-        """Age the keys by the time since the last call, and drop those that have expired."""
+    def _age_keys(self) -> None:
+        """Deduct the time since the last call, drop expired keys that no missing member needs, and wake `run` if so."""
         now = monotonic()
         before = self._local_node.keys
         if self._ownership.has_owner:
@@ -382,7 +386,7 @@ class KeyRotation:
             self._history.add(
                 "key", detail=Fault.KEY_CHANGED.encode(new.fingerprint.hex(), before.primary.fingerprint.hex())
             )
-            if self._may_log(("sealing", new.fingerprint)):
+            if self._take_log_slot(("sealing", new.fingerprint)):
                 log.warning(
                     "cluster key %s replaces %s; update any option or file that has the old key (see wesher key show)",
                     new.fingerprint.hex(),
@@ -391,11 +395,11 @@ class KeyRotation:
         known = {key.key for key in before.held}
         for key in keys.held:
             is_pending = key.key not in known and key.phase is KeyPhase.INSTALLED
-            if is_pending and self._may_log(("coming", key.fingerprint)):
+            if is_pending and self._take_log_slot(("coming", key.fingerprint)):
                 state = "waiting for the owner's order" if self._ownership.has_owner else "received, not in use yet"
                 log.info("cluster key %s: %s", key.fingerprint.hex(), state)
         for name in {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}:
-            if self._may_log(("dropped", name)):
+            if self._take_log_slot(("dropped", name)):
                 log.warning(
                     "cluster key %s was dropped; nodes without a newer key can no longer talk to this one", name.hex()
                 )

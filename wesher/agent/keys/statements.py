@@ -86,7 +86,7 @@ class StatementExchange:
 
     @property
     def _own_problem(self) -> str:
-        """The encoded fault for which the members ignore this node, or an empty string if they don't."""
+        """The encoded fault that explains why the members ignore this node, or an empty string if they don't."""
         if self._ownership.is_evicted:
             return Fault.EVICTED_HERE.encode()
         return Fault.NOT_SIGNED_HERE.encode() if self._ownership.needs_approval else ""
@@ -123,7 +123,7 @@ class StatementExchange:
             self._ignored[name] = now, key
 
     def on_statements_received(self, statements: Sequence[SignedStatement]) -> None:
-        """Merge statements that a member has passed on.
+        """Merge statements from a member or a command. If any are new, report them and wake the tasks that apply them.
 
         `Ownership` gives up on a batch after too many bad signatures, so they are shuffled: every valid one gets
         through eventually.
@@ -161,7 +161,7 @@ class StatementExchange:
         return {}
 
     async def run(self) -> None:
-        """Apply new statements until cancelled. Raise HelperGone."""
+        """Apply new statements, and poll for approval, until cancelled. Return at once if there is no owner."""
         if not self._ownership.has_owner:
             return
         while True:
@@ -172,10 +172,10 @@ class StatementExchange:
                 await wait_for_event(self._changed, REQUEST_INTERVAL_S if is_unfinished else None)
                 if not self._changed.is_set():
                     await self._revoke_in_helper()
-                    await self._ask_member()
+                    await self._poll_for_approval()
 
     async def _apply(self) -> None:
-        """Pass the statements to gossip and the helper, save them, and then advertise this node's certificate."""
+        """Pass the statements to gossip and the helper, resync peers, save, and advertise this node's certificate."""
         self._log_own_problem()
         self._node.set_statements(self._ownership.statements.signed, monotonic())
         self._gossip.process_output()
@@ -208,8 +208,8 @@ class StatementExchange:
         elif previous and not self._logged_problem:
             log.info("an owner has approved this node")
 
-    async def _ask_member(self) -> None:
-        """If this node awaits approval, poll a random member for its certificate.
+    async def _poll_for_approval(self) -> None:
+        """If this node awaits approval, poll a random member for its certificate. Log any change in that state.
 
         It has no tunnels yet, so it prefers a public member that is known to answer.
         """

@@ -83,9 +83,9 @@ class PacketRelay:
         }
         self._by_key = {client.key: client for client in self._by_address.values()}
 
-    def forward(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
-        """Decide where a datagram goes; the caller sends it. Return its one receiver, an empty sequence if it must be
-        dropped, or None if it isn't meant for the relay."""
+    def route(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
+        """Return a datagram's one receiver, nothing if it must be dropped, or None if it isn't meant for the relay. The
+        caller sends it; this records its session index and counts it against the rate limits."""
         if source.port != self._port or (sender := self._by_address.get(source.ip)) is None:
             return None
         kind = data[:4]
@@ -121,7 +121,7 @@ class PacketRelay:
         return True
 
     def _add_index(self, value: bytes, sender: _Client, now: float) -> bool:
-        """Record the index and return True, unless it is taken or `sender` is over its limit."""
+        """Record and report the index unless it is taken or `sender` is over its limit, and return whether it was."""
         while self._indexes and next(iter(self._indexes.values())).expires_at <= now:
             self._indexes.popitem(last=False)
         if value in self._indexes or not self._index_limit.take(sender, 1, now):
@@ -131,7 +131,7 @@ class PacketRelay:
         return True
 
     def _find_by_mac1(self, data: bytes, sender: _Client, now: float) -> _Client | None:
-        """Return the receiver of an initiation, or None if it is unknown or `sender` is over its limit."""
+        """Return an initiation's receiver, charging `sender` for the hashes. None if unknown or over the limit."""
         if not self._hash_limit.take(sender, len(self._by_key), now):
             return None
         signed, mac1 = data[:116], data[116:132]

@@ -37,7 +37,7 @@ class RelayIndexFile:
     def load(self) -> list[Index]:
         """Return the indexes that have not expired, oldest first, or none if the file cannot be read."""
         try:
-            with open(self._path, "rb", opener=_open) as file:
+            with open(self._path, "rb", opener=_open_fd_nofollow) as file:
                 content = file.read(_MAX_RECORDS * _RECORD.size) or b""
         except OSError:
             return []
@@ -72,11 +72,11 @@ class RelayIndexFile:
                 has_warned = True
 
     def _write(self, records: Mapping[int, bytes]) -> None:
-        with open(self._path, "r+b", opener=lambda path, flags: _open(path, flags | os.O_CREAT)) as file:
+        with open(self._path, "r+b", opener=lambda path, flags: _open_fd_nofollow(path, flags | os.O_CREAT)) as file:
             for position, record in records.items():
                 file.seek(position * _RECORD.size)
                 file.write(record)
 
 
-def _open(path: str, flags: int) -> int:
+def _open_fd_nofollow(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)

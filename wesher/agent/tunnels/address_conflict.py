@@ -54,7 +54,6 @@ class AddressConflictResolver:
     problem: str = field(default="", init=False)
 
     def on_members_changed(self) -> None:
-        """Schedule a check, because a member has joined, left or changed its claim."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -72,6 +71,7 @@ class AddressConflictResolver:
             await asyncio.sleep(MIN_CHECK_INTERVAL_S)
 
     def _find_rival(self) -> str | None:
+        """Return the name of a live member with a better claim to this node's overlay address, or None."""
         session, revoked = self._local_node.session, self._local_node.ownership.revoked
         return find_better_claimant(self._node.members(), session.build_policy(revoked), session.claim)
 
@@ -108,9 +108,9 @@ class AddressConflictResolver:
             await self._local_node.change(session=replace(before, address=address, claim=claim))
             return
         fault = Fault.GIVEN_ADDRESS_TAKEN if before.claim.attempt == PINNED_ATTEMPT else Fault.ADDRESS_TAKEN
-        self._set_problem(fault.encode(before.address, escape_name(rival)))
+        self._set_and_log_problem(fault.encode(before.address, escape_name(rival)))
 
-    def _set_problem(self, problem: str) -> None:
+    def _set_and_log_problem(self, problem: str) -> None:
         if problem != self.problem:
             log.error("%s", read_fault(problem))
         self.problem = problem

@@ -36,19 +36,19 @@ pair. Only idle tunnels wait; busy ones start their handshake at once."""
 MAX_MOVED_JITTER_S: Final = 4.0  # the handshake must come before the path counts as failed (mesh/paths.py)
 
 
-def send_first_packets(
+def schedule_first_packets(
     local_node: LocalNode, new_peers: Collection[Peer], peer_count: int, reset_peers: Collection[Peer] = ()
 ) -> None:
     """Schedule a packet to each of `new_peers`, and to each of `reset_peers`, which have lost their sessions. The
     delays grow with `peer_count`, the total number of peers."""
     for peer in new_peers:
-        _schedule(local_node, peer, MAX_JITTER_PER_PEER_S * peer_count)
+        _schedule_packet(local_node, peer, MAX_JITTER_PER_PEER_S * peer_count)
     for peer in reset_peers:
         jitter_s = min(MAX_JITTER_PER_MOVED_PEER_S * peer_count, MAX_MOVED_JITTER_S) if peer.relay_port else 0.0
-        _schedule(local_node, peer, jitter_s)
+        _schedule_packet(local_node, peer, jitter_s)
 
 
-def _schedule(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:
+def _schedule_packet(local_node: LocalNode, peer: Peer, max_jitter_s: float) -> None:
     is_lower = local_node.session.pinned.public_key < peer.public_key
     delay = LOWER_KEY_DELAY_S if is_lower else HIGHER_KEY_DELAY_S
     delay += random.uniform(0, max_jitter_s)  # noqa: S311 - the delay is not a secret

@@ -42,11 +42,11 @@ class SubnetGateways:
     def choose(
         self, peers: Sequence[Peer], active_peers: Mapping[str, Peer], rejected_names: Collection[str]
     ) -> tuple[Peer, ...]:
-        """Return `peers`, each with the subnets that are routed through it. `active_peers` are those that the helper
-        last accepted, by name, and `rejected_names` those that it refused."""
+        """Update `ranked`, report switches, and return `peers` with the subnets routed through each. `active_peers` are
+        those that the helper last accepted, by name, and `rejected_names` those that it refused."""
         if not self.accepted:
             return tuple(peers)
-        candidates = self._list_candidates({peer.name for peer in peers}.difference(rejected_names), active_peers)
+        candidates = self._update_candidates({peer.name for peer in peers}.difference(rejected_names), active_peers)
         before, self.ranked = self.ranked, rank_gateways(self.accepted, candidates, self._own_subnets)
         for one, old, new in zip(self.accepted, before, self.ranked, strict=True):
             old_name, new_name = (gateways[0].name if gateways else None for gateways in (old, new))
@@ -59,9 +59,9 @@ class SubnetGateways:
         """Return the monotonic time at which `choose` is due even if nothing else happens, or None."""
         return self._liveness.next_change()
 
-    def _list_candidates(self, names: Collection[str], active_peers: Mapping[str, Peer]) -> list[Gateway]:
-        """Return the peers among `names` that advertise subnets, longest known first. After a restart, their metadata
-        comes from the state file until gossip has caught up."""
+    def _update_candidates(self, names: Collection[str], active_peers: Mapping[str, Peer]) -> list[Gateway]:
+        """Update the liveness of the peers among `names` that advertise subnets, and return them, longest known first.
+        After a restart, their metadata comes from the state file until gossip has caught up."""
         members = self._node.members()
         alive = {member.name: member.state is NodeState.ALIVE for member in members}
         advertised = {

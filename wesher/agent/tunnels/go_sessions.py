@@ -92,18 +92,19 @@ class GoSessionRenewal:
                 await self._renew()
 
     async def _renew(self) -> None:
+        """Ask each Go peer to ping this node or, if this node is hidden, reset those whose tunnels are silent."""
         peers = self._peer_sync.active_peers
         members = [one for one in self._node.get_live_others() if one.name in peers and not has_claim(one.meta)]
         if not members:
             return
         if self._node.identity.is_hidden:
-            self._peer_sync.paths.reset(await self._find_silent([peers[member.name] for member in members]))
+            self._peer_sync.paths.reset(await self._probe_for_silent_peers([peers[member.name] for member in members]))
             return
         for member in members:
             self._node.request_ping(member, Endpoint(self._local_node.session.address, DISCARD_PORT))
         self._gossip.process_output()
 
-    async def _find_silent(self, peers: Collection[Peer]) -> list[Peer]:
+    async def _probe_for_silent_peers(self, peers: Collection[Peer]) -> list[Peer]:
         """Send a packet to each of `peers`, and return those from which nothing arrives in time."""
         before = await self._read_received_bytes()
         for peer in peers:

@@ -96,7 +96,7 @@ class HelperClient:
         """Open the session. This must be the first request, and may be sent only once. The refusal is EPROTONOSUPPORT
         if the helper speaks another version of the protocol."""
         build = protocol.pack_text(f"wesher-{VERSION}"[: protocol.BUILD.size - 1])
-        reply = await self._ask(Op.HELLO, protocol.BUILD.pack(*build))
+        reply = await self._request(Op.HELLO, protocol.BUILD.pack(*build))
         pinned = PinnedPolicy.from_json(reply.body)
         self._has_owner = bool(pinned.owners)
         return pinned
@@ -109,12 +109,12 @@ class HelperClient:
 
     async def ping(self) -> None:
         """Wait until the helper has answered a request that does nothing."""
-        await self._ask(Op.ACTIVE_PEERS, protocol.PART.pack(_NO_SUCH_PART))
+        await self._request(Op.ACTIVE_PEERS, protocol.PART.pack(_NO_SUCH_PART))
 
     async def set_address(self, attempt: int) -> Address:
         """Give this node the `attempt`-th overlay address derived from its name, or with FIXED_ADDRESS the one set by
         `--address`, and return it. The refusal is EADDRNOTAVAIL if that address can't be used on this host."""
-        reply = await self._ask(Op.SET_ADDR, protocol.ATTEMPT.pack(attempt))
+        reply = await self._request(Op.SET_ADDR, protocol.ATTEMPT.pack(attempt))
         return protocol.unpack_address(*protocol.ADDRESS.unpack(reply.body))
 
     async def set_peers(self, peers: Sequence[Peer]) -> list[tuple[int, int]]:
@@ -128,7 +128,7 @@ class HelperClient:
 
     async def write_hosts(self) -> HostsResult:
         """Write the names that were accepted with the last set of peers to the hosts file."""
-        reply = await self._ask(Op.WRITE_HOSTS)
+        reply = await self._request(Op.WRITE_HOSTS)
         return HostsResult(*protocol.CODE.unpack(reply.body))
 
     async def read_status(self) -> list[PeerStatus]:
@@ -150,16 +150,16 @@ class HelperClient:
 
     async def open_box(self, box: bytes) -> bytes:
         """Return the cluster key in a box that was sealed for this node. Only the helper can get the private key."""
-        reply = await self._ask(Op.OPEN_BOX, protocol.BOX.pack(box))
+        reply = await self._request(Op.OPEN_BOX, protocol.BOX.pack(box))
         return reply.body
 
     async def revoke(self, public_key: bytes, signature: bytes) -> None:
         """Have the helper refuse `public_key` from now on, even after a restart. `signature` is an owner's."""
-        await self._ask(Op.REVOKE, protocol.REVOCATION.pack(public_key, signature))
+        await self._request(Op.REVOKE, protocol.REVOCATION.pack(public_key, signature))
 
     async def bye(self) -> None:
         """Remove the link, its routes and the hosts lines. Only `close` may follow."""
-        await self._ask(Op.BYE)
+        await self._request(Op.BYE)
 
     def close(self) -> None:
         asyncio.get_running_loop().remove_reader(self._connection)
@@ -169,12 +169,12 @@ class HelperClient:
         """Request part 0, 1, 2 … up to the last one, and return the records of all of them."""
         bodies: list[bytes] = []
         while True:
-            reply = await self._ask(op, protocol.PART.pack(len(bodies)))
+            reply = await self._request(op, protocol.PART.pack(len(bodies)))
             bodies.append(reply.body)
             if not reply.has_more:
                 return b"".join(bodies)
 
-    async def _ask(self, op: Op, *records: bytes) -> _Reply:
+    async def _request(self, op: Op, *records: bytes) -> _Reply:
         return await self._exchange([_Request(op, records)])
 
     async def _exchange(self, requests: Sequence[_Request]) -> _Reply:
@@ -183,14 +183,14 @@ class HelperClient:
 
         async def send_all() -> _Reply:
             async with self._request_lock:
-                replies = [await self._send(request) for request in requests]
+                replies = [await self._send_and_await_reply(request) for request in requests]
             return replies[-1]
 
         exchange = asyncio.create_task(send_all())
         exchange.add_done_callback(_consume_exception)
         return await asyncio.shield(exchange)
 
-    async def _send(self, request: _Request) -> _Reply:
+    async def _send_and_await_reply(self, request: _Request) -> _Reply:
         if self.gone.done():
             raise HelperGone(self.gone.result())
         self._sequence = (self._sequence + 1) & 0xFFFFFFFF
@@ -205,6 +205,7 @@ class HelperClient:
         return await self._pending_reply
 
     def _on_readable(self) -> None:
+        """Receive and dispatch one message. Disconnect on end of file, an error or a protocol violation."""
         try:
             data = self._connection.recv(protocol.MAX_MESSAGE + 1)
         except BlockingIOError:
@@ -237,6 +238,7 @@ class HelperClient:
             self._pending_reply.set_result(_Reply(bytes(body), Flag.MORE in flags))
 
     def _disconnect(self, reason: str) -> None:
+        """Stop reading, complete `gone`, and fail the pending request. The socket stays open until `close`."""
         asyncio.get_running_loop().remove_reader(self._connection)
         if not self.gone.done():
             self.gone.set_result(reason)

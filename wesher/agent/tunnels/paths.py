@@ -79,12 +79,12 @@ class TunnelPaths:
         self._checked_at = self._keepalives_sent_at = -inf
 
     async def choose(self, peers: Sequence[Peer], rejected_names: Collection[str] = ()) -> tuple[Peer, ...]:
-        """Return `peers` with their endpoints filled in. The helper has refused those in `rejected_names`, for example
-        because of --peers, so they can't serve as relays. Raises HelperGone."""
+        """Return `peers` with their endpoints filled in, apply pending resets, and give gossip the members' other
+        addresses. Peers in `rejected_names` were refused by the helper, so can't be relays. Raises HelperGone."""
         if self._checked_at == -inf:
             statuses = await self._helper.read_status()
             self._paths.adopt(statuses)
-            self._observe(statuses)
+            self._act_on_counters(statuses)
         members, now = {member.name: member for member in self._node.members()}, monotonic()
         reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
         relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
@@ -98,8 +98,8 @@ class TunnelPaths:
         return tuple(chosen)
 
     def on_applied(self, active_peers: Mapping[str, Peer]) -> None:
-        """Tell gossip and the relay which peers have a tunnel. Without a tunnel, packets for an overlay address could
-        reach a host on the local network, and a member is able to choose its address."""
+        """Record and log the paths in effect, and tell gossip and the relay which peers have a tunnel. Without one,
+        packets for an overlay address, which a member can choose, could reach a host on the local network."""
         _log_paths(self._peers, active_peers)
         self._peers = active_peers
         self._paths.on_applied(monotonic())
@@ -119,7 +119,7 @@ class TunnelPaths:
             self._changed.set()
 
     def reset(self, peers: Iterable[Peer]) -> None:
-        """Start a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
+        """Schedule a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
         for peer in peers:
             self._resets.add(peer.public_key)
             self._request_sync()
@@ -142,25 +142,25 @@ class TunnelPaths:
     async def run(self) -> None:
         """Monitor the paths and keep them open, until cancelled. Raises HelperGone."""
         while True:
-            due = min(self._get_next_check(), self._get_next_keepalive())
+            due = min(self._get_next_check_time(), self._get_next_keepalive_time())
             await wait_for_event(self._changed, None if due == inf else max(0.0, due - monotonic()))
             self._changed.clear()
-            if monotonic() >= self._get_next_check():
+            if monotonic() >= self._get_next_check_time():
                 async with self.lock:
-                    self._observe(await self._helper.read_status())
-            if monotonic() >= self._get_next_keepalive():
+                    self._act_on_counters(await self._helper.read_status())
+            if monotonic() >= self._get_next_keepalive_time():
                 self._keepalives_sent_at = monotonic()
                 self._send_keepalives()
 
-    def _get_next_check(self) -> float:
+    def _get_next_check_time(self) -> float:
         stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
         due = min(self._checked_at + stretch * CHECK_INTERVAL_S, self._paths.check_at) if self._peers else inf
         return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
 
-    def _get_next_keepalive(self) -> float:
+    def _get_next_keepalive_time(self) -> float:
         return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if self._node.identity.is_hidden else inf
 
-    def _observe(self, statuses: Iterable[PeerStatus]) -> None:
+    def _act_on_counters(self, statuses: Iterable[PeerStatus]) -> None:
         """Feed WireGuard's counters to the path logic, send the test packets it asks for, and resync if a path is due
         to change."""
         self._checked_at = monotonic()

@@ -17,7 +17,7 @@ from privhelper.protocol import HostsResult, Op, Peer
 from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
-from wesher.agent.tunnels.first_packets import send_first_packets
+from wesher.agent.tunnels.first_packets import schedule_first_packets
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.paths import TunnelPaths
@@ -117,7 +117,7 @@ class PeerSync:
         self._changed.set()
 
     def on_member_suspected(self, member: Member) -> None:
-        """Choose again if the member may be one of this node's relays or gateways."""
+        """Test the member's tunnel, and choose again if it may be one of this node's relays or gateways."""
         self.paths.on_member_suspected(member)
         if self.gateways.accepted:
             self.request_sync()
@@ -140,6 +140,7 @@ class PeerSync:
         return max(0.05, min(times) - monotonic()) if times else None
 
     async def _sync(self) -> None:
+        """Choose the peers, their paths and gateways, apply them if they changed, and schedule a retry on failure."""
         selection = await self._select_with_handshakes()
         peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
@@ -155,7 +156,7 @@ class PeerSync:
         self.paths.on_applied(self.active_peers)
         # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
         kept = {peer.name for peer in self._retained_peers}
-        self._log_refusals(
+        self._record_refusals(
             (*selection.refused, *(refusal for refusal in self._helper_refusals if refusal.name not in kept))
         )
 
@@ -173,6 +174,7 @@ class PeerSync:
         return selection
 
     def _select_peers(self) -> PeerSelection:
+        """Update which absent members are retained, and return the wanted peers."""
         members, ownership = list(self._node.rank_members()), self._local_node.ownership
         retained = self._retention.update(members, self.active_peers, monotonic())
         self._retained_peers = () if ownership.is_evicted else retained  # nobody answers a revoked node
@@ -186,7 +188,7 @@ class PeerSync:
         )
 
     async def _apply(self, peers: Sequence[Peer]) -> None:
-        """Send the whole set to the helper, then have it write the hosts file. Refusals end up in `failures`."""
+        """Send the whole set to the helper, have it write the hosts file, and process its verdicts or `failures`."""
         verdicts, failures = None, []
         try:
             verdicts = await self._helper.set_peers(peers)
@@ -204,19 +206,20 @@ class PeerSync:
             self._process_verdicts(peers, verdicts)
 
     async def _write_hosts(self) -> None:
+        """Have the helper write the hosts file, record the result, and log once if the file was replaced."""
         result = await self._helper.write_hosts()
         if result is HostsResult.REPLACED and self.hosts_result is not result:
             log.error("%s", Fault.HOSTS_REPLACED())
         self.hosts_result = result
 
     def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[tuple[int, int]]) -> None:
-        """Record which peers the helper accepted or refused, and start the handshakes of new tunnels."""
+        """Record each peer's (peer, hosts) verdicts, schedule first packets, and resync if the refusals changed."""
         judged = list(zip(peers, verdicts, strict=True))
         before = {(peer.public_key, peer.overlay_addr) for peer in self.active_peers.values()}
         self.active_peers = {peer.name: peer for peer, (verdict, _) in judged if verdict == PeerVerdict.ACCEPTED}
         new = [peer for peer in self.active_peers.values() if (peer.public_key, peer.overlay_addr) not in before]
         reset = [peer for peer in self.active_peers.values() if peer.is_reset]
-        send_first_packets(self._local_node, new, len(self.active_peers), reset)
+        schedule_first_packets(self._local_node, new, len(self.active_peers), reset)
         acceptable = (PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY)
         rejected_names = {p.name for p, (v, _) in judged if v not in acceptable}
         if rejected_names != self._rejected_names:
@@ -236,8 +239,8 @@ class PeerSync:
         is_accepted = verdict == PeerVerdict.LOCAL_NETWORK and covers(accepted, peer.overlay_addr)
         return replace(found, peer_reason=Fault.IN_ACCEPTED_NETWORK.encode()) if is_accepted else found
 
-    def _log_refusals(self, refused: tuple[Refusal, ...]) -> None:
-        """Log the refusals that are new and unexpected, and store all of them in `refused`."""
+    def _record_refusals(self, refused: tuple[Refusal, ...]) -> None:
+        """Store the refusals in `refused`, and log those that are new and unexpected."""
         known = set(self.refused)
         for refusal in refused:
             if refusal not in known and not refusal.is_expected and self._log_limit.allow(refusal, monotonic()):

@@ -71,7 +71,7 @@ def compute_handshake_age(tunnel: PeerStatus | None) -> int | None:
 
 @dataclass(eq=False)
 class TunnelReporter:
-    """Builds and sends the reports."""
+    """Answers requests for reports on this node's tunnels and handshakes."""
 
     _node: Node
     _gossip: GossipTransport
@@ -107,10 +107,10 @@ class TunnelReporter:
         """Describe how this node reaches the member `name`, which takes up to DIAL_TIMEOUT_S. During a tunnel test,
         also send a packet back to it. Raises HelperGone."""
         member = next((member for member in self._node.members() if member.name == name), None)
-        is_tcp_open = None if member is None else await _is_tcp_open(self._node.locate(member))
+        is_tcp_open = None if member is None else await _probe_tcp_port(self._node.locate(member))
         peer = self._peer_sync.active_peers.get(name)
         tunnel = None if peer is None else (await self._tunnels.read_tunnels()).get(peer.public_key)
-        if peer is not None and tunnel is not None and self._is_receiving(name, tunnel.rx_bytes):
+        if peer is not None and tunnel is not None and self._track_received_bytes(name, tunnel.rx_bytes):
             send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
         return TunnelReport(
             handshake_age=compute_handshake_age(tunnel),
@@ -122,10 +122,10 @@ class TunnelReporter:
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
         )
 
-    def _is_receiving(self, name: str, rx_bytes: int) -> bool:
+    def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
         """Record `rx_bytes`, and return whether it has changed since the previous report of the same test.
 
-        If so, this node sends a packet back, because its firewall may be dropping the member's test packets. It must
+        If so, the caller sends a packet back, because its firewall may be dropping the member's test packets. It must
         never send first: that opens many firewalls for a while, and the test would then miss a closed port."""
         now = monotonic()
         self._received = {peer: seen for peer, seen in self._received.items() if now - seen[0] < TEST_INTERVAL_S}
@@ -156,7 +156,7 @@ def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
     return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
 
 
-async def _is_tcp_open(endpoint: Endpoint) -> bool:
+async def _probe_tcp_port(endpoint: Endpoint) -> bool:
     """Return whether a member accepts connections on its gossip port. Nothing is sent, so this costs it little."""
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):

@@ -54,7 +54,7 @@ class HelperSession:
 
 
 async def open_session(config: AgentConfig, saved: SavedState, helper: HelperClient) -> HelperSession:
-    """Greet the helper and set this node's overlay address. Raises SessionError or HelperGone."""
+    """Greet the helper, check its options, read its peers and set the address. Raises SessionError or HelperGone."""
     pinned = await _send_hello(config, helper)
     _check_options(config, pinned)
     active_peers = {peer.name: peer for peer in await helper.read_active_peers()} if pinned.active_peer_count else {}
@@ -97,6 +97,7 @@ async def _set_own_address(
 
 
 async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
+    """Return the reply to HELLO, logging a warning if it is slow. Raises SessionError or HelperGone."""
     reply = asyncio.ensure_future(helper.hello())
     await asyncio.wait({reply}, timeout=HELPER_WARNING_DELAY_S)
     if not reply.done():  # the service manager may be holding the socket for a helper that keeps failing
@@ -104,7 +105,7 @@ async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy
     try:
         return await reply
     except HelperRefused as refusal:
-        raise SessionError(_describe_refusal(refusal, config)) from None
+        raise SessionError(_describe_hello_refusal(refusal, config)) from None
     except HelperGone:
         if not config.has_separate_helper:
             raise
@@ -114,7 +115,7 @@ async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy
         ) from None
 
 
-def _describe_refusal(refusal: HelperRefused, config: AgentConfig) -> str:
+def _describe_hello_refusal(refusal: HelperRefused, config: AgentConfig) -> str:
     if refusal.errno == EPROTONOSUPPORT:
         return "the helper is running a different version; restart wesher-privhelper"
     return f"the helper cannot create interface {config.interface}: {refusal}; see its log"

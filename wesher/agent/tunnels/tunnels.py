@@ -86,7 +86,7 @@ class Tunnels:
         ]
 
     def on_event(self, event: Event) -> None:
-        """Choose the peers again after any change of membership, and recheck the paths that `event` puts in doubt."""
+        """Resync after membership changes, recheck the paths that `event` puts in doubt, and answer report requests."""
         peer_sync, paths = self.peer_sync, self.peer_sync.paths
         self._go_sessions.on_event(event)
         match event:

@@ -260,7 +260,7 @@ def test_a_new_key_is_used_only_after_the_owner_has_signed_its_order():
         (new,) = {*parts.keys.raw_keys} - {KEY}
         assert (made["digest"], made["revocations"]) == (digest_key(new).hex(), 0)
         parts.add(OWNER.order(made["epoch"], bytes.fromhex(made["digest"]), 0))
-        parts.rotation._advance_time()
+        parts.rotation._age_keys()
         assert parts.keys.primary.key == new
 
     run(test)

@@ -214,7 +214,7 @@ def test_a_new_cluster_key_is_an_event_with_fingerprints_only(monkeypatch):
 
     async def run(rotation, _disk, _now):
         await rotation.replace_keys({"cluster_key": base64.b64encode(SECOND).decode()})
-        (event,) = rotation._history.read(new=False)
+        (event,) = rotation._history.refresh_and_read(new=False)
         expected = f"KEY_CHANGED {fingerprint(SECOND).hex()} {fingerprint(FIRST).hex()}"
         assert event | {"time": None} == {
             "time": None,

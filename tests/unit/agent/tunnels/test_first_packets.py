@@ -15,7 +15,7 @@ from wesher.agent.tunnels.first_packets import (
     HIGHER_KEY_DELAY_S,
     LOWER_KEY_DELAY_S,
     MAX_JITTER_PER_PEER_S,
-    send_first_packets,
+    schedule_first_packets,
     send_into_tunnel,
 )
 
@@ -30,7 +30,7 @@ def compute_delays(monkeypatch: pytest.MonkeyPatch, own: bytes, other: bytes, ne
     loop = SimpleNamespace(call_later=lambda delay, *_: found.append(delay))
     monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
     session = SimpleNamespace(pinned=SimpleNamespace(public_key=own), address=HERE)
-    send_first_packets(SimpleNamespace(session=session), [Peer(other, THERE, THERE, "b")] * new, peers)
+    schedule_first_packets(SimpleNamespace(session=session), [Peer(other, THERE, THERE, "b")] * new, peers)
     return found
 
 
@@ -58,7 +58,7 @@ def test_the_packet_leaves_from_the_address_that_the_node_has_by_then(monkeypatc
     loop = SimpleNamespace(call_later=lambda _, *call: scheduled.append(call))
     monkeypatch.setattr(asyncio, "get_running_loop", lambda: loop)
     local_node = SimpleNamespace(session=SimpleNamespace(pinned=SimpleNamespace(public_key=LOW), address=HERE))
-    send_first_packets(local_node, [Peer(HIGH, THERE, THERE, "b")], 1)
+    schedule_first_packets(local_node, [Peer(HIGH, THERE, THERE, "b")], 1)
     local_node.session.address = IPv4Address("10.9.9.9")
     ((send, *arguments),) = scheduled
     send(*arguments)

@@ -113,7 +113,7 @@ def test_the_relay_serves_public_and_hidden_peers_but_no_address_without_a_tunne
 
     def initiate(name: str) -> Sequence[Endpoint] | None:
         packet = make_initiation(wanted[name].public_key, new_index())
-        return relay.forward(packet, Endpoint(wanted["sender"].overlay_addr, 51820), 1000.0)
+        return relay.route(packet, Endpoint(wanted["sender"].overlay_addr, 51820), 1000.0)
 
     assert initiate("public") == [Endpoint(wanted["public"].overlay_addr, 51820)]
     assert initiate("liar") == ()
@@ -122,7 +122,7 @@ def test_the_relay_serves_public_and_hidden_peers_but_no_address_without_a_tunne
 def test_a_peer_that_was_reset_gets_a_first_packet(monkeypatch: pytest.MonkeyPatch) -> None:
     """The helper has ended its session. Until there is a new one, this node drops whatever the peer sends."""
     moved: list[Peer] = []
-    monkeypatch.setattr(peer_sync, "send_first_packets", lambda _node, _new, _count, peers: moved.extend(peers))
+    monkeypatch.setattr(peer_sync, "schedule_first_packets", lambda _node, _new, _count, peers: moved.extend(peers))
     peers = make_peer_sync(RefusingHelper(), [], RetainedPeers(300.0, lambda _: False))
     (direct,) = select_peers([member("a")], POLICY, {}).peers
     first, second = (replace(direct, endpoint=ip_address(f"10.0.0.{last}"), relay_port=7946) for last in (1, 2))

@@ -51,7 +51,7 @@ def test_members_cannot_cause_many_connections(monkeypatch):
 
     async def run() -> None:
         receiver = Receiver()
-        monkeypatch.setattr(reports, "_is_tcp_open", receiver.connect)
+        monkeypatch.setattr(reports, "_probe_tcp_port", receiver.connect)
         for number in (99, *range(2, 30), *range(2, 30)):
             receiver.reporter.on_report_requested(TunnelRequest(f"n{number}"))
         for _ in range(3):
@@ -79,7 +79,7 @@ def test_a_report_has_the_first_reason_for_a_missing_tunnel(monkeypatch):
     async def run(**parts: Any) -> str:
         receiver = Receiver(**parts)
         receiver.may_connect.set()
-        monkeypatch.setattr(reports, "_is_tcp_open", receiver.connect)
+        monkeypatch.setattr(reports, "_probe_tcp_port", receiver.connect)
         return (await receiver.reporter.build_report("n2")).refusal
 
     weak = [Refusal("n2", "PEER_WEAK_KEY")]
@@ -111,7 +111,7 @@ def test_a_node_answers_through_a_tunnel_but_never_begins(monkeypatch):
     async def run() -> list[int]:
         receiver = Receiver(peers={"n2": peer}, read_tunnels=read_tunnels)
         receiver.may_connect.set()
-        monkeypatch.setattr(reports, "_is_tcp_open", receiver.connect)
+        monkeypatch.setattr(reports, "_probe_tcp_port", receiver.connect)
         monkeypatch.setattr(reports, "send_into_tunnel", lambda to, _: answers.append(to))
         return [len(answers) for _ in range(4) if await receiver.reporter.build_report("n2")]
 
