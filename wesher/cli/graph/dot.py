@@ -49,7 +49,7 @@ def quote_dot(text: str) -> str:
 
 
 def _format_edges(graph: Graph) -> Iterator[str]:
-    """Yield an edge for each pair of nodes in the same partition."""
+    """Yield an edge for each pair in the same partition, provided that both have reported or one sees the other."""
     column = {name: number for number, name in enumerate(graph.names)}
     group = {name: number for number, names in enumerate(graph.find_partitions()) for name in names}
     for pair in graph.pairs():
@@ -58,19 +58,19 @@ def _format_edges(graph: Graph) -> Iterator[str]:
             continue
         has_arrow = is_known and pair.one_sees != pair.other_sees
         start, end = (pair.other, pair.one) if has_arrow and pair.other_sees else (pair.one, pair.other)
-        colour = RED if has_arrow or not pair.one_sees else _choose_colour(pair)
+        colour = RED if has_arrow or not pair.one_sees else _choose_handshake_colour(pair)
         look = (
             f"dir={'forward' if has_arrow else 'none'}, style={'solid' if is_known else 'dashed'}, "
             f'color="{colour}", penwidth={3 if colour in (RED, ORANGE) else 1}'
         )
-        yield f"  n{column[start]} -> n{column[end]} [{look}, label={quote_dot(_format_handshake(pair))}];"
+        yield f"  n{column[start]} -> n{column[end]} [{look}, label={quote_dot(_format_handshake_age(pair))}];"
 
 
-def _choose_colour(pair: Pair) -> str:
+def _choose_handshake_colour(pair: Pair) -> str:
     return ORANGE if pair.has_no_handshake else GREEN if pair.has_recent_handshake else GREY
 
 
-def _format_handshake(pair: Pair) -> str:
+def _format_handshake_age(pair: Pair) -> str:
     if not pair.has_handshake_report:
         return "unknown"
     return "none" if pair.handshake_age_s is None else format_duration(pair.handshake_age_s)

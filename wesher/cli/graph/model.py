@@ -38,8 +38,8 @@ class Pair:
 
     @property
     def has_no_handshake(self) -> bool:
-        """Whether the two see each other, as far as we know, but have never had a handshake. wesher sends a packet into
-        every new tunnel, so after a few seconds this means that the tunnel is broken."""
+        """Whether the two see each other but have never had a handshake, and neither has --peers. wesher sends a packet
+        into every new tunnel, so after a few seconds this means that the tunnel is broken."""
         return (
             self.one_sees
             and self.other_sees is not False

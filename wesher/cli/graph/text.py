@@ -74,7 +74,7 @@ def format_graph_as_text(answer: GraphReport, max_width: int | None = None) -> I
     is_idle = len(old) > min(_MAX_OLD_HANDSHAKES, sum(pair.handshake_age_s is not None for pair in pairs) // 10)
     unseen = graph.views.keys() - {pair.other for pair in pairs if pair.one_sees} - {*graph.reporting_names}
     differences = [
-        *_describe_silent_members(graph, unseen),
+        *_describe_unanswered_nodes(graph, unseen),
         *_describe_differences(graph, [pair for pair in pairs if pair.other not in unseen], [] if is_idle else old),
     ]
     for text, colour in differences[:_MAX_DIFFERENCES]:
@@ -126,7 +126,7 @@ def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> 
     yield from fold(["each row shows how one node sees the others:", *legend], max_width, "   ")
 
 
-def _describe_silent_members(graph: Graph, unseen: Collection[Name]) -> Iterator[tuple[str, Colour]]:
+def _describe_unanswered_nodes(graph: Graph, unseen: Collection[Name]) -> Iterator[tuple[str, Colour]]:
     """Yield one line per reason why nodes didn't answer. `unseen` are those that no other node sees."""
     silent: dict[tuple[str, str], list[Name]] = {}
     for name, view in graph.views.items():
@@ -141,7 +141,7 @@ def _describe_differences(graph: Graph, pairs: Iterable[Pair], old: Iterable[Pai
     """Yield a line for each difference from a full mesh. `old` are the pairs whose handshake is too old."""
     found: dict[_Difference, dict[Name, set[Name]]] = {kind: {} for kind in _DIFFERENCES}
 
-    def note(kind: _Difference, one: Name, other: Name) -> None:
+    def add_difference(kind: _Difference, one: Name, other: Name) -> None:
         found[kind].setdefault(one, set()).add(other)
         if kind.is_mutual:
             found[kind].setdefault(other, set()).add(one)
@@ -149,26 +149,26 @@ def _describe_differences(graph: Graph, pairs: Iterable[Pair], old: Iterable[Pai
     for pair in pairs:
         if pair.one_sees != pair.other_sees:
             if pair.other_sees is not None:
-                note(_ONE_WAY, *((pair.one, pair.other) if pair.one_sees else (pair.other, pair.one)))
+                add_difference(_ONE_WAY, *((pair.one, pair.other) if pair.one_sees else (pair.other, pair.one)))
             elif not pair.one_sees:
-                note(_UNCONFIRMED, pair.one, pair.other)
+                add_difference(_UNCONFIRMED, pair.one, pair.other)
         elif not pair.one_sees:
-            note(_UNSEEN, pair.one, pair.other)
+            add_difference(_UNSEEN, pair.one, pair.other)
         if pair.has_no_handshake:
-            note(_NO_HANDSHAKE, pair.one, pair.other)
+            add_difference(_NO_HANDSHAKE, pair.one, pair.other)
     for pair in old:
-        note(_OLD_HANDSHAKE, pair.one, pair.other)
+        add_difference(_OLD_HANDSHAKE, pair.one, pair.other)
     for name in graph.reporting_names:
         for column, other in enumerate(graph.names):
             if graph.get_reported_state(name, column) == SUSPECT:
-                note(_SUSPECTS, name, other)
+                add_difference(_SUSPECTS, name, other)
     for kind, others_by_name in found.items():
-        for ones, others in _group(others_by_name, is_mutual=kind.is_mutual):
+        for ones, others in _group_by_same_others(others_by_name, is_mutual=kind.is_mutual):
             left, right = (abbreviate_list(names) for names in (ones, others))
             yield f"{kind.text}: {left} {'<->' if kind.is_mutual else '->'} {right}", kind.colour
 
 
-def _group(
+def _group_by_same_others(
     others_by_name: Mapping[Name, set[Name]], *, is_mutual: bool
 ) -> Iterator[tuple[Sequence[Name], Sequence[Name]]]:
     """Group the nodes that map to the same set, and yield each group with that set, largest first. In a mutual
