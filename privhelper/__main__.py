@@ -52,7 +52,7 @@ def main() -> NoReturn:
 
 
 def _build_server(config: Configuration) -> Server:
-    """Build the server and all its parts from the inherited file descriptors, without sending or receiving anything."""
+    """Build the server from the inherited file descriptors and catch its signals, but send and receive nothing."""
     pinned = config.pinned
     fds = config.descriptors
     if pinned.owners:
@@ -137,7 +137,7 @@ def _serve(server: Server) -> int:
 
 
 def _wait_for_children(count: int) -> None:
-    """Wait up to CHILDREN_TIMEOUT_S for `count` child processes to exit, which they do by themselves."""
+    """Wait up to CHILDREN_TIMEOUT_S for `count` children to exit by themselves, and log any killed by a signal."""
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     with suppress(ChildProcessError):  # none is left
         while count and time.monotonic() < deadline:

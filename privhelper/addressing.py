@@ -30,13 +30,13 @@ def derive(net: Network, name: bytes, attempt: int) -> Address:
 
     From attempt 1 on, the hash also covers a NUL and the attempt. Names have no NUL, so the inputs never collide.
     """
-    return _to_address(net, _hash_attempt(fnv1a_128(name), attempt))
+    return _hash_to_address(net, _hash_attempt(fnv1a_128(name), attempt))
 
 
 def is_derived(net: Network, name: bytes, address: Address) -> bool:
     """Return whether `address` is one of the sixteen that `name` may have in `net`."""
     digest = fnv1a_128(name)
-    return any(_to_address(net, _hash_attempt(digest, attempt)) == address for attempt in range(MAX_ATTEMPT + 1))
+    return any(_hash_to_address(net, _hash_attempt(digest, attempt)) == address for attempt in range(MAX_ATTEMPT + 1))
 
 
 def is_edge(net: Network, address: Address) -> bool:
@@ -51,6 +51,6 @@ def _hash_attempt(name_digest: int, attempt: int) -> int:
     return fnv1a_128(bytes((0, attempt)), name_digest)
 
 
-def _to_address(net: Network, digest: int) -> Address:
+def _hash_to_address(net: Network, digest: int) -> Address:
     host_bits = net.max_prefixlen - net.prefixlen
     return net.network_address + (digest & ((1 << host_bits) - 1))

@@ -17,7 +17,7 @@ MAX_BYTES: Final = 8 << 20  # 131,072 addresses
 
 
 class BlockedRecord:
-    """The record in the open file `fd`. Methods raise OSError."""
+    """The record in the open file `fd`, which the constructor reads. Methods raise OSError."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -58,14 +58,14 @@ class BlockedRecord:
         if not self._free:
             self._free.append(self._end)
             self._end += LINE_BYTES
-        self._write(str(address), self._free[-1])  # the line stays free if this fails
+        self._write_line(str(address), self._free[-1])  # the line stays free if this fails
         self._offsets[address] = self._free.pop()
 
     def _erase(self, address: Address) -> None:
-        self._write("", self._offsets[address])
+        self._write_line("", self._offsets[address])
         self._free.append(self._offsets.pop(address))
 
-    def _write(self, text: str, offset: int) -> None:
+    def _write_line(self, text: str, offset: int) -> None:
         self._is_dirty = True
         line = text.ljust(LINE_BYTES - 1).encode("ascii") + b"\n"
         if offset >= MAX_BYTES or os.pwrite(self._fd, line, offset) < LINE_BYTES:

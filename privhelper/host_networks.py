@@ -146,7 +146,8 @@ def _unpack_address(body: bytes) -> HostAddress | None:
 
 
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
-    """Return the route in a message, or None if it concerns neither `overlay`, `own_link` nor this host's addresses."""
+    """Decode a route if it is in the main or local table and concerns `overlay`, `own_link`, this host's addresses or
+    our direct routes. Otherwise return None."""
     family, length, _, _, _, protocol, _, kind, _ = routes.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
         return None
@@ -323,7 +324,7 @@ class Changes:
         return self.notifications.fileno()
 
     def networks(self, *, fresh: bool = False) -> HostNetworks:
-        """Return this host's networks. Unless `fresh` is set, it is the same object until others change something."""
+        """Return this host's networks: the cached object, unless `fresh` is set or others have changed something."""
         count = self.count()
         if fresh or count != self._read_at:
             self._read_at = count
@@ -340,11 +341,11 @@ class Changes:
             except OSError:
                 self._count += 1
             else:
-                if any(self._matters(message) for message in messages(data)):
+                if any(self._is_relevant_change(message) for message in messages(data)):
                     self._count += 1
         return self._count
 
-    def _matters(self, message: NetlinkMessage) -> bool:
+    def _is_relevant_change(self, message: NetlinkMessage) -> bool:
         if message.kind not in (routes.NEW_ROUTE, routes.DELETE_ROUTE):
             return True
         if message.port == self.routing.port:

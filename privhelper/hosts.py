@@ -91,22 +91,22 @@ class HostsFile:
     def keep_only(self, lines: Collection[tuple[Address, str]]) -> None:
         """Remove our lines that aren't in `lines`, without adding any."""
         present = self._read_our_lines()
-        if present - self._encode_all(lines):
-            self.write([(address, name) for address, name in lines if self._encode(address, name) in present])
+        if present - self._encode_lines(lines):
+            self.write([(address, name) for address, name in lines if self._encode_line(address, name) in present])
 
     def lacks(self, lines: Collection[tuple[Address, str]]) -> bool:
         """Return whether one of `lines` is missing, unless the file has been replaced. A container engine rewrites a
         pod's hosts file without our lines whenever it starts one of the containers."""
         if self.is_replaced():
             return False
-        return bool(self._encode_all(lines) - self._read_our_lines())
+        return bool(self._encode_lines(lines) - self._read_our_lines())
 
     def write(self, lines: Collection[tuple[Address, str]], *, at_exit: bool = False) -> HostsResult:
-        """Make `lines` our only lines. Our other lines are disabled first, so they are gone even if this fails later.
-        Only `at_exit` may the operator's lines be moved, or the file be rewritten without the lock."""
+        """Make `lines` our only lines, unless the file has been replaced. Stale ones are disabled first, so they go
+        even if the rest fails. Only `at_exit` may the operator's lines move, or a failure to lock be ignored."""
         if self.is_replaced():
             return HostsResult.REPLACED
-        missing = self._encode_all(lines)
+        missing = self._encode_lines(lines)
         is_locked = self._lock()
         try:
             for line in self._enabled_line.finditer(self._read()):
@@ -126,8 +126,8 @@ class HostsFile:
         return HostsResult.WRITTEN
 
     def clear(self) -> None:
-        """Remove our lines, after LOCK_TIMEOUT_S even without the lock. A name that outlived its tunnel would send
-        traffic unencrypted, which is worse than a collision with another writer."""
+        """Remove our lines, after LOCK_TIMEOUT_S even without the lock: a name that outlived its tunnel would send
+        traffic unencrypted, which is worse than a collision. Raises ESTALE if the file has been replaced."""
         if self.write((), at_exit=True) is HostsResult.REPLACED:
             # The new file may hold a copy of our lines, but we never write to it.
             raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
@@ -147,11 +147,11 @@ class HostsFile:
         except OSError:
             return False
 
-    def _encode(self, address: Address, name: str) -> bytes:
+    def _encode_line(self, address: Address, name: str) -> bytes:
         return f"{address}\t{name}\t".encode("ascii") + self._line_end
 
-    def _encode_all(self, lines: Collection[tuple[Address, str]]) -> set[bytes]:
-        return {self._encode(address, name) for address, name in lines}
+    def _encode_lines(self, lines: Collection[tuple[Address, str]]) -> set[bytes]:
+        return {self._encode_line(address, name) for address, name in lines}
 
     def _read_our_lines(self) -> set[bytes]:
         return set(self._enabled_line.findall(self._read()))

@@ -170,10 +170,8 @@ class Link:
     # --- repairing what other programs have changed
 
     def check(self) -> list[str] | None:
-        """Return words for the log about what other programs have changed, or None if the link is gone.
-
-        A lost address or tunnel route is only noted here, for the next `assign` and `route`. The rest is repaired.
-        """
+        """Repair what other programs have changed, and return words for the log about it, or None if the link is gone.
+        A lost address or tunnel route is only noted, for the next `assign` and `route` to restore."""
         (answer,) = self.routing.ask(host.GET_LINK, [self._link_message()])
         if answer is None:
             return None
@@ -184,11 +182,12 @@ class Link:
         self._repair_subnet_routes()
         count = self.changes.count()
         if count != self._compared_at:
-            found += self._compare(self.changes.networks(fresh=True))
+            found += self._reconcile(self.changes.networks(fresh=True))
             self._compared_at = count
         return found
 
     def _repair_settings(self, link: host.HostLink) -> list[str]:
+        """Restore the link's alias and MTU and bring it up, and return words for the log about what was wrong."""
         found = []
         if link.alias != host.ALIAS:
             found.append("alias")
@@ -229,8 +228,9 @@ class Link:
         self._add_routes(self.pinned.accepted_subnets, self._blocking_route)
         self._add_routes(self.pinned.accepted_subnets, self._tunnel_route)
 
-    def _compare(self, networks: host.HostNetworks) -> list[str]:
-        """Compare the address and the routes with what the kernel has, and return words for the log."""
+    def _reconcile(self, networks: host.HostNetworks) -> list[str]:
+        """Repair our blocking and direct routes, note a lost address or tunnel route, and return words for the log. The
+        first call takes over what the previous helper has left."""
         addresses = {address.local for address in networks.addresses if address.index == self.index}
         shadowed = self._delete_shadowed_routes(networks)
         routed, blocked = self._find_own_routes(networks, without=shadowed)

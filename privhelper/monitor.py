@@ -66,7 +66,7 @@ class Monitor:
         self._status: Records = ()  # all parts of the reply to STATUS, as read for part 0
 
     def receive(self, data: bytes) -> bytes:
-        """Carry out one request and return the reply. Raises Violation."""
+        """Carry out one request and return the reply, which is marked FAILED after an OSError. Raises Violation."""
         request = protocol.decode_request(data, has_owner=self._has_owner)
         if request.sequence != (self._sequence + 1) & 0xFFFFFFFF:
             raise Violation(ViolationCode.SEQUENCE)
@@ -82,7 +82,7 @@ class Monitor:
         """Carry out a permitted request and return the reply. Raises OSError and Violation."""
         match request.op:
             case Op.HELLO:
-                return self._hello(request)
+                return self._greet(request)
             case Op.ACTIVE_PEERS:
                 return self._encode_part(request, [protocol.pack_peer(peer) for peer in self._tunnels.active_peers])
             case Op.SET_ADDR:
@@ -99,9 +99,10 @@ class Monitor:
                 self._tunnels.revoke(request.public_key, request.signature)
                 return _encode_reply(request)
             case _:  # BYE, the only other operation in PERMITTED
-                return self._bye(request)
+                return self._take_down_at_bye(request)
 
-    def _hello(self, request: Request) -> bytes:
+    def _greet(self, request: Request) -> bytes:
+        """Enter the phase GREETED, and reply with the pinned options and the state of the device."""
         self.phase = Phase.GREETED
         tunnels = self._tunnels
         pinned = replace(tunnels.pinned, hosts_file="", peers=())  # the agent has no use for these two
@@ -124,7 +125,7 @@ class Monitor:
         return _encode_reply(request, [protocol.ADDRESS.pack(*protocol.pack_address(address))])
 
     def _set_peers(self, request: Request) -> bytes:
-        """Collect the parts of a set. Nothing on the host changes until the last one has arrived."""
+        """Collect the parts of a set. After the last one, check and apply it, and reply with the verdicts."""
         self._staged += request.peers
         if len(self._staged) > 2 * self._tunnels.pinned.max_peers:
             raise Violation(ViolationCode.COUNT)
@@ -140,6 +141,7 @@ class Monitor:
         return _encode_reply(request, [protocol.VERDICT.pack(*pair) for pair in verdicts])
 
     def _read_status(self, request: Request) -> bytes:
+        """Reply with one part of the status of peers and overlapping networks. Only part 0 reads it afresh."""
         if request.part == 0:
             peers = [protocol.pack_status(status) for status in self._tunnels.status()]
             overlaps = [protocol.pack_overlap(network) for network in self._tunnels.overlaps()[:MAX_OVERLAPS]]
@@ -152,7 +154,7 @@ class Monitor:
         content = open_box(self._tunnels.public_key, self._tunnels.device.read_private_key(), request.box)
         return _encode_reply(request, [content])
 
-    def _bye(self, request: Request) -> bytes:
+    def _take_down_at_bye(self, request: Request) -> bytes:
         self.phase = Phase.ENDED
         self._tunnels.take_down(unblock=False)  # no request ever unblocks an address
         if self._tunnels.failures:

@@ -165,6 +165,7 @@ class Netlink:
         return items
 
     def _dump_once(self, kind: int, body: bytes, parse: Callable[[bytes], T | None]) -> tuple[list[T], bool]:
+        """Return the parsed items, and whether the list changed while the kernel was sending it."""
         (sequence,) = self._send(kind, [body], _DUMP)
         items = []
         was_interrupted = False
@@ -185,7 +186,7 @@ class Netlink:
         return items, was_interrupted
 
     def _exchange(self, kind: int, bodies: Sequence[bytes], flags: int) -> list[tuple[int, bytes | None]]:
-        """Return the errno and the answer, if there is one, for each of `bodies`."""
+        """Send a request for each of `bodies`, and return its errno and its answer, if there is one."""
         results: list[tuple[int, bytes | None]] = []
         for start in range(0, len(bodies), BATCH_SIZE):
             sequences = self._send(kind, bodies[start : start + BATCH_SIZE], flags | _ACK)

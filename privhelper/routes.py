@@ -115,7 +115,7 @@ def unpack_instance(route: Mapping[int, bytes]) -> int:
 
 def tunnel_route(to: Address | Network, link: int) -> bytes:
     metric = _SUBNET_TUNNEL_METRIC if isinstance(to, Network) else _TUNNEL_METRIC[to.version]
-    return _link_route(to, PROTOCOL_STATIC, link, metric)
+    return _encode_link_route(to, PROTOCOL_STATIC, link, metric)
 
 
 def tunnelled_subnet(body: bytes, link: int) -> Network | None:
@@ -129,7 +129,7 @@ def tunnelled_subnet(body: bytes, link: int) -> Network | None:
 
 def blocking_route(to: Address | Network, interface: str) -> bytes:
     metric = _SUBNET_BLOCKING_METRIC if isinstance(to, Network) else _BLOCKING_METRIC[to.version]
-    route = _message(to, protocol=PROTOCOL_KERNEL, scope=_SCOPE_GLOBAL, kind=UNREACHABLE)
+    route = _encode_header(to, protocol=PROTOCOL_KERNEL, scope=_SCOPE_GLOBAL, kind=UNREACHABLE)
     return route + attribute(RTA_PRIORITY, u32(metric)) + _pack_instance(interface)
 
 
@@ -147,7 +147,7 @@ def blocked_destination(body: bytes, interface: str) -> Address | Network | None
 
 def direct_route(to: Network, link: int, interface: str, source: Address | None = None) -> bytes:
     """Return the route to an accepted subnet through `link`, where this host has the address `source`."""
-    route = _link_route(to, PROTOCOL_KERNEL, link, DIRECT_METRIC)
+    route = _encode_link_route(to, PROTOCOL_KERNEL, link, DIRECT_METRIC)
     if source is not None and source.version == 4:  # IPv4 then removes the route along with this address
         route += attribute(RTA_PREFSRC, source.packed)
     return route + _pack_instance(interface)
@@ -156,7 +156,7 @@ def direct_route(to: Network, link: int, interface: str, source: Address | None 
 def routing_rule(overlay: Network, interface: str) -> bytes:
     """Return our rule, still without a priority."""
     return (
-        _message(overlay, kind=_FR_ACT_TO_TBL)
+        _encode_header(overlay, kind=_FR_ACT_TO_TBL)
         + attribute(_FRA_SUPPRESS_PREFIXLEN, u32(overlay.max_prefixlen - 1))  # ignore all but host routes
         + attribute(FRA_SUPPRESS_IFGROUP, u32(instance_number(interface)))  # no link is in this group
         + attribute(_FRA_PROTOCOL, bytes([PROTOCOL_KERNEL]))  # for systemd-networkd, as with the routes
@@ -168,9 +168,9 @@ def is_own_rule(body: bytes, interface: str) -> bool:
     return attributes(body, ROUTE.size).get(FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
 
 
-def _link_route(to: Address | Network, protocol: int, link: int, metric: int) -> bytes:
+def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int) -> bytes:
     scope = _SCOPE_LINK if to.version == 4 else _SCOPE_GLOBAL
-    route = _message(to, protocol=protocol, scope=scope, kind=UNICAST)
+    route = _encode_header(to, protocol=protocol, scope=scope, kind=UNICAST)
     return route + attribute(RTA_OIF, u32(link)) + attribute(RTA_PRIORITY, u32(metric))
 
 
@@ -179,10 +179,10 @@ def _link_route(to: Address | Network, protocol: int, link: int, metric: int) ->
 
 def route_query(to: Address) -> bytes:
     """Return a GET_ROUTE request that is answered with the matching route itself, and so with all its next hops."""
-    return _message(to, flags=_RTM_F_FIB_MATCH)
+    return _encode_header(to, flags=_RTM_F_FIB_MATCH)
 
 
-def _message(to: Address | Network, *, protocol: int = 0, scope: int = 0, kind: int = 0, flags: int = 0) -> bytes:
+def _encode_header(to: Address | Network, *, protocol: int = 0, scope: int = 0, kind: int = 0, flags: int = 0) -> bytes:
     """Return the header and the destination of a route or a rule for the main table."""
     if isinstance(to, Network):
         address, length = to.network_address, to.prefixlen

@@ -62,7 +62,7 @@ class Sandbox:
         result = LIBC.syscall(_SYS_LANDLOCK_RESTRICT_SELF, self.ruleset, 0)
         error = ctypes.get_errno()
         os.close(self.ruleset)
-        return None if result == 0 else self._report_failure("landlock", error)
+        return None if result == 0 else self._raise_or_make_warning("landlock", error)
 
     def restrict_calls(self) -> str | None:
         """From now on, allow only the filter's system calls."""
@@ -74,9 +74,9 @@ class Sandbox:
         result = LIBC.syscall(self.seccomp, _SECCOMP_SET_MODE_FILTER, _SECCOMP_FILTER_FLAG_TSYNC, program)
         error = ctypes.get_errno()
         os.close(self.program)
-        return None if result == 0 else self._report_failure("seccomp", error)
+        return None if result == 0 else self._raise_or_make_warning("seccomp", error)
 
-    def _report_failure(self, layer: str, error: int) -> str:
+    def _raise_or_make_warning(self, layer: str, error: int) -> str:
         if self.is_strict:
             raise NoSandbox(describe_layer_failure(layer, os.strerror(error)))
         return f"sandbox without {layer} ({os.strerror(error)})"

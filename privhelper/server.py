@@ -122,13 +122,13 @@ class Server:
             self._attach_agent(self.agent)
         else:
             if self.tunnels.status():  # the previous helper's tunnels must not stay up forever without an agent
-                self._advance(Cause.DISCONNECT)
-            self._listen()
+                self._advance_lifetime(Cause.DISCONNECT)
+            self._watch_listener()
             self.manager.ready("waiting for the agent")
-            self._ping_watchdog()
+            self._keep_pinging_watchdog()
         while time.monotonic() < self.lifetime.end_at:
             self._run_timers()
-            self._wait_for_events()
+            self._handle_next_events()
 
     def _run_timers(self) -> None:
         now = time.monotonic()
@@ -138,7 +138,7 @@ class Server:
                 del self._due[callback]
                 callback()
 
-    def _wait_for_events(self) -> None:
+    def _handle_next_events(self) -> None:
         deadline = min([self.lifetime.end_at, *self._due.values()])
         for key, _ in self._selector.select(max(0.0, deadline - time.monotonic())):
             if key.fd in self._selector.get_map():  # an earlier event may have closed it
@@ -148,21 +148,22 @@ class Server:
     def _watch(self, source: socket.socket | Changes | UserspaceDevice, on_readable: Callable[[], None]) -> None:
         self._selector.register(source, selectors.EVENT_READ, on_readable)
 
-    def _advance(self, cause: Cause) -> None:
+    def _advance_lifetime(self, cause: Cause) -> None:
         self.lifetime = self.lifetime.after(cause, time.monotonic())
 
-    def _ping_watchdog(self) -> None:
+    def _keep_pinging_watchdog(self) -> None:
         self.manager.alive()
         if self.manager.interval:
-            self._due[self._ping_watchdog] = time.monotonic() + self.manager.interval / 3
+            self._due[self._keep_pinging_watchdog] = time.monotonic() + self.manager.interval / 3
 
     # --- agents
 
-    def _listen(self) -> None:
+    def _watch_listener(self) -> None:
         assert self.listener is not None  # noqa: S101 - the launcher passes either an agent or a listener
         self._watch(self.listener, partial(self._on_connection, self.listener))
 
     def _on_connection(self, listener: socket.socket) -> None:
+        """Accept a connection. If it has the agent's uid, serve it and accept no others meanwhile; if not, close it."""
         try:
             agent, _ = listener.accept()
         except OSError:  # the agent disconnected while it was waiting
@@ -183,10 +184,12 @@ class Server:
         refuse_passed_fds(agent)
         self.agent = agent
         self.monitor = Monitor(self.tunnels)
-        self._advance(Cause.CONNECT)
+        self._advance_lifetime(Cause.CONNECT)
         self._resume_reading()
 
-    def _on_request(self, agent: socket.socket) -> None:
+    def _on_agent_readable(self, agent: socket.socket) -> None:
+        """Carry out one request, save the blocked addresses, reply, notify the service manager, and pause reading if
+        the CPU budget is spent. On EOF or a version mismatch, detach the agent instead. Raises Violation."""
         # With recv instead of recvmsg, the kernel drops any passed file descriptors. An empty packet counts as EOF.
         try:
             data = agent.recv(protocol.MAX_MESSAGE + 1)
@@ -205,7 +208,7 @@ class Server:
             self._refuse_version()
             return
         if self.monitor.phase is Phase.ENDED:
-            self._advance(Cause.BYE)
+            self._advance_lifetime(Cause.BYE)
         self._update_record()  # before the reply, so that no name reaches the hosts file ahead of its address
         self._send(reply)
         self._on_change()  # the request may have consumed notifications, which then won't wake the loop
@@ -225,7 +228,7 @@ class Server:
     def _resume_reading(self) -> None:
         assert self.agent is not None  # noqa: S101 - `_detach_agent` cancels the timer
         self._due.pop(self._resume_reading, None)
-        self._watch(self.agent, partial(self._on_request, self.agent))
+        self._watch(self.agent, partial(self._on_agent_readable, self.agent))
 
     def _is_reading_paused(self) -> bool:
         return self._resume_reading in self._due
@@ -255,6 +258,7 @@ class Server:
             self._detach_agent()
 
     def _detach_agent(self) -> None:
+        """Close the agent's connection, if any, advance the lifetime, and await the next agent if one may come."""
         if self.agent is None:
             return
         if self._is_reading_paused():
@@ -263,11 +267,11 @@ class Server:
             self._selector.unregister(self.agent)
         self.agent.close()
         self.agent = None
-        self._advance(Cause.DISCONNECT)
+        self._advance_lifetime(Cause.DISCONNECT)
         if self.listener is not None and self.monitor.phase is not Phase.ENDED:
             log.warning("the agent has disconnected")  # the launcher's own agent logs its reason to the same log
             self.manager.send("STATUS=waiting for the agent")
-            self._listen()
+            self._watch_listener()
 
     # --- signals, and wireguard-go
 
@@ -277,29 +281,30 @@ class Server:
             if number not in received:
                 continue
             if cause is Cause.RELOAD:
-                self._reload()
+                self._forward_reload()
             else:
-                self._stop(cause)
+                self._begin_stopping(cause)
 
-    def _reload(self) -> None:
-        """Pass the signal on to the agent. The helper itself has nothing to reload."""
+    def _forward_reload(self) -> None:
+        """Pass SIGHUP on to the agent, and report the reload as complete. The helper has nothing to reload."""
         if not self.lifetime.hands_over:
             self._send(protocol.encode_event(Event.RELOAD))
         if not self.lifetime.is_stopping:
             self.manager.reloaded()
 
-    def _stop(self, cause: Cause) -> None:
+    def _begin_stopping(self, cause: Cause) -> None:
+        """Schedule the exit, tell the service manager, and ask the agent to stop unless this is a handover."""
         if not self.lifetime.is_stopping:
             self.manager.send("STOPPING=1")
             if self._is_reading_paused():
                 self._resume_reading()
-        self._advance(cause)
+        self._advance_lifetime(cause)
         if not self.lifetime.hands_over:  # during a handover, the agent must stay in the mesh
             self._send(protocol.encode_event(Event.TERMINATE))
 
     def _on_wireguard_exit(self, wireguard: UserspaceDevice) -> None:
         self._selector.unregister(wireguard)
-        self._advance(Cause.WIREGUARD_GONE)
+        self._advance_lifetime(Cause.WIREGUARD_GONE)
 
     # --- changes by other programs
 
@@ -321,7 +326,7 @@ class Server:
         has_found = self._repair(is_paused=is_paused)
         self._update_record()
         ended = time.monotonic()
-        is_newly_replaced = self._check_hosts_file(ended)
+        is_newly_replaced = self._handle_replaced_hosts_file(ended)
 
         self._rest_until = ended + REST_FACTOR * (ended - began)
         if not is_paused:
@@ -360,7 +365,7 @@ class Server:
             self._pause = FIRST_PAUSE_S
         self._repair_from = now + self._pause
 
-    def _check_hosts_file(self, now: float) -> bool:
+    def _handle_replaced_hosts_file(self, now: float) -> bool:
         """Return whether the hosts file has been replaced since the last check. The sandbox keeps us from opening the
         new one, so hand over to the next helper if there will be one."""
         hosts = self.tunnels.hosts
@@ -372,7 +377,7 @@ class Server:
         can_restart = self.has_successor and self.agent is not None and now > self.lifetime.started + CHECK_INTERVAL_S
         if can_restart and hosts.has_replacement():
             log.warning("another file has replaced the hosts file; restarting to open it, while the tunnels stay up")
-            self._advance(Cause.RESTART)
+            self._advance_lifetime(Cause.RESTART)
         return self._is_hosts_file_replaced and not was_replaced
 
     def _update_record(self) -> None:

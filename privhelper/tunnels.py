@@ -187,7 +187,7 @@ class Tunnels:
     # --- making the host match the wanted set
 
     def _converge(self) -> list[Verdicts]:
-        """Judge the wanted set and apply the result. Return both verdicts for each wanted peer, in order."""
+        """Judge the wanted set, and update tunnels, routes and blocks to match. Return both verdicts for each peer."""
         assert self._own_address is not None  # noqa: S101 - SET_PEERS is permitted only after SET_ADDR
         self.link.assign(self._own_address)
         around = self.link.surroundings()  # a network may have appeared since the last set
@@ -233,7 +233,7 @@ class Tunnels:
         self._active = {peer.public_key: peer for peer in accepted}
         allowed = {peer.public_key: self.pinned.allowed_ips(peer) for peer in accepted}
         if self._needs_reading(allowed):
-            self._check_device()
+            self._refresh_from_device()
         on_device = self._on_device or {}
 
         # The only way to drop a session is to remove the peer and add it again.
@@ -344,10 +344,10 @@ class Tunnels:
         except OSError:
             return None
 
-    # --- repairing what other programs have changed; each method returns words for the log about what it found
+    # --- repairing what other programs have changed; a list[str] holds words for the log about what was found
 
     def check(self) -> list[str]:
-        """Compare the host with the wanted set, and repair the differences.
+        """Repair whatever differs between the host and the wanted set, and return words for the log about it.
 
         Raises TunnelsLost. If a step fails with OSError, the others still run, and the first such error is raised.
         """
@@ -355,12 +355,12 @@ class Tunnels:
             return []
         self._settled = None
         steps = (
-            self._check_link,
-            self._check_device,
-            self._check_loops,
-            self._check_port,
+            self._repair_link,
+            self._refresh_from_device,
+            self._break_loops,
+            self._repair_port,
             self.judge_again,
-            self._check_names,
+            self._repair_names,
         )
         found: list[str] = []
         errors = []
@@ -374,7 +374,7 @@ class Tunnels:
         return found
 
     def judge_again(self) -> list[str]:
-        """Judge the wanted peers against the host's current networks, and adapt the tunnels."""
+        """Judge the wanted peers by the host's current networks, apply the result, and return words for the log."""
         if self._is_down or not self._has_set:
             return []
         old_keys = set(self._active)
@@ -390,14 +390,16 @@ class Tunnels:
             found.append("names now refused")
         return found
 
-    def _check_link(self) -> list[str]:
+    def _repair_link(self) -> list[str]:
+        """Repair the link and its routes, and return words for the log. Raises TunnelsLost if it has been deleted."""
         found = self.link.check()
         if found is None:
             raise TunnelsLost(f"interface {self.pinned.interface} was deleted")
         return found
 
-    def _check_device(self) -> list[str]:
-        """Read the device, so that the next `_apply` starts from what is really there."""
+    def _refresh_from_device(self) -> list[str]:
+        """Read the device, so that the next `_apply` starts from what is really there. Return ["peers"] if another
+        program has changed them. Raises TunnelsLost if it has changed the key."""
         readings = self.device.read()
         if readings is None:
             raise TunnelsLost(f"another program changed the key of interface {self.pinned.interface}")
@@ -428,7 +430,7 @@ class Tunnels:
                 if address in self._unused and status.rx_bytes > self._unused[address]:
                     del self._unused[address]
 
-    def _check_loops(self) -> list[str]:
+    def _break_loops(self) -> list[str]:
         """Remove the peers whose endpoint routes back into their own tunnel, so that `judge_again` adds them afresh.
 
         WireGuard roams to the source of any authentic packet, even one that came through a tunnel. Only removing a peer
@@ -445,13 +447,13 @@ class Tunnels:
         self.device.apply(list(looping), [])
         return ["tunnel loop"]
 
-    def _check_port(self) -> list[str]:
+    def _repair_port(self) -> list[str]:
         if self.device.port == self.pinned.wireguard_port:
             return []
         self.device.listen()
         return ["port"]
 
-    def _check_names(self) -> list[str]:
+    def _repair_names(self) -> list[str]:
         """Repair our lines in the hosts file. Until the first set, leave those of an earlier run: most are right."""
         if self.hosts is None or not self._has_set or self._read_taken_names() is None:
             return []

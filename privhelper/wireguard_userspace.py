@@ -95,7 +95,7 @@ class UserspaceDevice:
         return "\n".join(lines)
 
     def _parse_device(self, answer: str) -> dict[PeerStatus, AllowedIps] | None:
-        """Raises ValueError or KeyError if the answer to `get` is malformed."""
+        """Return the result of `read`, and note the port and key. Raises ValueError or KeyError if it is malformed."""
         device, *peers = split_sections(answer)
         fields = parse_fields(device)
         self.port = int(fields.get("listen_port", "0"))
@@ -106,6 +106,7 @@ class UserspaceDevice:
         return readings if key_hash == self._key_hash else None
 
     def _parse_allowed_ips(self, section: str) -> AllowedIps:
+        """Return a peer's allowed IPs, or none if its keepalive is wrong, so that the peer is set again."""
         if parse_fields(section).get("persistent_keepalive_interval") != str(self._pinned.keepalive):
             return frozenset()
         allowed = set()

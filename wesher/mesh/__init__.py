@@ -1,1 +1,1 @@
-"""The choice of peers, addresses and cluster keys, without a socket, a file or a clock."""
+"""Decisions about peers, paths, addresses and cluster keys. Nothing here touches a socket, a file or a clock."""

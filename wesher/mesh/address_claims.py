@@ -1,22 +1,21 @@
-"""The rules that decide which of several members gets the overlay address that they claim.
+"""Which member gets an overlay address that several of them claim.
 
-An address follows from a hash of the name, so two names can have the same address. The first row in which two members
-differ decides:
+Addresses are derived from a hash of the name, so two names can collide. The first row in which two members differ
+decides:
 
     working tunnel    this node has a tunnel to the member with this address and key, and its last handshake is at most
-                      MAX_HANDSHAKE_AGE_S old. So no announcement takes a working tunnel away
+                      MAX_HANDSHAKE_AGE_S old. No announcement can take a working tunnel away
     Go node           because it can never move to another address
-    pinned address    given with `--address`, because its node does not move either
-    older claim       the time at which the member took the address. An impossible time counts as the youngest: before
-                      this program was written, or after MAX_VALID_TIME_S
+    pinned address    set by `--address`; such a node does not move either
+    older claim       by the time at which the member took the address. An impossible time (before this program was
+                      written, or after MAX_VALID_TIME_S) counts as the newest
     lower name
 
-Only the first row depends on the node that decides. So a node decides about its own address without this row, and
-exactly one of two Python nodes sees that it must move. Two Go nodes both keep the address, and each other node decides
-by its own tunnels.
+Only the first row depends on who is deciding. A node skips it for its own address, so exactly one of two Python nodes
+concludes that it must move. Two Go nodes both keep the address, and every other node goes by its own tunnels.
 
-A node does not compare the time of a claim with its own clock, because two nodes could then decide differently. A time
-in the future only makes the claim younger."""
+Claim times are never compared with the local clock, or two nodes could reach different conclusions. A time in the
+future merely makes the claim newer."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ class Claimant:
     has_working_tunnel: bool = False
 
     def rank(self) -> tuple[int, bool, int, str]:
-        """Return the sort key, which is lower for the better claim. Two names never have the same key."""
+        """Return a sort key that is lower for the better claim. Different names never tie."""
         if self.has_working_tunnel:
             return 0, False, 0, self.name
         if self.claim is None:

@@ -40,7 +40,7 @@ def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
         length = rest[0]
         size = (length + 7) // 8
         packed = rest[1 : 1 + size]
-        network = _build_network(packed, length, version) if len(packed) == size else None
+        network = _decode_network(packed, length, version) if len(packed) == size else None
         if network is None:
             break
         found.append(AdvertisedSubnet(network, bool(data[0] >> len(found) & 1)))
@@ -48,7 +48,7 @@ def decode_subnets(data: bytes, version: int) -> tuple[AdvertisedSubnet, ...]:
     return tuple(found)
 
 
-def _build_network(packed: bytes, length: int, version: int) -> Network | None:
+def _decode_network(packed: bytes, length: int, version: int) -> Network | None:
     """Return None if the prefix is too long or a host bit is set."""
     try:
         if version == 4:

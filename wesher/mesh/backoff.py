@@ -32,7 +32,7 @@ class Backoff:
         self._max_delay = max_delay
         self._delay = INITIAL_DELAY_S
 
-    def get_next_delay(self) -> float:
+    def take_next_delay(self) -> float:
         """Return the delay before the next attempt, and lengthen the following one."""
         wait = self._delay * self._rng.uniform(0.5, 1.5)
         self._delay = min(self._max_delay, self._delay * DELAY_FACTOR)
@@ -43,7 +43,7 @@ class Backoff:
 
 
 class RetrySchedule(Generic[_Target]):
-    """The times at which absent members are tried again. Times are in seconds on a monotonic clock of the caller."""
+    """When to retry each absent member. Times are in seconds on the caller's monotonic clock."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -51,7 +51,7 @@ class RetrySchedule(Generic[_Target]):
         self._due_at: dict[_Target, float] = {}
 
     def get_next_due_time(self, in_progress: Collection[_Target]) -> float:
-        """Return when the next member must be tried, except those `in_progress`; inf if there is none."""
+        """Return when the next attempt is due, ignoring the members `in_progress`, or infinity if there is none."""
         return min((at for target, at in self._due_at.items() if target not in in_progress), default=inf)
 
     def take_due(
@@ -66,14 +66,14 @@ class RetrySchedule(Generic[_Target]):
         for target, longest in max_delays.items():
             if target not in self._due_at:
                 self._backoffs[target] = Backoff(self._rng, longest)
-                self._due_at[target] = now + self._backoffs[target].get_next_delay()
+                self._due_at[target] = now + self._backoffs[target].take_next_delay()
         due = [target for target in max_delays if target not in in_progress and self._due_at[target] <= now][:limit]
         for target in due:
-            self._due_at[target] = now + self._backoffs[target].get_next_delay()
+            self._due_at[target] = now + self._backoffs[target].take_next_delay()
         return due
 
     def retry_now(self, now: float) -> None:
-        """Let `take_due` return all members now, and again after short delays."""
+        """Make every member due now, and reset its backoff."""
         for target, backoff in self._backoffs.items():
             backoff.reset()
             self._due_at[target] = now

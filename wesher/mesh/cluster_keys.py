@@ -1,11 +1,11 @@
-"""The cluster keys that this node holds: its ring. The primary key encrypts, and all keys decrypt.
+"""This node's ring of cluster keys. The primary key encrypts, and all of them decrypt.
 
-To replace the primary key, all members first get a new key, and then all encrypt with it. They still decrypt with the
-old key for some time: the grace of the new key.
+A rotation has two steps: all members install the new key, and then they all switch to it. They keep decrypting with the
+old key for the new key's grace period.
 
-Members send a record of each key: its epoch (when it was made), phase and grace. For each key, a node keeps the highest
-epoch, phase and grace that it has received. So all members that have exchanged records hold the same keys, in whatever
-order the records came. The primary key is the used key with the highest rank, which is (epoch, fingerprint).
+Members exchange a record for each key, with its epoch (when it was made), phase and grace period. A node keeps the
+highest value it has seen of each, so members converge on the same keys whatever order the records arrive in. The
+primary key is the used key with the highest rank, which is (epoch, fingerprint).
 
     phase in record    unknown key                     held key            dropped key
     INSTALLED          hold it if there is room, or    take the higher     ignore the record
@@ -19,14 +19,15 @@ order the records came. The primary key is the used key with the highest rank, w
     PENDING     higher than the primary    no          a day after it was received, unless it is used by then
     RETIRING    lower than the primary     no          after the grace of the key that replaced it, unless it is needed
 
-These times count only while the node runs. So no key is dropped because the node was off for a month.
+These timers run only while the node does, so being switched off for a month costs it no key.
 
-**A key is needed** if a remembered member last answered a ping under it, because this member may have no newer key.
+**A key is needed** if a remembered member used it for its last answer to a ping, since that member may have no newer
+one.
 
-Every node with the cluster key can send records, also other ones to each member. Such keys must not displace the last
-key that the members have in common. So the ring is in the order of need: first the keys that members need, those of the
-members known longest before others, then all other keys as they came. If the ring is full, a key that is higher than
-the primary key replaces the last one. A lower key gets no place then, and never the last place.
+Anyone with the cluster key can send records, even different ones to each member, and such keys must not displace the
+last one that the members share. The ring is therefore ordered by need: first the keys that members need, by the
+members' seniority, and then the rest in order of arrival. When the ring is full, a key that outranks the primary
+replaces the last one. A lower key is refused, and never gets the last free slot either.
 """
 
 from __future__ import annotations
@@ -43,25 +44,25 @@ from wesher.wire.extensions import KeyPhase, KeyRecord
 from wesher.wire.limits import CLUSTER_KEY_SIZE
 
 MIN_GRACE_S: Final = 60
-"""A member may get a new key only with its next push/pull, and must understand the others until then."""
+"""A member may not get a new key until its next push/pull, and must still understand the others in the meantime."""
 
 MAX_GRACE_S: Final = 366 * 86_400
-"""A longer grace in a record is reduced to this one."""
+"""A longer grace period in a record is capped at this."""
 
 UNUSED_KEY_LIFETIME_S: Final = 86_400.0
-"""Seconds after which a key that was installed and never used is dropped."""
+"""How long a key that was installed but never used is kept."""
 
 MAX_HELD_KEYS: Final = 12
-"""The most keys in the ring. If a mesh is cut into three parts, and each changes its key three times, there are ten."""
+"""The size of the ring. A mesh that is split into three partitions, each of which rotates three times, has ten keys."""
 
 MAX_DROPPED_KEYS: Final = 32
-"""The number of dropped keys that are remembered, the latest ones. So a late record does not bring such a key back."""
+"""How many of the most recently dropped keys are remembered, so that a late record can't bring one back."""
 
 _U32_MAX: Final = 0xFFFF_FFFF
 
 
 class KeyRole(Enum):
-    """Whether a key encrypts, is not used yet, or was replaced. `wesher key list --json` shows the values."""
+    """Whether a key encrypts, is not in use yet, or has been replaced. `wesher key list --json` shows the values."""
 
     PRIMARY = "seals"
     PENDING = "coming"
@@ -95,7 +96,7 @@ class HeldKey:
 
     @property
     def fingerprint(self) -> bytes:
-        """4 bytes of a hash, by which commands, logs and other members name this key."""
+        """The 4-byte hash that identifies this key in commands, logs and gossip."""
         return fingerprint(self.key)
 
     @property
@@ -105,7 +106,7 @@ class HeldKey:
 
     @property
     def rank(self) -> tuple[int, bytes]:
-        """The order of the keys. The used key with the highest rank is the primary key."""
+        """The sort key. The used key with the highest rank is the primary key."""
         return self.epoch, self.fingerprint
 
 
@@ -119,10 +120,9 @@ class DroppedKey:
 
 @dataclass(frozen=True, slots=True)
 class ClusterKeys:
-    """The keys that this node holds (its ring, in the order of need), and those that it has dropped. Each change makes
-    a new object.
+    """The keys that this node holds (its ring, ordered by need) and those that it has dropped.
 
-    ValueError is raised if no held key is used, if there are more than MAX_HELD_KEYS, or if one is there twice."""
+    Raises ValueError if no held key is in use, if one appears twice, or if there are more than MAX_HELD_KEYS."""
 
     held: tuple[HeldKey, ...]
     dropped: tuple[DroppedKey, ...] = ()
@@ -135,21 +135,20 @@ class ClusterKeys:
 
     @classmethod
     def from_key(cls, key: bytes) -> ClusterKeys:
-        """Return the ring of a cluster that never changed its key."""
+        """Return the ring of a mesh that has never rotated its key."""
         return cls((HeldKey(key),))
 
     @property
     def primary(self) -> HeldKey:
-        """The primary key, which encrypts."""
+        """The key that encrypts: the highest-ranking one in the phase USED."""
         return max((key for key in self.held if key.phase is KeyPhase.USED), key=lambda key: key.rank)
 
     def get_role(self, key: HeldKey) -> KeyRole:
-        """Return whether a held key encrypts, is not used yet, or was replaced."""
         return _get_role(key, self.primary)
 
     @property
     def raw_keys(self) -> tuple[bytes, ...]:
-        """The held keys as bytes, in the order in which decryption tries them: the primary key, then the youngest."""
+        """The held keys as bytes, in the order in which decryption tries them: the primary, then newest first."""
         others = sorted((key for key in self.held if key != self.primary), key=lambda key: key.rank, reverse=True)
         return tuple(key.key for key in (self.primary, *others))
 
@@ -166,24 +165,23 @@ class ClusterKeys:
 
     @property
     def fingerprints(self) -> tuple[bytes, ...]:
-        """The fingerprints of `open_keys`, which the node announces."""
+        """The fingerprints of `open_keys`, for this node's metadata."""
         return tuple(map(fingerprint, self.open_keys))
 
     @property
     def records(self) -> tuple[KeyRecord, ...]:
-        """The records to send to members, for each held key except the cluster's first one, which members have
-        already."""
+        """The records to send to members. The mesh's first key is left out, because they have it already."""
         return tuple(KeyRecord(key.key, key.epoch, key.grace, key.phase) for key in self.held if key.epoch > 0)
 
     @property
     def pending_key(self) -> HeldKey | None:
-        """The installed key that is not used yet, the highest if there are several; None if there is none."""
+        """The highest-ranking key that is installed but not in use yet, or None."""
         pending = [key for key in self.held if self.get_role(key) is KeyRole.PENDING]
         return max(pending, key=lambda key: key.rank, default=None)
 
     @property
     def seconds_until_next_drop(self) -> float | None:
-        """The seconds until the next key is dropped or closed; None if there is none."""
+        """The seconds until the next key is dropped or closed, or None if no key is due to be."""
         return min((key.seconds_left for key in self.held if key.seconds_left), default=None)
 
 
@@ -193,7 +191,7 @@ def digest_key(key: bytes) -> bytes:
 
 
 def fingerprint(key: bytes) -> bytes:
-    """Return the first 4 bytes of this hash. They name the key for users and members."""
+    """Return the first 4 bytes of `digest_key`, which identify the key to users and members."""
     return digest_key(key)[:FINGERPRINT_SIZE]
 
 
@@ -204,7 +202,8 @@ def _get_role(key: HeldKey, primary: HeldKey) -> KeyRole:
 
 
 def merge_record(keys: ClusterKeys, record: KeyRecord, seconds_since_2020: int) -> ClusterKeys:
-    """Return the ring after a member has sent `record`. If that changes nothing, return the same object."""
+    """Return the ring with a member's `record` merged in, or the same object if nothing changes. A record is ignored if
+    its epoch is too far in the future, or if its key has been dropped and would not become the primary."""
     if is_ahead_of_clock(record.epoch, seconds_since_2020):
         return keys
     known = next((key for key in keys.held if key.key == record.key), None)
@@ -228,32 +227,30 @@ def merge_record(keys: ClusterKeys, record: KeyRecord, seconds_since_2020: int) 
 
 
 def install_key(keys: ClusterKeys, key: bytes, seconds_since_2020: int, grace: int) -> ClusterKeys:
-    """Return the ring with an operator's new `key`, which is not used yet. When it is used, the former key is kept for
-    `grace` seconds. If the ring is full, the key that is needed least is dropped at once."""
+    """Return the ring with an operator's new `key` installed, but not yet in use. Once it is used, the previous key is
+    kept for `grace` seconds. If the ring is full, an unused key or else the least needed one is dropped at once."""
     new = HeldKey(key, next_epoch(keys, seconds_since_2020), KeyPhase.INSTALLED, max(grace, MIN_GRACE_S))
     return _add_key(keys, new)
 
 
 def use_key(keys: ClusterKeys, key_fingerprint: bytes) -> ClusterKeys:
-    """Return the ring in which the key with this fingerprint encrypts, unless a higher one does already."""
+    """Return the ring with this key marked as used, which makes it the primary unless a used key outranks it."""
     held = tuple(replace(key, phase=KeyPhase.USED) if key.fingerprint == key_fingerprint else key for key in keys.held)
     return replace_held_keys(keys, held)
 
 
 def replace_all_keys(keys: ClusterKeys, key: bytes, seconds_since_2020: int) -> ClusterKeys:
-    """Return a ring with `key` alone. This is for the case that an attacker has the other keys."""
+    """Return a ring that holds only `key` and lists the others as dropped, for when they have been compromised."""
     gone = [DroppedKey(other.fingerprint, KeyPhase.USED) for other in keys.held if other.key != key]
     new = HeldKey(key, next_epoch(keys, seconds_since_2020))
     return ClusterKeys((new,), _trim_dropped_keys((*keys.dropped, *gone), {new.fingerprint}))
 
 
 def apply_configured_key(keys: ClusterKeys, key: bytes) -> tuple[ClusterKeys, str | None]:
-    """Return the ring of a node that is started with `--cluster-key`. If that key is not used, also return the reason
-    for the log, else None.
+    """Return the ring for a node started with `--cluster-key`, and, if that key is passed over, the reason to log.
 
-    If `key` is retiring or was dropped, it was replaced since it was written into the options. Then the ring stays the
-    same. If `key` is pending, the operator has copied it from another node, and it is used from now on. An unknown key
-    replaces the ring."""
+    A retiring or dropped `key` has been rotated out since it was configured, so the ring stays as it is. A pending one
+    was copied from another node by the operator, and is used from now on. An unknown key replaces the whole ring."""
     name = fingerprint(key)
     if key == keys.primary.key:
         return keys, None
@@ -267,10 +264,10 @@ def apply_configured_key(keys: ClusterKeys, key: bytes) -> tuple[ClusterKeys, st
 
 
 def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()) -> ClusterKeys:
-    """Return the ring `seconds` later, without the keys whose time is over; the same object if no key has a time.
+    """Return the ring `seconds` later, reordered by need and without expired keys; the same object if none can expire.
 
-    `needed` has the fingerprints of the keys that members need, the most important first. These keys have at least
-    MIN_GRACE_S left."""
+    `needed` lists the fingerprints of the keys that members need, most important first. Those that have been used
+    always keep at least MIN_GRACE_S."""
     if all(key.seconds_left is None for key in keys.held):
         return keys
     places = {name: place for place, name in enumerate(needed)}
@@ -290,27 +287,27 @@ def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()
 
 
 def replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterKeys:
-    """Return the ring with the keys `held`. The time until a key is dropped begins again if its role has changed. No
-    replaced key stays longer than the grace of the primary key, whatever an attacker gave to earlier ones."""
+    """Return the ring with the keys `held`, restarting the timer of each key whose role has changed. No retiring key
+    outlasts the primary key's grace period, whatever period an attacker gave to earlier keys."""
     former_primary = keys.primary
     times_left = {(key.key, _get_role(key, former_primary)): key.seconds_left for key in keys.held}
     new = ClusterKeys(held, _trim_dropped_keys(keys.dropped, {key.fingerprint for key in held}))
     primary = new.primary
     limits = {KeyRole.PRIMARY: None, KeyRole.PENDING: UNUSED_KEY_LIFETIME_S, KeyRole.RETIRING: float(primary.grace)}
 
-    def timed(key: HeldKey) -> HeldKey:
+    def with_time_left(key: HeldKey) -> HeldKey:
         role = _get_role(key, primary)
         times = (times_left.get((key.key, role)), limits[role])
         return replace(key, seconds_left=min((time for time in times if time is not None), default=None))
 
-    return replace(new, held=tuple(map(timed, new.held)))
+    return replace(new, held=tuple(map(with_time_left, new.held)))
 
 
 def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
-    """Return the ring with the key `new`; the same object if there is no room for it.
+    """Return the ring with `new` added, or the same object if there is no room for it.
 
-    In a full ring, `new` replaces the lowest key that was never used, because no message was ever encrypted with it. If
-    there is none, `new` replaces the key that is needed least."""
+    In a full ring it replaces the lowest key that was never used, since nothing was ever encrypted with that one, or
+    else the least needed key."""
     is_old = new.rank < keys.primary.rank
     if len(keys.held) < MAX_HELD_KEYS - is_old:
         return replace_held_keys(keys, (*keys.held, new))
@@ -322,10 +319,10 @@ def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
 
 
 def next_epoch(keys: ClusterKeys, seconds_since_2020: int) -> int:
-    """Return the epoch of a new key: the present time, or more if a held key is as new."""
+    """Return the epoch for a new key: the current time, raised if necessary to exceed that of every held key."""
     return min(max(seconds_since_2020, *(key.epoch + 1 for key in keys.held)), _U32_MAX)
 
 
 def _trim_dropped_keys(dropped: Iterable[DroppedKey], held: set[bytes]) -> tuple[DroppedKey, ...]:
-    """Return the latest dropped keys, without those that are held."""
+    """Return the last MAX_DROPPED_KEYS of `dropped`, leaving out those whose fingerprint is in `held`."""
     return tuple(gone for gone in dropped if gone.fingerprint not in held)[-MAX_DROPPED_KEYS:]

@@ -47,13 +47,15 @@ def rank_gateways(
     A node that is a gateway itself uses no other gateway for a subnet that overlaps its `own_networks`. Its health
     check would pass through that gateway and succeed even while its own link to the subnet is down."""
     return [
-        [] if any(one.network.overlaps(own) for own in own_networks) else _rank(one, bit, candidates)
+        [] if any(one.network.overlaps(own) for own in own_networks) else _rank_for_subnet(one, bit, candidates)
         for bit, one in enumerate(accepted)
     ]
 
 
-def _rank(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> list[Gateway]:
-    def order(gateway: Gateway) -> tuple[bool, ...]:
+def _rank_for_subnet(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> list[Gateway]:
+    """Return the candidates that advertise this subnet and may route to it, best first. `bit` is the subnet's index."""
+
+    def sort_key(gateway: Gateway) -> tuple[bool, ...]:
         return not gateway.is_alive, gateway.is_silent(accepted.network), not gateway.networks_in_use >> bit & 1
 
     found = [
@@ -62,7 +64,7 @@ def _rank(accepted: AcceptedSubnet, bit: int, candidates: Sequence[Gateway]) -> 
         if accepted.network in [one.network for one in candidate.advertised]
         and matches_name(accepted.gateways, candidate.name)
     ]
-    return sorted(found, key=order)
+    return sorted(found, key=sort_key)
 
 
 def get_network_bits(ranked: Sequence[Sequence[Gateway]]) -> Mapping[str, int]:
@@ -84,7 +86,7 @@ class GatewayLiveness:
         self._was_connected = True
 
     def update(self, alive: Mapping[str, bool | None], now: float, *, is_connected: bool = True) -> Mapping[str, bool]:
-        """Return whether each gateway counts as alive.
+        """Record gossip's current opinion, and return whether each gateway counts as alive.
 
         `alive` is what gossip says now. None means that gossip doesn't know the member, which changes nothing; after a
         restart of the agent, such a gateway counts as alive. `is_connected`: this node has recently heard from another
@@ -103,7 +105,7 @@ class GatewayLiveness:
         return {name: counting for name, (counting, _, _) in seen.items()}
 
     def next_change(self) -> float | None:
-        """Return when `update` may return something else if nothing happens; None if it will not."""
+        """Return when a pending change will take effect in `update`, or None if none is pending."""
         times = [since + SUSPICION_DELAY_S for counting, latest, since in self._seen.values() if counting is not latest]
         return min(times, default=None)
 

@@ -1,11 +1,11 @@
-"""A reader of wesher metadata in Go's gob encoding.
+"""A decoder for wesher metadata in Go's gob encoding.
 
-A gob stream describes itself: messages that define types come first, then a message with a value of such a type. The
-caller picks fields by name, as Go does. So the reader skips fields that it does not know.
+A gob stream is self-describing: messages that define types come first, followed by one with a value of such a type. The
+caller picks fields by name, as Go does, so unknown fields are simply ignored.
 
-The reader knows only the types that wesher nodes send: structs, bytes, strings, and types that encode themselves.
-It refuses a stream with another type. Any member can send the bytes, but no number in them can cause much work, because
-each element takes at least one byte.
+Only the types that wesher nodes send are supported: structs, bytes, strings, and types that encode themselves. Any
+other is refused. The input can come from any member, but no number in it can cause much work, because every element
+takes at least one byte.
 
 Layout (docs/internals/memberlist-protocol.md, 7.3 to 7.5; Go's documentation of encoding/gob):
 
@@ -44,8 +44,8 @@ _Fields: TypeAlias = list[tuple[str, int]]
 
 
 def decode(data: bytes) -> dict[str, GobValue]:
-    """Return the fields of the first value in a gob stream by their Go names. Raises GobError. Fields that are zero are
-    missing, because the sender leaves them out. Bytes after the value are ignored, as in Go."""
+    """Return the fields of the first value in a gob stream, by their Go names. Raises GobError. The sender omits fields
+    with a zero value. As in Go, trailing bytes are ignored."""
     stream = _Reader(data)
     types: dict[int, _Fields | None] = {}
     message = _Reader(stream.read_bytes())
@@ -60,7 +60,7 @@ def decode(data: bytes) -> dict[str, GobValue]:
 
 @dataclass(slots=True)
 class _Reader:
-    """A position in a stream or in one of its messages."""
+    """A cursor in a stream or in one of its messages. Every method advances it, and may raise GobError."""
 
     data: bytes
     at: int = field(default=0, init=False)
@@ -86,11 +86,12 @@ class _Reader:
         return self.read_bytes().decode("utf-8", "surrogateescape")
 
     def expect(self, number: int) -> None:
+        """Read a uint, and raise GobError unless it is `number`."""
         if self.read_uint() != number:
             raise GobError("a type definition in another layout")
 
     def read_definition(self) -> _Fields | None:
-        """Return the names and type ids of a struct's fields. Return None for a type that encodes itself."""
+        """Read a type definition. Return the names and type ids of a struct's fields, or None for an opaque type."""
         kind = self.read_uint()
         self.expect(1)
         self.read_name_and_id()  # Go ignores them too

@@ -1,7 +1,7 @@
-"""The members that have each cluster key, as their metadata says. A key should be used only when all members have it.
+"""Which members hold each cluster key, according to their metadata. A key should be used only once all of them do.
 
-A Go node cannot follow a change of the key, because it has only the key that it was started with. Therefore a failed Go
-node also prevents a change while it is remembered. If it came back later, it could not talk to the mesh."""
+A Go node can't follow a rotation, because it only ever has the key it was started with. Even a failed one blocks a
+rotation for as long as it is remembered, since it would be locked out if it came back."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from wesher.swim.member import Member
 
 @dataclass(frozen=True, slots=True)
 class KeyHolders:
-    """The members' cluster keys, and the members that prevent or miss a change.
+    """The members' cluster keys, and the members that would block or miss a rotation.
 
     fingerprints    the live members except Go nodes, by name, each with the fingerprints of its keys, the primary key
                     first. A member without readable metadata has none
@@ -32,7 +32,7 @@ class KeyHolders:
         return sorted(name for name, keys in self.fingerprints.items() if fingerprint not in keys)
 
     def get_undetermined_members(self, fingerprint: bytes) -> list[str]:
-        """Return those of `get_members_without` that may have the key, because their metadata had no room for it."""
+        """Return those of `get_members_without` that may hold the key after all, as their list of keys is full."""
         return [
             name for name in self.get_members_without(fingerprint) if len(self.fingerprints[name]) >= MAX_ANNOUNCED_KEYS
         ]
@@ -61,5 +61,6 @@ def find_key_holders(members: Iterable[Member], known_nodes: Iterable[SavedNode]
 
 
 def _may_be_go(node: SavedNode) -> bool:
+    """Return whether the node is a Go node, or has no readable metadata to show otherwise."""
     meta = decode_or_none(node.meta)
     return meta is None or meta.claim is None

@@ -40,8 +40,8 @@ _LAST_STATES: dict[NodeState, LastState] = {
 
 
 class KnownNodes:
-    """The remembered members, at most `max_nodes`. `saved` has those of an earlier run. A missing member is forgotten
-    after `forget_after` seconds. Every `now` is in seconds since 2020."""
+    """Up to `max_nodes` remembered members, starting with those `saved` by an earlier run. A missing member is
+    forgotten after `forget_after` seconds. `now` is always in seconds since 2020."""
 
     def __init__(
         self, saved: Iterable[SavedNode], *, own_name: str, forget_after: float, max_nodes: int, now: int
@@ -55,9 +55,9 @@ class KnownNodes:
             for node in list(saved)[:max_nodes]
             if node.name != own_name and is_valid_peer_name(node.name)
         }
-        # Go saves no time, and a time from before the clock was set is wrong. Both become `now`.
+        # The Go wesher saves no time at all.
         self._nodes = {
-            name: replace(node, last_alive_at=_correct_last_alive(node.last_alive_at, now))
+            name: replace(node, last_alive_at=_plausible_time_or_now(node.last_alive_at, now))
             for name, node in known.items()
         }
 
@@ -71,24 +71,23 @@ class KnownNodes:
         return {name: position for position, (name, node) in enumerate(self._nodes.items()) if node.has_answered}
 
     def get_needed_keys(self) -> list[bytes]:
-        """Return the fingerprints of the cluster keys that the nodes need: for each node, the key of the last ping that
-        it answered. The keys of the nodes known longest come first."""
+        """Return the fingerprints of the keys with which the nodes last answered a ping, in order of seniority."""
         return list(dict.fromkeys(node.working_key for node in self._nodes.values() if node.working_key))
 
     def get_overlay_addrs(self) -> set[Address]:
-        """Return the overlay addresses that the nodes claimed last."""
+        """Return the overlay address that each node last claimed."""
         return {address for node in self._nodes.values() if (address := read_overlay_addr(node.meta)) is not None}
 
     def observe(self, members: Iterable[Member], now: int, answered: Mapping[str, bytes] | None = None) -> None:
-        """Store the state of `members`, which are all that gossip knows now. Forget nodes that were missing too long.
+        """Record the state of `members`, which is gossip's full list, and forget nodes that have been missing too long.
 
-        `answered` has the names of members that have answered a ping at their address, each with the cluster key of the
-        last one, or with an empty key (see Node.get_answered_keys)."""
+        `answered` maps each member that has answered a ping at its address to the cluster key of its last answer, or to
+        an empty key (see Node.get_answered_keys)."""
         members = list(members)
         others = [member for member in members if member.name != self._own_name and is_valid_peer_name(member.name)]
         for member in others:
             known, key = self._nodes.get(member.name), (answered or {}).get(member.name)
-            if known is not None or self._has_room(key is not None):
+            if known is not None or self._make_room(key is not None):
                 self._nodes[member.name] = _make_saved_node(member, known, now, key)
         self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
         has_public = any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members)
@@ -111,17 +110,16 @@ class KnownNodes:
         return remembered | {member.name: member.meta for member in members}
 
     def evict(self, revoked: Collection[bytes]) -> None:
-        """Mark the nodes whose public key is one of `revoked`."""
+        """Mark the nodes whose public key is in `revoked` as EVICTED. They stay in the list."""
         for name, node in self._nodes.items():
             if read_public_key(node.meta) in revoked:
                 self._nodes[name] = replace(node, last_state=LastState.EVICTED)
 
     def forget(self, name: str) -> None:
-        """Forget the node, as if it had never been seen."""
         self._nodes.pop(name, None)
 
-    def _has_room(self, has_answered: bool) -> bool:
-        """Return whether one more member fits. If it has answered a ping, make room by removing one that never did."""
+    def _make_room(self, has_answered: bool) -> bool:
+        """Return whether a new member fits. In a full list, one that `has_answered` displaces one that never has."""
         if len(self._nodes) < self._max_nodes:
             return True
         last = next((name for name in reversed(self._nodes) if not self._nodes[name].has_answered), None)
@@ -131,16 +129,17 @@ class KnownNodes:
         return True
 
     def _forget_expired(self, in_gossip: set[str], now: int) -> None:
+        """Forget the nodes outside gossip that have been missing too long, and correct implausible times."""
         for name, node in list(self._nodes.items()):
             if name not in in_gossip:
-                # A time in the future, or from before the clock was set, is wrong and becomes `now`.
-                seen = _correct_last_alive(node.last_alive_at, now)
+                seen = _plausible_time_or_now(node.last_alive_at, now)
                 self._nodes[name] = replace(node, last_alive_at=seen)
                 if now - seen > self._forget_after:
                     del self._nodes[name]
 
 
 def _make_saved_node(member: Member, known: SavedNode | None, now: int, key: bytes | None) -> SavedNode:
+    """Merge gossip's view of `member` with its `known` entry. `key` is that of its last answer to a ping, if any."""
     # A member that was alive at the last call counts as alive until now.
     seen = now if member.is_live or known is None or known.last_state is LastState.ALIVE else known.last_alive_at
     meta = member.meta or (known.meta if known is not None else None)  # a Go node has none at first
@@ -152,5 +151,6 @@ def _make_saved_node(member: Member, known: SavedNode | None, now: int, key: byt
     return SavedNode(member.name, str(member.endpoint.ip), meta, seen, state, answered, name, proven)
 
 
-def _correct_last_alive(seen: int | None, now: int) -> int:
+def _plausible_time_or_now(seen: int | None, now: int) -> int:
+    """Return `seen`, or `now` if it is unknown, in the future, or from before the clock was set."""
     return now if seen is None or seen > now or seen < MIN_VALID_TIME_S <= now else seen

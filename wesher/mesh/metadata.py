@@ -1,40 +1,40 @@
-"""The metadata that a node announces in memberlist's field Meta.
+"""The metadata that a node publishes in memberlist's Meta field.
 
-It holds the node's overlay address with its claim to that address, its public WireGuard key, the fingerprints of its
-cluster keys, and its version of wesher.
+It holds the node's overlay address and its claim to that address, its WireGuard public key, the fingerprints of its
+cluster keys, and its wesher version.
 
-The bytes are a Go struct in gob encoding (see gob.py). The Go wesher 0.2.6 and 0.3 have different forms, and each
-ignores a peer with the other form. This module reads both forms, and writes the one that the caller chooses.
+The bytes are a gob-encoded Go struct (gob.py). Go wesher 0.2.6 and 0.3 use different formats, and each ignores peers
+that use the other. This module reads both, and writes whichever the caller chooses.
 
     0.2     struct nodeMeta { OverlayAddr net.IPNet { IP, Mask []byte }; PubKey string }
     0.3     struct nodeMeta { OverlayAddr netip.Addr (opaque, 4 or 16 bytes); PubKey string }
-    ours    either form, with one more field after PubKey, which both Go versions skip: Wesher []byte
+    ours    either format, with one more field after PubKey, which both Go versions skip: Wesher []byte
 
     Wesher, version 1:  version u8 = 1 | flags u8 | attempt u8 | claim time u32 big-endian
                         | number u8 | that many fingerprints of cluster keys, 4 bytes each
                         | fields: kind u8 | length u8 | that many bytes
 
     kind 2              the owner's signature of the node's certificate, 64 bytes; empty if it has none yet. Only nodes
-                        with an owner have this field. They keep their public key over restarts
+                        with an owner have this field. They keep their public key across restarts
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises
-                        another one, because a cloud or a router translates addresses, or because the node is hidden
+                        a different one because it is behind NAT or hidden
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
     kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
-Bit 0 of the flags means that the node relays packets between hidden members (agent/relay/). Bit 1 means that
-the node makes tunnels only to some members (--peers).
+Flag bit 0 means that the node relays packets between hidden members (agent/relay.py), and bit 1 that it has tunnels to
+only some members (--peers).
 
-The fingerprints are of the cluster keys on the node's disk, the primary key first. They show an operator who changes
-the key which members are ready. If the fingerprints are truncated, the member counts as one without keys.
+The fingerprints are those of the cluster keys on the node's disk, primary first. During a rotation, they tell the
+operator which members are ready. If the list is truncated, the member counts as having no keys.
 
-A reader skips fields of unknown kinds. If a field is truncated, reading ends there, and the claim, the fingerprints and
-the fields before it count. docs/internals/compatibility.md has all kinds that are taken.
+Fields of unknown kinds are skipped. Decoding stops at a truncated field, and keeps everything before it.
+docs/internals/compatibility.md lists the kinds that have been assigned.
 
-If the field `Wesher` cannot be read, the member is treated like a Go node, as a peer without a claim. To refuse it
-would close a working tunnel. It would not stop an attacker either, who can leave the field out.
+A member whose `Wesher` field is unreadable is treated like a Go node: a peer without a claim. Refusing it would close a
+working tunnel without stopping an attacker, who can simply omit the field.
 
-Reading is stricter than in Go (whitespace in keys, zones), because the result goes to the helper and to the kernel."""
+Decoding is stricter than Go's (whitespace in keys, zones), because the result goes to the helper and the kernel."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from wesher.mesh.advertised_subnets import AdvertisedSubnet, decode_subnets, enc
 from wesher.mesh.gob import GobError, GobValue
 from wesher.wire.limits import SIGNATURE_SIZE
 
-PINNED_ATTEMPT = 255  # the address was given with --address
+PINNED_ATTEMPT = 255  # the address was set by --address
 
 FINGERPRINT_SIZE = 4
 MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
@@ -73,14 +73,14 @@ _U8_MAX, _U32_MAX = 0xFF, 0xFFFF_FFFF
 
 
 class MetaFormat(Enum):
-    """The form of the metadata, by the version of the Go wesher that reads it. OverlayAddr has another type in each."""
+    """The metadata format, named after the Go wesher version that reads it. They differ in the type of OverlayAddr."""
 
     V02 = "0.2"
     V03 = "0.3"
 
 
 class MetaFault(StrEnum):
-    """The reason why no peer can be made from a member's metadata, as a word for `Fault.BAD_METADATA`."""
+    """Why a member's metadata is unusable, as the argument of `Fault.BAD_METADATA`."""
 
     EMPTY = auto()
     MALFORMED = auto()
@@ -93,7 +93,7 @@ class MetaFault(StrEnum):
 
 
 class MetaError(ValueError):
-    """Metadata from which no peer can be made."""
+    """The metadata doesn't describe a peer."""
 
     def __init__(self, fault: MetaFault) -> None:
         super().__init__(fault)
@@ -102,10 +102,10 @@ class MetaError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class AddressClaim:
-    """A Python node's claim to its overlay address. If two nodes have the same address, their claims decide which one
-    keeps it (see address_claims.py). Values out of range raise ValueError.
+    """A Python node's claim to its overlay address. When two nodes collide, their claims decide which one keeps it
+    (address_claims.py). Values out of range raise ValueError.
 
-    attempt       0-15: the number of the address among those that follow from the name; 255: given with `--address`
+    attempt       0-15: which of the addresses derived from the name it is; 255: set by `--address`
     claim_time    when the node took the address, in whole seconds since 2020-01-01 UTC, u32
     flags         u8; RELAY_FLAG, and unknown ones, which are kept
     """
@@ -182,7 +182,7 @@ class NodeMeta:
 
     @property
     def chooses_peers(self) -> bool:
-        """Whether the node makes tunnels only to some members."""
+        """Whether the node limits its tunnels to some members, with --peers."""
         return self.claim is not None and bool(self.claim.flags & CHOOSY_FLAG)
 
 
@@ -192,36 +192,36 @@ def is_valid_attempt(number: int) -> bool:
 
 
 def encode(meta: NodeMeta) -> bytes:
-    """Return the bytes to announce. Without a claim, these are exactly the bytes that the Go wesher sends. In form 0.2,
-    the mask is that of one address, because 0.2.6 routes the whole network of a mask that it receives."""
+    """Return the bytes to publish. Without a claim, they are exactly what the Go wesher sends. Format 0.2 gets a
+    single-address mask, because 0.2.6 routes the whole network that a received mask describes."""
     members = [("OverlayAddr", _ADDR_ID), ("PubKey", _STRING_ID)]
     address, key = meta.overlay_addr.packed, base64.b64encode(meta.public_key)
     if meta.meta_format is MetaFormat.V03:
         address_type = b"\xff\x83\x06\x01" + _encode_name_and_id("Addr", _ADDR_ID) + b"\0\0"
-        value = b"\x01" + _prefix_length(address)
+        value = b"\x01" + _with_length(address)
     else:
         address_type = b"\xff\x83" + _encode_struct_type("IPNet", _ADDR_ID, [("IP", _BYTES_ID), ("Mask", _BYTES_ID)])
-        value = b"\x01\x01" + _prefix_length(address) + b"\x01" + _prefix_length(b"\xff" * len(address)) + b"\0"
-    value += b"\x01" + _prefix_length(key)
+        value = b"\x01\x01" + _with_length(address) + b"\x01" + _with_length(b"\xff" * len(address)) + b"\0"
+    value += b"\x01" + _with_length(key)
     if meta.claim is not None:
         members.append(("Wesher", _BYTES_ID))
-        value += b"\x01" + _prefix_length(_encode_extension(meta.claim, meta))
+        value += b"\x01" + _with_length(_encode_extension(meta.claim, meta))
     meta_type = b"\xff\x81" + _encode_struct_type("nodeMeta", _META_ID, members)
-    return _prefix_length(meta_type) + _prefix_length(address_type) + _prefix_length(_META_ID + value + b"\0")
+    return _with_length(meta_type) + _with_length(address_type) + _with_length(_META_ID + value + b"\0")
 
 
 _META_ID, _ADDR_ID, _BYTES_ID, _STRING_ID = b"\xff\x82", b"\xff\x84", b"\x0a", b"\x0c"  # gob ints 65, 66, 5, 6
 
 
-def _prefix_length(data: bytes) -> bytes:
-    """Return `data` after its length, which is a gob uint below 65536."""
+def _with_length(data: bytes) -> bytes:
+    """Prefix `data`, which must be shorter than 65536 bytes, with its length as a gob uint."""
     length = len(data).to_bytes(1 if len(data) < 256 else 2, "big")
     return (length if len(data) < 128 else bytes([256 - len(length)]) + length) + data
 
 
 def _encode_name_and_id(name: str, type_id: bytes) -> bytes:
     """Return a gob CommonType or fieldType. Both have the same fields: 0 Name, 1 Id."""
-    return b"\x01" + _prefix_length(name.encode()) + b"\x01" + type_id + b"\0"
+    return b"\x01" + _with_length(name.encode()) + b"\x01" + type_id + b"\0"
 
 
 def _encode_struct_type(name: str, type_id: bytes, members: list[tuple[str, bytes]]) -> bytes:
@@ -231,6 +231,7 @@ def _encode_struct_type(name: str, type_id: bytes, members: list[tuple[str, byte
 
 
 def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
+    """Return the content of the field `Wesher`: the claim, the key fingerprints and the optional fields."""
     keys, version = meta.key_fingerprints, (meta.version or "").encode("ascii")
     found = [
         (_CERTIFICATE_KIND, meta.certificate),
@@ -245,8 +246,8 @@ def _encode_extension(claim: AddressClaim, meta: NodeMeta) -> bytes:
 
 
 def decode(data: bytes) -> NodeMeta:
-    """Return the metadata of any wesher node, in either form. Raises MetaError. A v4-mapped overlay address becomes the
-    IPv4 address. The mask of form 0.2 is ignored, because a peer's only allowed IP is its address."""
+    """Decode metadata in either format. Raises MetaError. A v4-mapped overlay address becomes plain IPv4. The mask of
+    format 0.2 is ignored, because a peer's only allowed IP is its address."""
     found = _decode_cached(data)
     if isinstance(found, MetaFault):
         raise MetaError(found)
@@ -254,37 +255,36 @@ def decode(data: bytes) -> NodeMeta:
 
 
 def decode_or_none(data: bytes | None) -> NodeMeta | None:
-    """Return the metadata of any wesher node. Return None if they are unknown or invalid."""
+    """Like `decode`, but return None if the metadata is missing or invalid."""
     found = _decode_cached(data or b"")
     return found if isinstance(found, NodeMeta) else None
 
 
 def read_overlay_addr(data: bytes | None) -> IPv4Address | IPv6Address | None:
-    """Return the overlay address that a member's metadata claims, even if the member does not get it. Return None if
-    the metadata is unknown or invalid."""
+    """Return the overlay address that the metadata claims, even if the claim loses; None without valid metadata."""
     meta = decode_or_none(data)
     return None if meta is None else meta.overlay_addr
 
 
 def is_hidden(gossip_ip: IPv4Address | IPv6Address, data: bytes | None) -> bool:
-    """Return whether a member with this gossip address and this metadata is hidden. It then advertises its overlay
-    address as gossip address, because others reach it only through its tunnels."""
+    """Return whether a member is hidden (behind NAT or a firewall). Such a member advertises its overlay address as its
+    gossip address, because it can be reached only through its tunnels."""
     return read_overlay_addr(data) == gossip_ip
 
 
 def read_public_key(data: bytes | None) -> bytes | None:
-    """Return the public key in a node's metadata. Return None if the metadata is unknown or invalid."""
+    """Return the public key in a node's metadata, or None if the metadata is missing or invalid."""
     meta = decode_or_none(data)
     return None if meta is None else meta.public_key
 
 
 def is_same_node(one: bytes, other: bytes) -> bool:
-    """Return whether two sets of metadata have the same public key."""
+    """Return whether both sets of metadata are valid and have the same public key."""
     return read_public_key(one) == read_public_key(other) is not None
 
 
 def has_claim(data: bytes) -> bool:
-    """Return whether the metadata has a claim, and so is not from a Go node."""
+    """Return whether the metadata is valid and has an address claim, which that of a Go node never has."""
     meta = decode_or_none(data)
     return meta is not None and meta.claim is not None
 
@@ -325,6 +325,7 @@ def _parse_overlay_addr(value: GobValue | None) -> tuple[IPv4Address | IPv6Addre
 
 
 def _parse_ip_net(ip_net: dict[str, GobValue]) -> bytes:
+    """Return the packed address in a Go net.IPNet, whose mask is required but ignored. Raises MetaError."""
     match ip_net.get("IP", b""), ip_net.get("Mask", b""):
         case b"", _:
             raise MetaError(MetaFault.NO_ADDRESS)
@@ -362,6 +363,7 @@ def _parse_public_key(value: GobValue | None) -> bytes:
 
 
 def _parse_claim(value: GobValue | None) -> AddressClaim | None:
+    """Return the address claim at the start of the field `Wesher`, or None if it is missing or invalid."""
     if not isinstance(value, bytes) or len(value) < _EXTENSION.size:
         return None
     version, flags, attempt, claim_time = _EXTENSION.unpack_from(value)
@@ -371,8 +373,7 @@ def _parse_claim(value: GobValue | None) -> AddressClaim | None:
 
 
 def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
-    """Return `meta` with the fingerprints and fields that follow the claim. If there are too many fingerprints, or if
-    they are truncated, add nothing."""
+    """Return `meta` plus the fingerprints and fields after the claim, unless the fingerprint list is invalid."""
     number, *_ = extension[_EXTENSION.size :] or b"\0"
     begins, ends = _EXTENSION.size + 1, _EXTENSION.size + 1 + number * FINGERPRINT_SIZE
     if number > MAX_ANNOUNCED_KEYS or len(extension) < ends:
@@ -396,7 +397,7 @@ def _parse_address_field(packed: bytes) -> IPv4Address | IPv6Address | None:
 
 
 def _parse_fields(data: bytes) -> dict[int, bytes]:
-    """Return the fields by kind. Of two fields with the same kind, the first counts."""
+    """Return the fields by kind, stopping at a truncated one. If a kind is repeated, the first wins."""
     fields: dict[int, bytes] = {}
     while len(data) >= 2 and len(data) >= 2 + data[1]:
         fields.setdefault(data[0], data[2 : 2 + data[1]])

@@ -1,17 +1,17 @@
-"""The choice of the form in which this node announces its metadata. The Go members of the mesh must be able to read it.
+"""Choosing the format of this node's metadata, so that the mesh's Go members can read it.
 
-Python nodes read both forms (see metadata.py), so only live Go members have a vote. The form of most of them wins. In a
-tie, the present form stays if it is one of the winners. Without Go members the form is 0.3.
+Python nodes read both formats (metadata.py), so only live Go members vote. The majority wins, and a tie goes to the
+current format if it is among the winners. Without Go members, the format is 0.3.
 
-    no Go member needed the present form           the winner is used at once, because that harms no member
-    a Go member needed it, and it still wins       it stays
-    it has not won for 60 s                        the winner is used
+    no Go member needed the current format         switch to the winner at once, since that harms nobody
+    a Go member needed it, and it still wins       keep it
+    it has not won for 60 s                        switch to the winner
 
-So a node that joins has its tunnels at once, and members that come and go change the form at most once a minute.
+A joining node thus gets its tunnels at once, while members that come and go change the format at most once a minute.
 
-The form of an earlier run counts as needed, so a node that restarts alone keeps it until it meets members. If no form
-is known, the node looks at the members before it announces anything (agent/local_node.py), because each Go member logs
-an error for metadata that it cannot read."""
+The previous run's format counts as needed, so a node that restarts alone keeps it until it meets other members. A node
+that knows no format looks at the members before it publishes anything (agent/local_node.py), because every Go member
+logs an error for metadata that it can't read."""
 
 from __future__ import annotations
 
@@ -23,37 +23,37 @@ from wesher.mesh.metadata import MetaFormat, decode_or_none
 from wesher.swim.member import Member
 
 HYSTERESIS_S: Final = 60.0
-"""Seconds for which another form must have won before the form changes."""
+"""How long another format must have been winning before this node switches to it."""
 
 DEFAULT_META_FORMAT: Final = MetaFormat.V03
 
 
 class MetaFormatSelector:
-    """The choice of the metadata's form. `setting` is the form given with `--meta-format`, or None for auto.
-    `remembered` is the `requested_format` of an earlier run."""
+    """Chooses the metadata format. `setting` is the value of `--meta-format`, or None for auto, and `remembered` is the
+    previous run's `requested_format`."""
 
     def __init__(self, setting: MetaFormat | None, remembered: MetaFormat | None) -> None:
         self.requested_format = remembered
-        """The form that Go members need, which is saved for the next run; None if there are none."""
+        """The format that Go members need, or None if there are none. It is saved for the next run."""
         self._setting = setting
         self._has_met_members = False
         self._outvoted_since: float | None = None
 
     @property
     def current(self) -> MetaFormat:
-        """The form in which this node announces its metadata."""
+        """The format of this node's metadata."""
         return self._setting or self.requested_format or DEFAULT_META_FORMAT
 
     @property
     def is_known(self) -> bool:
-        """Whether `current` was given, remembered, or chosen after meeting members. Otherwise it is a guess."""
+        """Whether `current` was configured, remembered, or chosen after meeting members, rather than guessed."""
         return self._setting is not None or self.requested_format is not None or self._has_met_members
 
     def observe(self, members: Iterable[Member], now: float) -> bool:
-        """Choose the form for `members`, which are this node and all others that gossip knows. Return whether `current`
-        has changed. It stays if it was given with `--meta-format`, or if this node has met no other member."""
+        """Hold a vote among `members`, which include this node, and return whether `current` has changed. It never does
+        with `--meta-format`, or before this node has met another member."""
         live = [member for member in members if member.is_live]
-        votes = Counter(form for member in live if (form := _get_vote(member)) is not None)
+        votes = Counter(form for member in live if (form := _get_go_format(member)) is not None)
         self._has_met_members = self._has_met_members or len(live) > 1
         if self._setting is not None or not self._has_met_members:
             return False
@@ -62,11 +62,13 @@ class MetaFormatSelector:
         return self.current is not before
 
     def get_members_unable_to_read(self, members: Iterable[Member]) -> list[str]:
-        """Return the names of the live Go members that cannot read the present form."""
-        return [member.name for member in members if member.is_live and _get_vote(member) not in (None, self.current)]
+        """Return the names of the live Go members that cannot read the current format."""
+        return [
+            member.name for member in members if member.is_live and _get_go_format(member) not in (None, self.current)
+        ]
 
     def next_change(self) -> float | None:
-        """Return when `observe` will change the form if the members stay the same; None if it will not."""
+        """Return when `observe` will switch formats if the members stay the same, or None if it will not."""
         return None if self._outvoted_since is None else self._outvoted_since + HYSTERESIS_S
 
     def _get_winning_format(self, votes: Counter[MetaFormat]) -> MetaFormat | None:
@@ -75,6 +77,7 @@ class MetaFormatSelector:
         return self.current if self.current in favourites else next(iter(favourites), None)
 
     def _apply_winning_format(self, favoured: MetaFormat | None, now: float) -> None:
+        """Switch to `favoured`: at once if no format was needed, otherwise after being outvoted for HYSTERESIS_S."""
         if favoured is self.requested_format:
             self._outvoted_since = None
             return
@@ -85,7 +88,7 @@ class MetaFormatSelector:
             self._outvoted_since = since
 
 
-def _get_vote(member: Member) -> MetaFormat | None:
-    """Return the form of a Go member; None for a member with a claim, or without readable metadata."""
+def _get_go_format(member: Member) -> MetaFormat | None:
+    """Return the format that a Go member uses, or None for a Python node or unreadable metadata."""
     meta = decode_or_none(member.meta)
     return meta.meta_format if meta is not None and meta.claim is None else None

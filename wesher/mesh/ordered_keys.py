@@ -53,8 +53,8 @@ def add_key(keys: ClusterKeys, key: bytes, order: KeyOrder | None, seconds_since
 
 
 def advance_time(keys: ClusterKeys, seconds: float, order: KeyOrder | None) -> ClusterKeys:
-    """Return the ring `seconds` later, when `order` is the highest one. A key that was never used is dropped in the
-    end, because no other node has it."""
+    """Return the ring `seconds` later, with the key that `order` names as its primary if this node has it. An expired
+    key is closed, or dropped if it was never used, because then no other node has it."""
     if any(held.seconds_left for held in keys.held):
         later = tuple(_advance_key(held, seconds) for held in keys.held)
         kept = tuple(held for held in later if held.phase is KeyPhase.USED or not held.is_closed)

@@ -1,9 +1,9 @@
-"""This node's own overlay address: its claim, the members with a better claim, and the move to another address.
+"""This node's own overlay address: its claim, rivals with a better one, and moving to another address.
 
-A claim belongs to a node name. It is kept over restarts, because its age decides between two nodes.
+A claim belongs to a node name. It survives restarts, because the older claim wins a conflict.
 
-An attacker can claim each address that a node takes, and each move costs the node its connections. So the first move
-comes almost at once, and the node waits longer before each further move."""
+An attacker can claim every address that a node takes, and each move breaks the node's connections. So the first move is
+almost immediate, and later ones back off."""
 
 from __future__ import annotations
 
@@ -24,23 +24,22 @@ if TYPE_CHECKING:
     from random import Random
 
 INITIAL_MOVE_DELAY_S: Final = 0.4
-"""Seconds before the first move, varied by up to half. Two nodes that move at the same time could collide again."""
+"""The delay before the first move. It gets +/-50 % jitter, since two nodes that move at once could collide again."""
 
 MAX_MOVE_DELAY_S: Final = 600.0
-"""The longest delay before a move, in seconds, varied by up to half. Under a long attack, a node moves this often."""
+"""The longest delay, before jitter. This is how often a node moves under a sustained attack."""
 
 MOVE_DELAY_RESET_AFTER_S: Final = 3600.0
-"""Seconds without a move, after which the delay is INITIAL_MOVE_DELAY_S again."""
+"""After this long without a move, the delay returns to INITIAL_MOVE_DELAY_S."""
 
 
 def restore_address_claim(
     saved: SavedState, node_name: str, seconds_since_2020: int, *, pinned: bool = False
 ) -> AddressClaim:
-    """Return the saved claim of `node_name`. Return a new claim if there is none, or if `--address` was added or
-    removed since. It is for the first address that follows from the name, or if `pinned` for the one of `--address`.
+    """Return the saved claim of `node_name`, or a new one if there is none or `--address` has since been added or
+    removed. A new claim is for the first address derived from the name, or if `pinned`, for that of `--address`.
 
-    A saved time that came from a wrong clock is replaced by the present one. Otherwise the node would have the youngest
-    claim forever."""
+    A saved time from a wrong clock is replaced by the current time, or the claim would count as the newest forever."""
     own = saved.get_local_node(node_name)
     if own is None or (own.attempt == PINNED_ATTEMPT) is not pinned:
         return AddressClaim(PINNED_ATTEMPT if pinned else 0, seconds_since_2020)
@@ -50,8 +49,8 @@ def restore_address_claim(
 
 
 def choose_first_incarnation(saved: SavedState, node_name: str, seconds_since_2020: int) -> int:
-    """Return the incarnation for this start. It is higher than all that this name has used, even if the clock was set
-    back. If the saved one is too far ahead of the clock, it is ignored, because members would ignore higher ones."""
+    """Return the incarnation to start with: higher than any this name has used, even if the clock was set back. A saved
+    one that is too far ahead of the clock is disregarded, because members would ignore anything higher."""
     own = saved.get_local_node(node_name)
     if own is None or own.incarnation > compute_max_valid_time(seconds_since_2020):
         return max(seconds_since_2020, 1)
@@ -59,8 +58,8 @@ def choose_first_incarnation(saved: SavedState, node_name: str, seconds_since_20
 
 
 def find_better_claimant(members: Iterable[Member], policy: Policy, claim: AddressClaim) -> str | None:
-    """Return the name of the live member with the best claim to this node's address. Return None if this node's own
-    `claim` is the best. Only members that could be peers count. Working tunnels do not count, see address_claims.py."""
+    """Return the name of the live member with the best claim to this node's address, or None if our own `claim` wins.
+    Only members that could be peers count, and working tunnels play no part (address_claims.py)."""
     without_own_address = replace(policy, own_address=None)
     rivals = [
         Claimant(member.name, found[1])
@@ -76,8 +75,8 @@ def find_better_claimant(members: Iterable[Member], policy: Policy, claim: Addre
 
 
 def order_first_attempts(net: Network, name: str, current: int, own_subnets: Collection[Network]) -> list[int]:
-    """Return the numbers (attempts) of the addresses that this node can have at its start. The present one is the
-    first, unless it lies in a subnet that this node advertises."""
+    """Return the attempts (numbers of derived addresses) to try at startup, in order. `current` comes first, or last if
+    its address lies in a subnet that this node advertises."""
     others = find_free_attempts(net, name, current, (), (), own_subnets)
     is_covered = covers(own_subnets, derive(net, name.encode("ascii"), current))
     return [*others, current] if is_covered else [current, *others]
@@ -91,10 +90,9 @@ def find_free_attempts(
     absent: Collection[Address],
     own_subnets: Collection[Network],
 ) -> list[int]:
-    """Return the numbers (attempts) of the free addresses that follow from `name`, in the order after `current`. The
-    addresses `taken` by others are not free, nor are the net's first and last one. The `absent` addresses come later:
-    they belong to members that may come back. Addresses in subnets that this node advertises come last, because members
-    that accept such a subnet refuse them."""
+    """Return the attempts after `current`, wrapping around, whose addresses are free: not `taken`, not our current one,
+    and not the net's first or last. `absent` addresses sort later, because their members may come back. Those in this
+    node's own subnets sort last, because members that accept such a subnet refuse them."""
     order = [(current + step) % (MAX_ATTEMPT + 1) for step in range(1, MAX_ATTEMPT + 1)]
     addresses = {attempt: derive(net, name.encode("ascii"), attempt) for attempt in (current, *order)}
     own = addresses[current]
@@ -103,7 +101,7 @@ def find_free_attempts(
 
 
 class MoveBackoff:
-    """The delays before this node moves to another address. Times are in seconds on a monotonic clock of the caller."""
+    """The delay before this node moves to another address. Times are in seconds on the caller's monotonic clock."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -111,12 +109,12 @@ class MoveBackoff:
         self._moved_at: float | None = None
 
     def get_delay(self, now: float) -> float:
-        """Return the delay before a move that becomes necessary `now`."""
+        """Return the jittered delay for a move that is needed `now`, first resetting the backoff after a quiet hour."""
         if self._moved_at is not None and now - self._moved_at > MOVE_DELAY_RESET_AFTER_S:
             self._delay = INITIAL_MOVE_DELAY_S
         return self._delay * self._rng.uniform(0.5, 1.5)
 
     def record_move(self, now: float) -> None:
-        """Double the delay of the next move, because the node moves now."""
+        """Note that the node is moving now, and double the next delay."""
         self._moved_at = now
         self._delay = min(MAX_MOVE_DELAY_S, 2 * self._delay)

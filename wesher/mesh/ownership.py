@@ -1,9 +1,9 @@
-"""The decisions of the mesh's owners, as this node knows them: which nodes may be members, and whether it may be one.
+"""The owners' decisions, as far as this node knows them: which nodes may be members, and whether it may be one itself.
 
-A node is admitted if no owner has revoked its public key, and if it is signed or its name is in `--unsigned`. Gossip
-ignores the announcements of all others (`Node`). The helper judges their peers by the same rules (`admission_verdict`).
+A node is admitted if no owner has revoked its public key, and it is either signed or listed in `--unsigned`. Gossip
+ignores all others (`Node`), and the helper judges peers by the same rules (`admission_verdict`).
 
-An evicted node admits no other node. So it does not ping members that ignore it, and its tunnels and names end.
+An evicted node admits nobody, so it stops pinging members that ignore it, and removes its tunnels and hosts lines.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from wesher.wire.extensions import SignedStatement
 _ANY_ENDPOINT: Final = IPv4Address(0)  # an owner does not sign it
 
 MAX_WRONG_SIGNATURES: Final = 100
-"""Received statements without an owner's signature. The rest is ignored after them, because each check costs 0.1 ms. An
-honest member passes on such statements only if it has other owners."""
+"""After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.
+An honest member sends such statements only if it has different owners."""
 
 
 class Ownership:
@@ -49,11 +49,10 @@ class Ownership:
             is_own = is_signed(pinned, self._own_statement, saved.certificate)
             self.certificate = saved.certificate if is_own else b""
             self._foreign = tuple(signed for signed in saved.statements if not self.is_signed(signed))
-            self._add(saved.statements)
+            self._add_signed(saved.statements)
 
     @property
     def has_owner(self) -> bool:
-        """Whether the mesh has an owner."""
         return self.certificate is not None
 
     @property
@@ -83,21 +82,21 @@ class Ownership:
 
     @property
     def saved_certificate(self) -> bytes:
-        """The certificate for the state file. If `--owner` is missing or wrong in this run, the file keeps the former
-        one, because members soon forget it."""
+        """The certificate to save. If `--owner` is missing or wrong in this run, that is the previously saved one,
+        which the other members would soon forget."""
         return self.certificate or self._saved_certificate
 
     @property
     def saved_statements(self) -> tuple[SignedStatement, ...]:
-        """The statements for the state file. It also keeps those that the owners of this run have not signed."""
+        """The statements to save, including previously saved ones that this run's owners have not signed."""
         return *self.statements.signed, *self._foreign
 
     def is_signed(self, signed: SignedStatement) -> bool:
-        """Return whether one of the owners has made the signature."""
+        """Return whether the signature is an owner's."""
         return is_signed(self._pinned, signed.statement, signed.signature)
 
     def is_admitted(self, name: str, meta: bytes) -> bool:
-        """Return whether the node with this name and this metadata may be a member."""
+        """Return whether the node with this name and metadata may be a member. An evicted node admits nobody."""
         if self.is_evicted:
             return False
         found = decode_or_none(meta)
@@ -108,34 +107,34 @@ class Ownership:
 
     def is_certified(self, name: str, meta: NodeMeta) -> bool:
         """Return whether an owner has signed the node, even if it needs no certificate."""
-        return self._find_announced(name, meta) is not None
+        return self._get_verified_approval(name, meta) is not None
 
     def recover_certificate(self, meta: bytes) -> None:
-        """Take this node's certificate from its own metadata, which members still have if the state file is lost."""
+        """If this node has no certificate, take a valid one from its old metadata, which outlives a lost state file."""
         found = decode_or_none(meta)
         signature = b"" if found is None or found.certificate is None else found.certificate
         if self.certificate == b"" and is_signed(self._pinned, self._own_statement, signature):
             self.certificate = signature
 
     def merge(self, received: Iterable[SignedStatement], members: Iterable[Member]) -> bool:
-        """Add the valid ones of the `received` statements, and remove certificates that are not needed any more.
-        `members` are all that gossip knows. Return whether anything has changed."""
+        """Add the validly signed statements in `received`, pick up this node's own certificate, and drop those that
+        live `members` now publish themselves. Return whether anything has changed."""
         if not self._pinned.owners:
             return False
         before = self.statements, self.certificate
-        self._add(received, MAX_WRONG_SIGNATURES)
+        self._add_signed(received, MAX_WRONG_SIGNATURES)
         if not self.certificate:
             own = (one.signed for one in self.statements.waiting if one.signed.statement == self._own_statement)
             self.certificate = next((signed.signature for signed in own), b"")
         names = {one.name for one in self.statements.waiting}
         waiting = [member for member in members if member.is_live and member.name in names]
         metas = [(member.name, decode_or_none(member.meta)) for member in waiting]
-        announced = {self._find_announced(name, meta) for name, meta in metas if meta is not None}
+        announced = {self._get_verified_approval(name, meta) for name, meta in metas if meta is not None}
         self.statements = drop_certificates(self.statements, announced)
         return (self.statements, self.certificate) != before
 
-    def _add(self, received: Iterable[SignedStatement], max_wrong: float = inf) -> None:
-        """Add those of the statements that an owner has signed. Stop after `max_wrong` other ones."""
+    def _add_signed(self, received: Iterable[SignedStatement], max_wrong: float = inf) -> None:
+        """Add the statements that an owner has signed, giving up after `max_wrong` bad signatures."""
         wrong = 0
         for signed in received:
             if self.is_signed(signed):
@@ -143,8 +142,8 @@ class Ownership:
             elif (wrong := wrong + 1) >= max_wrong:
                 break
 
-    def _find_announced(self, name: str, meta: NodeMeta) -> bytes | None:
-        """Return the certificate that the node announces, without its signature; None if no owner has signed it."""
+    def _get_verified_approval(self, name: str, meta: NodeMeta) -> bytes | None:
+        """Return the statement that approves this node, or None unless `meta` has an owner's signature of it."""
         if not is_valid_peer_name(name):
             return None
         peer = self._build_peer(name, meta)

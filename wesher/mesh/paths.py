@@ -105,6 +105,7 @@ class _Tunnel:
 
     @property
     def has_better_path(self) -> bool:
+        """Whether the peer answers gossip at an address that is preferable to the current path."""
         working, addresses = self.reach.working, list(self.reach.addresses)
         if working is None:
             return False
@@ -113,9 +114,11 @@ class _Tunnel:
 
     @property
     def is_in_doubt(self) -> bool:
+        """Whether the tunnel is silent, or a path has failed since the last packet arrived."""
         return bool(self.failed) or self.silence.verdict is Verdict.SILENT
 
     def on_working(self) -> None:
+        """Forget the failed paths, and reset the retry backoff if this is the best path."""
         self.failed.clear()
         self.rests_until = -inf
         if self.reach.working is not None and not self.has_better_path:
@@ -128,6 +131,7 @@ class _Tunnel:
         return self.has_better_path and now >= self.retry_at and not self.failed
 
     def move(self, path: Path, *, is_reset: bool, patience_s: float = PATIENCE_S) -> None:
+        """Switch to `path`. If that resets the session, a handshake is expected within `patience_s`."""
         self.path, self.leaves_at = path, inf
         if path != _LEARNED:  # which leaves WireGuard's endpoint alone, while a reset would lose it
             self.endpoint, self.is_reset = path.endpoint, is_reset
@@ -153,6 +157,7 @@ class Paths:
 
     @property
     def check_at(self) -> float:
+        """When `observe` must be called next, or infinity."""
         return min((min(one.silence.check_at, one.leaves_at) for one in self._tunnels.values()), default=inf)
 
     def get_next_opening(self, now: float) -> float:
@@ -163,12 +168,12 @@ class Paths:
         """Continue with the endpoints that WireGuard has from an earlier agent or helper."""
         for status in statuses:
             if status.endpoint is not None:
-                silence = Silence(self._get_delay(status.public_key))
+                silence = Silence(self._get_key_order_delay(status.public_key))
                 self._tunnels[status.public_key] = _Tunnel(Path(status.endpoint), silence, Reach(), status.endpoint)
 
     def doubt(self, public_key: bytes) -> None:
-        """Test a tunnel now, because gossip hints that it is broken. An endpoint that WireGuard has learned is spared,
-        because a reset would lose it."""
+        """Have `observe` test a tunnel, because gossip hints that it is broken. Go nodes are exempt, and so is an
+        endpoint that WireGuard has learned, because a reset would lose it."""
         tunnel = self._tunnels.get(public_key)
         if tunnel is not None and tunnel.endpoint == tunnel.path.endpoint != LEARNED and not tunnel.reach.is_go_node:
             tunnel.silence.doubt()
@@ -179,7 +184,8 @@ class Paths:
             tunnel.move(tunnel.path, is_reset=True)
 
     def observe(self, statuses: Iterable[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
-        """Return whether `choose` has work to do, and the public keys of the peers that must be sent a test packet."""
+        """Update each tunnel's verdict and endpoint from WireGuard's `statuses`. Return whether `choose` has work to
+        do, and the public keys of the peers that must be sent a test packet."""
         found = {status.public_key: status for status in statuses}
         is_due, tested = False, []
         for key, tunnel in self._tunnels.items():
@@ -213,26 +219,26 @@ class Paths:
         *,
         is_hidden: bool,
     ) -> list[Peer]:
-        """Return `peers` with their paths, except those to which this node will open the tunnel in a moment. `reach`
-        is by name, and `relays` has the nearest first."""
-        self._tunnels = {peer.public_key: self._tunnels[peer.public_key] for peer in peers if self._is_open(peer)}
+        """Update every tunnel's path, and return `peers` with their endpoints, leaving out those whose tunnel this node
+        will open in a moment. `reach` is keyed by name, and `relays` is ordered nearest first."""
+        self._tunnels = {peer.public_key: self._tunnels[peer.public_key] for peer in peers if self._has_tunnel(peer)}
         waiting = [peer for peer in peers if is_hidden and self._must_wait(peer, reach[peer.name])]
         self._open_at = {peer.public_key: self._open_at.get(peer.public_key, now + OPENING_DELAY_S) for peer in waiting}
         ready = [peer for peer in peers if self._open_at.get(peer.public_key, now) <= now]
         overlay = {peer.overlay_addr for peer in peers}
         # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
         by_key = {peer.public_key: peer for peer in ready}
-        usable = [relay for relay in relays if self._stays_direct(relay.public_key, overlay)]
+        usable = [relay for relay in relays if self._is_new_or_direct(relay.public_key, overlay)]
         for peer in (by_key.pop(relay.public_key) for relay in usable):
-            self._decide(peer, reach[peer.name], (), overlay, now, is_hidden=is_hidden)
+            self._update_tunnel(peer, reach[peer.name], (), overlay, now, is_hidden=is_hidden)
         usable = [relay for relay in usable if self._tunnels[relay.public_key].path.is_direct]
         before, self._relay_paths = self._relay_paths, {relay.path for relay in usable}
         if not self._relay_paths <= before:
             for tunnel in self._tunnels.values():
                 tunnel.rests_until = -inf
         for peer in by_key.values():
-            self._decide(peer, reach[peer.name], usable, overlay, now, is_hidden=is_hidden)
-        return [self._describe(peer) for peer in ready]
+            self._update_tunnel(peer, reach[peer.name], usable, overlay, now, is_hidden=is_hidden)
+        return [self._with_current_path(peer) for peer in ready]
 
     def list_unrelayed(self, peers: Collection[Peer]) -> list[Peer]:
         """Return the peers to which this node may relay. WireGuard can still have a relay's address for a peer whose
@@ -243,33 +249,38 @@ class Paths:
         return [peer for peer, tunnel in tunnels if tunnel is None or tunnel.endpoint not in overlay]
 
     def on_applied(self, now: float) -> None:
-        """Start the clock for the paths that the helper has just set."""
+        """Mark pending resets as done, and start the clock for the paths that the helper has just set."""
         for tunnel in self._tunnels.values():
             tunnel.is_reset = False
             tunnel.silence.start(now)
 
-    def _is_open(self, peer: Peer) -> bool:
+    def _has_tunnel(self, peer: Peer) -> bool:
         return peer.public_key in self._tunnels
 
     def _must_wait(self, peer: Peer, reach: Reach) -> bool:
-        return reach.advertised is None and not self._is_open(peer) and not self._get_delay(peer.public_key)
+        """Return whether this is a hidden peer without a tunnel, which this node, having the lower key, must open."""
+        return (
+            reach.advertised is None and not self._has_tunnel(peer) and not self._get_key_order_delay(peer.public_key)
+        )
 
-    def _get_delay(self, public_key: bytes) -> float:
+    def _get_key_order_delay(self, public_key: bytes) -> float:
+        """Return how long this node lets the peer act first: not at all if our public key is the lower one."""
         return 0.0 if self._public_key < public_key else HIGHER_KEY_DELAY_S
 
-    def _stays_direct(self, key: bytes, overlay: Collection[Address]) -> bool:
+    def _is_new_or_direct(self, key: bytes, overlay: Collection[Address]) -> bool:
+        """Return whether the peer has no tunnel yet, or one on a direct path that isn't in doubt."""
         tunnel = self._tunnels.get(key)
         if tunnel is None:
             return True
         return tunnel.path.is_direct and tunnel.endpoint not in overlay and not tunnel.is_in_doubt
 
-    def _describe(self, peer: Peer) -> Peer:
+    def _with_current_path(self, peer: Peer) -> Peer:
         tunnel = self._tunnels[peer.public_key]
         endpoint, relay_port = tunnel.path
         is_same = (peer.endpoint, peer.relay_port, peer.is_reset) == (endpoint, relay_port, tunnel.is_reset)
         return peer if is_same else replace(peer, endpoint=endpoint, relay_port=relay_port, is_reset=tunnel.is_reset)
 
-    def _decide(
+    def _update_tunnel(
         self,
         peer: Peer,
         reach: Reach,
@@ -279,9 +290,11 @@ class Paths:
         *,
         is_hidden: bool,
     ) -> None:
-        tunnel, delay_s = self._tunnels.get(peer.public_key), self._get_delay(peer.public_key)
+        """Create the peer's tunnel, or else follow any move by the peer, and then switch paths or reset the session if
+        the tunnel is silent, fails a test, or has a better path or none."""
+        tunnel, delay_s = self._tunnels.get(peer.public_key), self._get_key_order_delay(peer.public_key)
         if tunnel is None:
-            path = _choose_first(reach, relays, is_hidden=is_hidden, is_opener=not delay_s)
+            path = _choose_first_path(reach, relays, is_hidden=is_hidden, is_opener=not delay_s)
             self._tunnels[peer.public_key] = tunnel = _Tunnel(path, Silence(delay_s), reach, path.endpoint)
             tunnel.silence.restart(PATIENCE_S)
             return
@@ -302,11 +315,11 @@ class Paths:
         if tunnel.is_in_doubt and (is_back or (has_news and reach.working is not None)):
             tunnel.failed.clear()
             tunnel.silence.stop()
-            tunnel.move(_choose_first(reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
+            tunnel.move(_choose_first_path(reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
         elif tunnel.needs_next_path(now):
-            _try_next(tunnel, relays, now)
+            _try_next_path(tunnel, relays, now)
         elif tunnel.needs_better_path(now):
-            _improve(tunnel, now)
+            _move_to_better_path(tunnel, now)
         elif now >= tunnel.leaves_at:
             path = next(iter(_list_paths(reach, relays)), _LEARNED)
             path = path if is_hidden or path.is_direct or tunnel.endpoint in overlay else _LEARNED
@@ -328,7 +341,7 @@ def _list_paths(reach: Reach, relays: Sequence[RelayPeer]) -> list[Path]:
     return [*direct, *(relay.path for relay in fitting[:MAX_RELAYS_TRIED])]
 
 
-def _choose_first(reach: Reach, relays: Sequence[RelayPeer], *, is_hidden: bool, is_opener: bool) -> Path:
+def _choose_first_path(reach: Reach, relays: Sequence[RelayPeer], *, is_hidden: bool, is_opener: bool) -> Path:
     """Return the path of a new tunnel. Of two hidden nodes, the one that doesn't open it sends to the other's local
     address on spec. If they are neighbours with a firewall each, both must send before either can receive."""
     if reach.working is None and reach.advertised is None:
@@ -353,9 +366,9 @@ def _follow_wireguard(tunnel: _Tunnel, relays: Sequence[RelayPeer], overlay: Col
     return tunnel.path.endpoint in reach.addresses
 
 
-def _improve(tunnel: _Tunnel, now: float) -> None:
-    """Move to the address at which the peer answers gossip. A session that works on a direct path comes along. That
-    of a relay doesn't, because a late packet from the relay would pull WireGuard back."""
+def _move_to_better_path(tunnel: _Tunnel, now: float) -> None:
+    """Move to the address at which the peer answers gossip, test it, and back off the next attempt. A working direct
+    session is kept, but a relayed one is reset, because a late packet from the relay would pull WireGuard back."""
     assert tunnel.reach.working is not None  # noqa: S101 - see has_better_path
     is_relayed, path = bool(tunnel.path.relay_port), Path(tunnel.reach.working)
     works = tunnel.silence.verdict is Verdict.WORKS
@@ -366,7 +379,7 @@ def _improve(tunnel: _Tunnel, now: float) -> None:
     tunnel.silence.doubt()
 
 
-def _try_next(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float) -> None:
+def _try_next_path(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float) -> None:
     """Move a silent tunnel to its next path. When all have failed, wait on the first one before starting over."""
     paths = _list_paths(tunnel.reach, relays)
     if tunnel.reach.is_go_node and tunnel.endpoint != tunnel.path.endpoint:

@@ -1,23 +1,23 @@
-"""The choice of the peers that this node wants, among the members that gossip knows.
+"""Choosing the peers that this node wants, from the members that gossip knows.
 
-A member that cannot be a peer harms only itself: it is left out, and reported with the reason. The helper exits if the
-agent breaks its protocol. So the other peers must have printable names, and no two may have the same key, address or
-name. Then no member can make an honest agent break the protocol.
+A member that can't be a peer harms only itself: it is left out, and reported with the reason. The helper exits on a
+protocol violation, so the peers chosen here have printable names and unique keys, addresses and names. No member can
+then trick an honest agent into a violation.
 
-An overlay address, a key and a name belong to one peer. Names that differ only in upper and lower case count as one. A
-member that loses one of the three gets no tunnel. If several members claim one:
+Each overlay address, key and name (ignoring case) belongs to one peer, and a member that loses any of the three gets no
+tunnel. Conflicts are settled as follows:
 
-    key, name    The member that has it in an active tunnel keeps it as long as it announces it. If there is none, the
-                 member that has changed less since its last tunnel gets it, and then the lower name. That is arbitrary,
-                 but the same on every node. After that its tunnel is active, and keeps it
+    key, name    A member with an active tunnel keeps it for as long as it claims it. Otherwise it goes to the member
+                 that has changed least since its last tunnel, and then to the lower name, which is arbitrary but the
+                 same on every node. From then on, the winner's tunnel is the active one
     address      The better claim gets it (see address_claims.py), among the members that lost neither key nor name
 
-If there are more members than `--max-peers`, the first ones get the places, in the order in which they are given (see
-swim/admission.py). The helper would prefer active peers, so the agent does not ask it for the others. A member that the
-helper refused for another reason takes no place. But the agent continues to ask for it, because the reason may end.
+If there are more members than `--max-peers`, the slots go to the first ones in the given order (swim/admission.py). The
+rest aren't sent to the helper, which would prefer active peers. A member that the helper has refused for another reason
+takes up no slot, but is still sent, because the reason may go away.
 
-Retained peers (see retention.py) come last: they get only what no live member gets. There is one exception. A retained
-peer with a recent handshake keeps its address, because only gossip says that it has failed."""
+Retained peers (retention.py) get only what no live member does, with one exception: one with a recent handshake keeps
+its address, since only gossip says that it has failed."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ from wesher.wire.limits import SIGNATURE_SIZE
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """A member without a tunnel, or without a line in the hosts file. A reason is a fault as the
-    agent sends it, or empty if that part is accepted."""
+    """A member that gets no tunnel, or no line in the hosts file. Each reason is an encoded Fault, or empty if that
+    part was accepted."""
 
     name: str
     peer_reason: str = ""
@@ -47,7 +47,7 @@ class Refusal:
 
     @property
     def is_expected(self) -> bool:
-        """Whether this is normal: a Go node that joins has no metadata at first, and --peers leaves members out."""
+        """Whether this is routine: a joining Go node has no metadata at first, and --peers excludes members."""
         return self.peer_reason in (Fault.NO_METADATA.encode(), Fault.PEER_NOT_IN_PEERS.encode())
 
 
@@ -56,7 +56,7 @@ class PeerSelection:
     """The wanted peers in a stable order, and the members that were left out.
 
     `is_contested`: several members claim the address of an active peer, so recent handshakes may decide.
-    `is_over_limit`: there are more members than `--max-peers`, so the order of the members has decided."""
+    `is_over_limit`: there are more members than `--max-peers`, so their order decided who got a slot."""
 
     peers: tuple[Peer, ...]
     refused: tuple[Refusal, ...]
@@ -92,6 +92,7 @@ def select_peers(
     position = {name: number for number, name in enumerate(candidates)}
 
     def choose(reserved: Mapping[object, str]) -> tuple[list[Peer], list[Peer], list[Refusal], list[Peer]]:
+        """Return the live peers with a slot, those without, the losers of conflicts, and the retained peers kept."""
         peers, losers = _resolve_conflicts(candidates, active_peers, keys_with_recent_handshake, reserved)
         peers.sort(key=lambda peer: position[peer.name])
         placed, others = _split_at_limit(peers, policy.pinned.max_peers, refused_by_helper)
@@ -119,8 +120,8 @@ def select_peers(
 def _split_at_limit(
     peers: Sequence[Peer], max_peers: int, impossible: Collection[str]
 ) -> tuple[list[Peer], list[Peer]]:
-    """Return the peers to ask the helper for, and those above the limit. `impossible` peers, which the helper refused,
-    take no place from others."""
+    """Return the peers to send to the helper, and those over the limit. The `impossible` ones, which the helper has
+    refused, are counted separately so that they take no slot from the others."""
     possible = [peer for peer in peers if peer.name not in impossible]
     refused = [peer for peer in peers if peer.name in impossible]
     return possible[:max_peers] + refused[:max_peers], possible[max_peers:] + refused[max_peers:]
@@ -132,17 +133,18 @@ def _refuse_over_limit(peer: Peer, policy: Policy) -> Refusal:
 
 
 def make_refusal(name: str, verdict: int, hosts: int = HostsVerdict.ACCEPTED) -> Refusal:
-    """Return the refusal of a member by verdicts of the policy. A newer helper may have unknown ones."""
+    """Return the Refusal for a PeerVerdict and a HostsVerdict. Unknown ones, from a newer helper, become UNKNOWN."""
     return Refusal(name, _encode_verdict(PeerVerdict, "PEER", verdict), _encode_verdict(HostsVerdict, "HOSTS", hosts))
 
 
 def _encode_verdict(kind: type[PeerVerdict] | type[HostsVerdict], part: str, number: int) -> str:
+    """Return the name of the Fault for the verdict `number`, or "" if it is ACCEPTED."""
     codes = {verdict.value: f"{part}_{verdict.name}" for verdict in kind}
     return codes.get(number, Fault.UNKNOWN.name) if number else ""
 
 
 def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None] | Refusal:
-    """Return the peer that `member` announces and its claim to the address, or why it cannot be one."""
+    """Return the peer that `member` describes, with its address claim, or the reason why it can't be a peer."""
     if not is_valid_peer_name(member.name):
         return Refusal(member.name, Fault.BAD_NAME.encode())
     try:
@@ -156,8 +158,8 @@ def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None
 
 
 def build_peer(name: str, endpoint: Address, meta: NodeMeta, pinned: Pinned) -> Peer:
-    """Return the peer that a member announces. It has a certificate only if the mesh has an owner. If it is hidden, it
-    opens the tunnel itself."""
+    """Return the peer that the metadata describes, without judging it. It has a certificate only in a mesh with an
+    owner. A hidden peer's endpoint is LEARNED, because it opens the tunnel itself."""
     endpoint = LEARNED if endpoint == meta.overlay_addr else endpoint
     certificate = (meta.certificate or b"").ljust(SIGNATURE_SIZE, b"\0") if pinned.owners else b""
     return Peer(meta.public_key, endpoint, meta.overlay_addr, name, certificate)
@@ -173,7 +175,7 @@ def _is_acceptable(peer: Peer, policy: Policy) -> bool:
 
 
 def get_unique_attributes(peer: Peer) -> dict[object, Fault]:
-    """Return the values that only one peer may have, each with the fault of a second one."""
+    """Return the peer's address, key and lower-case name, each mapped to the fault for a duplicate of it."""
     return {peer.overlay_addr: Fault.ADDRESS_CONFLICT, **_get_key_and_name(peer)}
 
 
@@ -187,14 +189,15 @@ def _resolve_conflicts(
     keys_with_handshake: Collection[bytes],
     reserved: Mapping[object, str],
 ) -> tuple[list[Peer], list[Refusal]]:
-    """Return the live peers that get their address, key and name, and refusals for the others.
-
-    `reserved` are the addresses that retained peers with recent handshakes keep."""
+    """Return the live peers that get their address, key and name, and refusals for the others. `reserved` holds the
+    addresses that retained peers with a recent handshake keep."""
     order = _sort_by_precedence([peer for peer, _ in candidates.values()], active_peers)
     unique, _ = _remove_duplicates(order, {}, _get_key_and_name)
 
     def rank_claim(peer: Peer) -> tuple[object, ...]:
-        is_active = active_peers.get(peer.name) is not None and _tunnel(active_peers[peer.name]) == _tunnel(peer)
+        is_active = active_peers.get(peer.name) is not None and _get_key_and_address(
+            active_peers[peer.name]
+        ) == _get_key_and_address(peer)
         return Claimant(
             peer.name, candidates[peer.name][1], is_active and peer.public_key in keys_with_handshake
         ).rank()
@@ -205,7 +208,7 @@ def _resolve_conflicts(
     return _remove_duplicates(sorted(order, key=lambda peer: peer.name not in first), reserved, get_unique_attributes)
 
 
-def _tunnel(peer: Peer) -> tuple[bytes, Address]:
+def _get_key_and_address(peer: Peer) -> tuple[bytes, Address]:
     return peer.public_key, peer.overlay_addr
 
 
@@ -219,17 +222,17 @@ def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer])
         for claim in _get_key_and_name(peer).keys() & _get_key_and_name(active_peers[peer.name]).keys()
     }
 
-    def standing(peer: Peer) -> tuple[bool, int, str]:
+    def get_precedence(peer: Peer) -> tuple[bool, int, str]:
         own = [holders.get(claim) for claim in _get_key_and_name(peer)]
         return any(name not in (None, peer.name) for name in own), -own.count(peer.name), peer.name
 
-    return sorted(peers, key=standing)
+    return sorted(peers, key=get_precedence)
 
 
 def _remove_duplicates(
     peers: Iterable[Peer], reserved: Mapping[object, str], get_values: Callable[[Peer], Mapping[object, Fault]]
 ) -> tuple[list[Peer], list[Refusal]]:
-    """Return the peers without a value that is `reserved` or an earlier peer's, and refusals for the others."""
+    """Return the peers none of whose values is `reserved` or held by an earlier peer, and refusals for the others."""
     holders = dict(reserved)
     kept, losers = [], []
     for peer in peers:
@@ -247,8 +250,8 @@ def _remove_duplicates(
 
 
 def _select_retained(live: Sequence[Peer], retained: Sequence[Peer], max_peers: int) -> list[Peer]:
-    """Return the retained peers that take nothing from a live one: no address, key, name, endpoint or place. Otherwise
-    the helper could prefer them, because they are active, or refuse a live peer's endpoint as an overlay address."""
+    """Return the retained peers that take no address, key, name, endpoint or slot from a live one. The helper might
+    otherwise prefer them for being active, or refuse a live peer's endpoint as an overlay address."""
     kept, _ = _remove_duplicates((*live, *retained), {}, get_unique_attributes)
     endpoints, addresses = {peer.endpoint for peer in live}, {peer.overlay_addr for peer in live}
     room = max(0, max_peers - len(live))

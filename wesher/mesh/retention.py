@@ -1,6 +1,6 @@
-"""Retained peers: those that keep their tunnel without a live member, because a tunnel can work although gossip fails.
+"""Retained peers keep their tunnel without a live member, because a tunnel can still work when gossip fails.
 
-    failed     The member died. Its peer stays active for the time of `--retain-failed` (options.py)
+    failed     The member died. Its peer stays active for `--retain-failed` (options.py)
     adopted    The peer is from an earlier run of this agent. It stays until gossip knows the member's state
     leaving    The member left, but may be moving to another address. Its peer stays for a second, because the leave may
                arrive before the new announcement. If the member is announced at another address, the peer and its
@@ -9,18 +9,16 @@
 The member's state in gossip decides what happens to the peer:
 
                       failed                adopted                     leaving
-    ALIVE, SUSPECT    ends                  ends                        ends
+    ALIVE, SUSPECT    released              released                    released
     DEAD              stays for its time    becomes failed if active    -
     LEFT              becomes leaving       becomes leaving             stays for its time
-    unknown           stays for its time    see below                   ends
+    unknown           stays for its time    see below                   released
 
-An adopted peer that gossip does not know stays until 30 s after the first push/pull. Without a push/pull it stays
-forever.
+An adopted peer that gossip doesn't know stays until 30 s after the first push/pull, or forever if there is none.
 
-A live member gets what it announces (see peer_selection.py). If a retained peer lost something to that member, it does
-not come back when the member leaves. A failed or leaving peer ends when it is no longer active. An adopted peer ends
-when its key, address or name is active for another peer. So the memory is limited too, because the number of active
-peers is limited."""
+A live member gets what it claims (peer_selection.py), and a retained peer that has lost to it doesn't return when the
+member leaves. A failed or leaving peer is released once it is no longer active, and an adopted one once another active
+peer has its key, address or name. The limit on active peers therefore also bounds the memory used here."""
 
 from __future__ import annotations
 
@@ -39,17 +37,17 @@ from wesher.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.wire.messages import NodeState
 
 CONFIRMATION_TIMEOUT_S: Final = 30.0
-"""Seconds after the first push/pull in which gossip must mention an adopted peer."""
+"""How long after the first push/pull gossip has to mention an adopted peer."""
 
 LEFT_PEER_RETENTION_S: Final = 1.0
-"""Seconds after a leave in which the member may be announced at another address, even if one packet is lost."""
+"""How long a member that has left has to reappear at another address. This allows for one lost packet."""
 
 
 class RetainedPeers:
     """The peers that keep their tunnel without a live member. All times are on the node's monotonic clock.
 
-    `retain_failed` is the time for failed members, in seconds. `is_takeover_pending` returns whether another
-    address announces the name of a member that has left."""
+    `retain_failed` is how long to keep failed members, in seconds. `is_takeover_pending` tells whether the name of a
+    member that has left is being announced from another address."""
 
     def __init__(self, retain_failed: float, is_takeover_pending: Callable[[str], bool]) -> None:
         self._retain_failed = retain_failed
@@ -65,20 +63,20 @@ class RetainedPeers:
         self._adopted.update((peer.name, peer) for peer in peers)
 
     def on_push_pull(self, now: float) -> None:
-        """Record a successful push/pull. Adopted peers end if gossip does not know them 30 s after the first one."""
+        """Note a successful push/pull. The first one gives gossip 30 s to confirm the adopted peers."""
         if self._confirm_until is None:
             self._confirm_until = now + CONFIRMATION_TIMEOUT_S
 
     def forget(self, name: str) -> None:
-        """Stop retaining the peer `name` at once. It can be retained again only after its member was alive."""
+        """Stop retaining the peer `name` at once, until its member has been alive again."""
         self._failed.pop(name, None)
         self._adopted.pop(name, None)
         self._leaving.pop(name, None)
         self._forgotten.add(name)
 
     def update(self, members: Iterable[Member], active_peers: Mapping[str, Peer], now: float) -> tuple[Peer, ...]:
-        """Return the peers to keep in addition to those of live members. `members` are all that gossip knows.
-        `active_peers` are those that the helper accepted last, by name, and at the start those that it had already."""
+        """Update the retained peers from gossip's full list of `members`, and return them. `active_peers` holds, by
+        name, the peers that the helper last accepted, or at startup those that it already had."""
         known = {member.name: member for member in members}
         self._forgotten &= {name for name, member in known.items() if not member.is_live}
         self._update_failed(known, active_peers, now)
@@ -87,7 +85,7 @@ class RetainedPeers:
         return (*(active_peers[name] for name in (*self._failed, *self._leaving)), *self._adopted.values())
 
     def next_change(self) -> float | None:
-        """Return when `update` will return fewer peers if nothing else happens; None if it will not."""
+        """Return when the next retained peer expires, or None if none will."""
         times = [*self._failed.values(), *self._leaving.values()]
         if self._adopted and self._confirm_until is not None:
             times.append(self._confirm_until)
@@ -95,7 +93,7 @@ class RetainedPeers:
 
     def _update_failed(self, known: Mapping[str, Member], active_peers: Mapping[str, Peer], now: float) -> None:
         dead = {name: member.state_changed_at for name, member in known.items() if member.state is NodeState.DEAD}
-        # The time begins with the death. Otherwise it could begin again while the helper is slow to remove the peer.
+        # Count from the death, or the timer could restart while the helper is slow to remove the peer.
         ends = self._failed | {name: since + self._retain_failed for name, since in dead.items()}
         self._failed = {
             name: end
@@ -103,7 +101,7 @@ class RetainedPeers:
             if now < end
             and name in active_peers
             and name not in self._forgotten
-            and (name in dead or name not in known)  # if gossip knows another state, the member lives or has left
+            and (name in dead or name not in known)  # if gossip knows another state, the member is alive or has left
         }
 
     def _update_leaving(self, known: Mapping[str, Member], active_peers: Mapping[str, Peer], now: float) -> None:

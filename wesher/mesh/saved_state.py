@@ -1,21 +1,20 @@
-"""The text of the state file: what a node must remember across restarts. The caller reads and writes the disk.
+"""The format of the state file, which holds what a node must remember across restarts. The caller does the I/O.
 
-The format is the Go wesher's JSON, because a node may go back to the Go wesher. So the text has what every version can
-read: ClusterKey, and Nodes with Name, Addr and Meta. Data that only this wesher uses are in a further object `Wesher`,
-which Go ignores. OverlayAddr is never written: the Go wesher 0.2.6 needs an object there, and later ones a text. The
-version that finds the other form discards the whole file, with the cluster key.
+The file is the Go wesher's JSON, so that a node can be downgraded. It has what every version can read: ClusterKey, and
+Nodes with Name, Addr and Meta. Our own data goes into an extra object, `Wesher`, which Go ignores. OverlayAddr is never
+written, because Go wesher 0.2.6 expects an object there and later versions a string. A version that finds the wrong
+type discards the whole file, cluster key included.
 
-Reading accepts as much as possible, because losing the cluster key would strand the node:
+Parsing is as lenient as possible, because losing the cluster key would strand the node:
 
-- If the entry of a node is invalid, only that entry is ignored. Fields that a newer version has added are ignored.
-- If the file was cut off or overwritten, the cluster key is still read, because it is complete on its own line. Then
-  `remark` says that the file has more than was read.
-- If the cluster key cannot be determined, that is an error. A start without the key would silently make a new cluster.
-- As in Go's encoding/json, the case of names in JSON objects does not matter. If a name occurs twice, the last counts.
+- An invalid node entry is skipped, and so are fields that a newer version has added.
+- The cluster key has a line of its own, so it can be recovered from a truncated or partly overwritten file. `remark`
+  then says that the file holds more than was read.
+- An unrecoverable cluster key is an error, because starting without it would silently create a new mesh.
+- As in Go's encoding/json, names in objects are case-insensitive, and the last of two duplicates wins.
 
-Names of nodes are bytes on the wire, and `str` with surrogateescape here. JSON writes an undecodable byte as the escape
-of its lone surrogate, `\\udc80` to `\\udcff`. This is pure ASCII, and exact when this wesher reads it again. A Go node
-reads U+FFFD."""
+Node names are bytes on the wire, and `str` with surrogateescape here. JSON writes an undecodable byte as an escaped
+lone surrogate, `\\udc80` to `\\udcff`, which is pure ASCII and round-trips exactly. A Go node reads it as U+FFFD."""
 
 from __future__ import annotations
 
@@ -44,20 +43,19 @@ _VERSION = 1  # of the object `Wesher`; increment it for any change that a relea
 _GO_ONLY_FIELDS = frozenset({"overlayaddr", "pubkey"})  # fields of a node that gossip announces again
 
 _KEY_LINE = re.compile(rb'^[ \t]*"(?i:ClusterKey)":[ \t]*"([A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=)"', re.MULTILINE)
-"""The line of a complete cluster key, also in a damaged file: the base64 of exactly 32 bytes, whose last digit has two
-zero bits. A part of a key has no padding. Text in another field does not match, because JSON escapes its line breaks
-and quotes."""
+"""Matches a complete cluster key, even in a damaged file: the base64 of exactly 32 bytes, whose last digit has two zero
+bits. A partial key lacks the padding. Text inside another field can't match, as JSON escapes newlines and quotes."""
 
 _PARTLY_KNOWN_REMARK = "wesher ignores a part that this version does not know"
 
-_read_address = lru_cache(maxsize=MAX_NODES)(ip_address)  # each change of the members reads those of all
+_read_address = lru_cache(maxsize=MAX_NODES)(ip_address)  # every membership change reads all the addresses
 
 _Json: TypeAlias = "bool | int | float | str | list[_Json] | dict[str, _Json] | None"
 _T = TypeVar("_T")
 
 
 class StateError(ValueError):
-    """The state file cannot be used. `reason` never quotes the file, because the file has the cluster key."""
+    """The state file cannot be used. `reason` never quotes the file, because it contains the cluster key."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -78,7 +76,7 @@ class SavedNode:
     """A member as it was last seen. Values out of range raise ValueError.
 
     name             not empty; undecodable bytes as surrogateescape
-    gossip_addr      a text that Go's net.ParseIP and Python's ipaddress both read
+    gossip_addr      text that both Go's net.ParseIP and Python's ipaddress accept
     meta             the metadata as announced; None if unknown
     last_alive_at    in seconds since 2020 (u32); None if unknown, as in Go's files
     has_answered     whether it ever answered a ping at its address
@@ -111,13 +109,13 @@ class SavedNode:
 
 @dataclass(frozen=True, slots=True)
 class SavedLocalNode:
-    """This node's own data, which count only while it has the name `node_name`. Values out of range raise ValueError.
+    """This node's own data, valid only while its name is `node_name`. Values out of range raise ValueError.
 
     incarnation              the last one that this node has announced, u32
     attempt, claim_time      the claim to the overlay address, as in metadata.AddressClaim
-    gossip_addr              the address at which members have this node, as text. It is empty after a leave, and if no
+    gossip_addr              the address by which members know this node, as text. It is empty after a leave, and if no
                              member has reached this node
-    translated_addr          the public address that a cloud or a router translates to this host's; empty if none
+    translated_addr          the public address that NAT translates to this host's; empty if none
     is_hidden                whether members could not open connections to this node
     """
 
@@ -144,14 +142,14 @@ class SavedState:
     """The content of the state file. Values out of range raise ValueError.
 
     cluster_key           the 32 bytes of the primary key; None if the file has none
-    meta_format           the form of metadata that Go members needed last; None if there were none
+    meta_format           the metadata format that Go members last needed; None if there were none
     keys                  all keys that are held or were dropped; None if only `cluster_key` is known
     ended_incarnations    the names of members that are gone, each with its last incarnation (u32); see
                           swim/ended_incarnations.py
     certificate           the owner's signature of this node's certificate, not checked yet; empty if it has none
     statements            the owners' statements (statements.py), not checked yet
-    remark                a remark for the log on the file that was read; None if there is none. Such a file has more
-                          data than this object, and must not be overwritten without a copy
+    remark                a warning to log if the file held more data than this object, or else None. Such a file must
+                          not be overwritten without a backup
     """
 
     cluster_key: bytes | None = field(repr=False)  # a repr can get into a log
@@ -171,11 +169,12 @@ class SavedState:
             raise ValueError("the cluster key is the one that seals")
 
     def get_local_node(self, name: str) -> SavedLocalNode | None:
-        """Return the data that were saved under this node name; None if the node was renamed."""
+        """Return this node's saved data, or None if there is none or it was saved under another name."""
         return self.local_node if self.local_node is not None and self.local_node.node_name == name else None
 
 
 def _check_name(name: str) -> None:
+    """Raise ValueError if `name` is empty, or does not survive a round trip through bytes."""
     if not name or name.encode("utf-8", "surrogateescape").decode("utf-8", "surrogateescape") != name:
         raise ValueError("a node name is not empty and stands for exactly one byte string")
 
@@ -185,11 +184,11 @@ def render_state(state: SavedState) -> bytes:
     key = None if state.cluster_key is None else _encode_base64(state.cluster_key)
     ours: dict[str, object] = {"Version": _VERSION}
     if state.local_node is not None:
-        ours["Own"] = _own_object(state.local_node)
+        ours["Own"] = _render_local_node(state.local_node)
     if state.meta_format is not None:
         ours["MetaForm"] = state.meta_format.value
     if state.keys is not None and state.keys != ClusterKeys.from_key(state.keys.primary.key):
-        ours["Keys"] = [_key_object(key) for key in state.keys.held]
+        ours["Keys"] = [_render_held_key(key) for key in state.keys.held]
         dropped = state.keys.dropped
         ours["DroppedKeys"] = [{"Fingerprint": key.fingerprint.hex(), "Phase": key.phase.name} for key in dropped]
     if state.ended_incarnations:
@@ -198,11 +197,11 @@ def render_state(state: SavedState) -> bytes:
         ours["Certificate"] = _encode_base64(state.certificate)
     if state.statements:
         ours["Statements"] = [_encode_base64(bytes(signed)) for signed in state.statements]
-    file = {"ClusterKey": key, "Nodes": [_node_object(node) for node in state.nodes], "Wesher": ours}
+    file = {"ClusterKey": key, "Nodes": [_render_node(node) for node in state.nodes], "Wesher": ours}
     return json.dumps(file, indent=2).encode("ascii")
 
 
-def _node_object(node: SavedNode) -> dict[str, object]:
+def _render_node(node: SavedNode) -> dict[str, object]:
     found: dict[str, object] = {"Name": node.name, "Addr": node.gossip_addr}
     if node.meta is not None:
         found["Meta"] = _encode_base64(node.meta)
@@ -216,7 +215,7 @@ def _node_object(node: SavedNode) -> dict[str, object]:
     return found
 
 
-def _own_object(own: SavedLocalNode) -> dict[str, str | int]:
+def _render_local_node(own: SavedLocalNode) -> dict[str, str | int]:
     return {
         "NodeName": own.node_name,
         "Incarnation": own.incarnation,
@@ -228,7 +227,7 @@ def _own_object(own: SavedLocalNode) -> dict[str, str | int]:
     }
 
 
-def _key_object(key: HeldKey) -> dict[str, str | int | None]:
+def _render_held_key(key: HeldKey) -> dict[str, str | int | None]:
     left = None if key.seconds_left is None else int(key.seconds_left)
     return {
         "Key": _encode_base64(key.key),
@@ -244,8 +243,8 @@ def _encode_base64(data: bytes) -> str:
 
 
 def parse_state(data: bytes) -> SavedState:
-    """Return the state in a file of this wesher or of a Go wesher. From a damaged file, return only the key. Raise
-    StateError if the key is invalid, or if the file is not a JSON object and has no complete key."""
+    """Parse a state file of this or the Go wesher. A damaged file yields only its key, and `remark` is set if anything
+    was skipped. Raises StateError if the key is invalid, or can't be recovered from a damaged file."""
     try:
         file = _parse_json_object(data)
     except StateError as error:
@@ -267,7 +266,7 @@ def parse_state(data: bytes) -> SavedState:
         next(_parse_list([own.get("certificate")], _parse_signature), b""),
         tuple(_parse_list(own.get("statements"), _parse_statement)),
     )
-    if _covers(json.loads(render_state(state), object_pairs_hook=_fold_names), file):
+    if _has_all_data(json.loads(render_state(state), object_pairs_hook=_casefold_names), file):
         return state
     return replace(state, remark=_PARTLY_KNOWN_REMARK)
 
@@ -278,13 +277,15 @@ def _recover_cluster_key(data: bytes) -> bytes | None:
     return base64.b64decode(found.pop()) if len(found) == 1 else None
 
 
-def _covers(written: _Json, read: _Json) -> bool:
-    """Return whether `written` has all data of `read`. Fields that only Go needs, and null, may be missing."""
+def _has_all_data(written: _Json, read: _Json) -> bool:
+    """Return whether `written` contains everything in `read`, apart from nulls and fields that only Go needs."""
     match written, read:
         case dict(), dict():
-            return all(name in _GO_ONLY_FIELDS or _covers(written.get(name), value) for name, value in read.items())
+            return all(
+                name in _GO_ONLY_FIELDS or _has_all_data(written.get(name), value) for name, value in read.items()
+            )
         case list(), list():
-            return len(written) == len(read) and all(map(_covers, written, read))
+            return len(written) == len(read) and all(map(_has_all_data, written, read))
     return read is None or written == read
 
 
@@ -301,7 +302,7 @@ def _parse_json_object(data: bytes) -> dict[str, _Json]:
     # As in Go, a damaged byte in a name must not make the whole file invalid.
     text = data.decode("utf-8", "surrogateescape")
     try:
-        file = json.loads(text, object_pairs_hook=_fold_names, parse_constant=_reject_constant)
+        file = json.loads(text, object_pairs_hook=_casefold_names, parse_constant=_reject_constant)
     except json.JSONDecodeError as error:
         raise StateError(f"not JSON: {error.msg} (line {error.lineno} column {error.colno})") from None
     except ValueError:  # from _reject_constant, or for more than Python's limit of 4300 digits
@@ -311,7 +312,7 @@ def _parse_json_object(data: bytes) -> dict[str, _Json]:
     return cast(dict[str, _Json], file)
 
 
-def _fold_names(pairs: list[tuple[str, _Json]]) -> dict[str, _Json]:
+def _casefold_names(pairs: list[tuple[str, _Json]]) -> dict[str, _Json]:
     return {name.casefold(): value for name, value in pairs}
 
 
@@ -321,6 +322,7 @@ def _reject_constant(_: str) -> NoReturn:
 
 
 def _parse_cluster_key(value: _Json) -> bytes | None:
+    """Return None if there is no key, and raise StateError if it is invalid."""
     if value is None:
         return None
     key = _decode_base64(value)
@@ -330,7 +332,7 @@ def _parse_cluster_key(value: _Json) -> bytes | None:
 
 
 def _decode_base64(value: _Json) -> bytes | None:
-    """Return the bytes that Go reads for a []byte: standard base64 with padding, in which line breaks do not matter."""
+    """Decode a []byte as Go does: standard, padded base64, ignoring line breaks. Return None if it is invalid."""
     if not isinstance(value, str):
         return None
     try:
@@ -340,15 +342,14 @@ def _decode_base64(value: _Json) -> bytes | None:
 
 
 def _parse_list(value: _Json, parse: Callable[[Any], _T]) -> Iterator[_T]:
-    """Yield the valid entries of a list. `parse` raises ValueError for the others."""
+    """Yield `parse` of each entry, up to MAX_NODES, skipping any that raise ValueError. A non-list yields nothing."""
     for entry in value[:MAX_NODES] if isinstance(value, list) else ():
         with suppress(ValueError):
             yield parse(entry)
 
 
 def _read_fields(entry: Any, **kinds: type) -> list[Any]:
-    """Return these fields of an object. Raise ValueError if one is missing or has another type. A bool is not an
-    int."""
+    """Return the named fields of an object. Raises ValueError if one is missing or not exactly of the given type."""
     found = entry if isinstance(entry, dict) else {}
     if any(type(found.get(name)) is not kind for name, kind in kinds.items()):
         raise ValueError("a field is missing, or has another type")
@@ -378,7 +379,7 @@ def _parse_node(entry: Any) -> SavedNode:
 
 
 def _parse_fingerprint(value: object) -> bytes:
-    """Return the fingerprint of a key, or no bytes if it is invalid."""
+    """Decode a key fingerprint from hex, or return b"" if it is invalid."""
     try:
         return bytes.fromhex(value) if isinstance(value, str) and len(value) == 2 * FINGERPRINT_SIZE else b""
     except ValueError:
@@ -386,8 +387,8 @@ def _parse_fingerprint(value: object) -> bytes:
 
 
 def _parse_local_node(entry: Any) -> SavedLocalNode:
-    """Return this node's own data. Without them, the node may have to refute messages about its last run, and to change
-    its overlay address."""
+    """Raises ValueError if the entry is invalid. The node may then have to refute messages about its last run, and
+    change its overlay address."""
     fields = _read_fields(entry, nodename=str, incarnation=int, attempt=int, claimtime=int)
     name, incarnation, attempt, claim_time = fields
     own, translated = _parse_address(entry.get("addr")), _parse_address(entry.get("translated"))
@@ -395,7 +396,7 @@ def _parse_local_node(entry: Any) -> SavedLocalNode:
 
 
 def _parse_address(value: object) -> str:
-    """Return the address as text. If it is invalid, return an empty text, because the other data can still be used."""
+    """Return the normalised address, or "" if it is invalid, so that the rest of the entry can still be used."""
     try:
         return str(ip_address(value)) if isinstance(value, str) and "%" not in value else ""
     except ValueError:
@@ -403,7 +404,7 @@ def _parse_address(value: object) -> str:
 
 
 def _parse_ended_incarnation(entry: Any) -> tuple[str, int]:
-    """Return the entry. Without it, a replayed message can bring that member back for some seconds."""
+    """Raises ValueError if the entry is invalid. A replayed message could then revive the member for a few seconds."""
     name, incarnation = _read_fields(entry, name=str, incarnation=int)
     if not name or not 0 <= incarnation <= _U32_MAX:
         raise ValueError("the name is empty, or the incarnation is not a u32")
@@ -411,8 +412,7 @@ def _parse_ended_incarnation(entry: Any) -> tuple[str, int]:
 
 
 def _detect_go_format(nodes: _Json) -> MetaFormat | None:
-    """Return the form of metadata in a file of the Go wesher, because its members can read only this form. Return None
-    if the file has no members."""
+    """Return the metadata format that the members in a Go wesher's file need, or None if it lists no members."""
     for entry in nodes if isinstance(nodes, list) else ():
         match entry:
             case {"overlayaddr": dict()}:
@@ -423,8 +423,8 @@ def _detect_go_format(nodes: _Json) -> MetaFormat | None:
 
 
 def _parse_keys(ours: _Json, cluster_key: bytes | None) -> ClusterKeys | None:
-    """Return all keys. Return None if they are invalid, or if an operator has put another cluster key into the file.
-    Then the cluster key is used alone."""
+    """Return the ring, or None if it is missing or invalid, or if an operator has edited in a different cluster key.
+    The cluster key is then used on its own."""
     match ours:
         case {"keys": list(held), "droppedkeys": list(dropped)} if len(held) + len(dropped) <= _MAX_KEYS:
             try:
@@ -441,14 +441,14 @@ _MAX_KEYS = 100
 
 
 def _parse_held_key(entry: Any) -> HeldKey:
-    """Return the key. Raise ValueError or KeyError if it is invalid."""
+    """Raises ValueError or KeyError if the entry is invalid."""
     key, epoch, phase, grace = _read_fields(entry, key=str, epoch=int, phase=str, grace=int)
     left = None if entry.get("left") is None else _read_fields(entry, left=int)[0]
     return HeldKey(_decode_base64(key) or b"", epoch, KeyPhase[phase], grace, left)
 
 
 def _parse_dropped_key(entry: Any) -> DroppedKey:
-    """Return the key. Raise ValueError or KeyError if it is invalid."""
+    """Raises ValueError or KeyError if the entry is invalid."""
     name, phase = _read_fields(entry, fingerprint=str, phase=str)
     if not (found := _parse_fingerprint(name)):
         raise ValueError("no fingerprint")

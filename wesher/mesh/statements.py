@@ -1,21 +1,21 @@
-"""The statements that owners of the mesh sign, and the rules that merge those of all members.
+"""The statements that the mesh's owners sign, and the rules for merging those that members pass on.
 
     certificate   01 | name length u8 | name | public key, 32 bytes | overlay address, unless it follows from the name
     revocation    02 | public key, 32 bytes
     key order     03 | epoch u32 | digest, 32 bytes | number of revocations u16
 
-A certificate admits the member with this name and WireGuard key. A revocation excludes this key forever. A key order
-names the next cluster key by its digest, which is SHA-256 of `wesher cluster key` and the key. The number has the
-revocations that the signing command knew. Numbers are big-endian. `privhelper/policy.py` makes the first two.
+A certificate admits the member with this name and WireGuard key, and a revocation excludes a key for good. A key order
+names the next cluster key by its digest, the SHA-256 of `wesher cluster key` and the key, and says how many revocations
+the signing command knew of. Numbers are big-endian. `privhelper/policy.py` builds the first two.
 
-A statement counts because of its signature, whatever member brings it. `Ownership` checks it. No clock is compared. So
-all members have the same statements in the end, in whatever order these came:
+A statement is valid by its signature, which `Ownership` checks, no matter which member delivers it. No clocks are
+compared, so all members converge on the same statements whatever order they arrive in:
 
     certificates   those that their nodes do not announce yet, such as those of machines that are being installed
     revocations    all
     key orders     the one with the highest (epoch, digest)
 
-If two owners have revoked the same key, all members keep the same one of the two signatures.
+If two owners have revoked the same key, all members keep the lower of the two signatures.
 
 Unknown kinds of statements are ignored, which leaves room for new ones.
 """
@@ -54,13 +54,13 @@ class KeyOrder:
 
     @property
     def rank(self) -> tuple[int, bytes, int, bytes]:
-        """The sort key. Of two orders, the higher one counts, and two are never equal."""
+        """The sort key. The higher of two orders wins, and there are no ties."""
         return self.epoch, self.digest, self.revocation_count, self.signed.signature
 
 
 @dataclass(frozen=True, slots=True)
 class Statements:
-    """All statements that this node passes on. Each change makes a new object."""
+    """All the statements that this node passes on."""
 
     revocations: dict[bytes, SignedStatement] = field(default_factory=dict)  # by public key
     order: KeyOrder | None = None
@@ -79,8 +79,8 @@ def make_key_order(epoch: int, digest: bytes, revocation_count: int) -> bytes:
 
 
 def read_statement(signed: SignedStatement) -> Certificate | KeyOrder | bytes | None:
-    """Return what the statement says: a certificate, an order, or the public key of a revocation. Return None if it is
-    invalid, or of a later version. Its signature is not checked."""
+    """Decode a certificate, a key order, or a revocation (as the revoked public key), without checking the signature.
+    Return None if the statement is invalid or of an unknown kind."""
     data = signed.statement
     kind = data[0]
     if kind == _REVOCATION and len(data) == 1 + _KEY_BYTES:
@@ -97,8 +97,7 @@ def read_statement(signed: SignedStatement) -> Certificate | KeyOrder | bytes | 
 
 
 def merge_statement(known: Statements, signed: SignedStatement) -> Statements:
-    """Return the statements after `signed` has come, or the same object if that changes nothing. The caller has checked
-    the signature."""
+    """Return `known` with `signed` merged in, or the same object if nothing changes. The caller checks signatures."""
     match read_statement(signed):
         case bytes(key) if key not in known.revocations or signed.signature < known.revocations[key].signature:
             waiting = tuple(certificate for certificate in known.waiting if certificate.public_key != key)
@@ -111,6 +110,5 @@ def merge_statement(known: Statements, signed: SignedStatement) -> Statements:
 
 
 def drop_certificates(known: Statements, announced: Collection[bytes | None]) -> Statements:
-    """Return the statements without the certificates that members announce themselves. `announced` has the statements
-    of these."""
+    """Return `known` without the certificates whose statements are in `announced`: their nodes now publish them."""
     return replace(known, waiting=tuple(one for one in known.waiting if one.signed.statement not in announced))

@@ -8,8 +8,8 @@
 The test packet goes to a closed port, so the peer's kernel answers even while its agent is down. A firewall inside the
 tunnel may drop it, though. A failed test therefore only justifies a handshake.
 
-The peer's own handshake initiations are no reply. If both ends keep sending, initiations that have crossed once cross
-again every 5 s, and the tunnel carries nothing although its counters grow.
+The peer's own handshake initiations don't count as a reply. If both ends keep sending, initiations that have crossed
+once cross again every 5 s, and the tunnel carries nothing although its counters grow.
 """
 
 from __future__ import annotations
@@ -58,12 +58,13 @@ class Silence:
         self.verdict, self._counters, self._patience_s, self._deadline = Verdict.UNKNOWN, (0, 0), patience_s, inf
 
     def start(self, now: float) -> None:
+        """Start the countdown that `restart` has prepared, if there is one."""
         if self._patience_s is not None:
             self._expect(now + self._patience_s, Verdict.SILENT)
             self._patience_s = None
 
     def stop(self) -> None:
-        """Expect nothing until the tunnel sends again."""
+        """Reset the verdict to UNKNOWN, and expect nothing until the tunnel sends again."""
         self.verdict, self._patience_s, self._deadline, self._is_doubted = Verdict.UNKNOWN, None, inf, False
 
     def give_up(self) -> None:
@@ -72,6 +73,7 @@ class Silence:
         self.verdict = Verdict.SILENT
 
     def doubt(self) -> None:
+        """Have `observe` ask for a test packet, at most once per MIN_TEST_INTERVAL_S."""
         self._is_doubted = True
 
     def observe(self, rx_bytes: int, tx_bytes: int, now: float) -> bool:
@@ -94,4 +96,5 @@ class Silence:
         return True
 
     def _expect(self, deadline: float, verdict: Verdict) -> None:
+        """Arrange for `verdict` to apply unless something arrives by `deadline` plus the delay."""
         self._deadline, self._verdict_at_deadline = deadline + self._delay_s, verdict

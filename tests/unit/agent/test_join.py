@@ -51,7 +51,7 @@ class LimitedBackoff(Backoff):
         super().__init__(Random(0))
         self.left = attempts
 
-    def get_next_delay(self) -> float:
+    def take_next_delay(self) -> float:
         """Return 0. After the last attempt, raise StopAsyncIteration."""
         self.left -= 1
         if not self.left:
@@ -318,7 +318,7 @@ class EndlessBackoff(Backoff):
         super().__init__(Random(0))
         self.resets = 0
 
-    def get_next_delay(self) -> float:
+    def take_next_delay(self) -> float:
         """Return a time that is too long for any test."""
         return 1e6
 

@@ -28,19 +28,19 @@ def test_each_delay_is_near_its_step_and_below_twenty_seconds(seed):
     backoff = Backoff(Random(seed))
     for number in range(50):
         step = min(MAX_DELAY_S, INITIAL_DELAY_S * DELAY_FACTOR**number)
-        assert 0.5 * step <= backoff.get_next_delay() <= 1.5 * step < 20.0
+        assert 0.5 * step <= backoff.take_next_delay() <= 1.5 * step < 20.0
 
 
 def test_the_first_delays_are_short():
     """A node that starts at the same time is reached within seconds: five tries take less than 10 s."""
     print("seed 0")
     backoff = Backoff(Random(0))
-    assert sum(backoff.get_next_delay() for _ in range(5)) < 10
+    assert sum(backoff.take_next_delay() for _ in range(5)) < 10
 
 
 def test_two_nodes_have_different_delays():
     """The delays depend on a random number."""
-    waits = {Backoff(Random(seed)).get_next_delay() for seed in range(20)}
+    waits = {Backoff(Random(seed)).take_next_delay() for seed in range(20)}
     assert len(waits) == 20
 
 
@@ -115,10 +115,10 @@ def test_after_a_reset_the_delays_are_short_again():
     """The delays are as short as at the start."""
     backoff = Backoff(Random(3))
     for _ in range(20):
-        backoff.get_next_delay()
+        backoff.take_next_delay()
     backoff.reset()
-    assert 0.5 * INITIAL_DELAY_S <= backoff.get_next_delay() <= 1.5 * INITIAL_DELAY_S
-    assert 0.5 * INITIAL_DELAY_S * DELAY_FACTOR <= backoff.get_next_delay() <= 1.5 * INITIAL_DELAY_S * DELAY_FACTOR
+    assert 0.5 * INITIAL_DELAY_S <= backoff.take_next_delay() <= 1.5 * INITIAL_DELAY_S
+    assert 0.5 * INITIAL_DELAY_S * DELAY_FACTOR <= backoff.take_next_delay() <= 1.5 * INITIAL_DELAY_S * DELAY_FACTOR
 
 
 def test_all_absent_members_can_be_made_due_at_once():

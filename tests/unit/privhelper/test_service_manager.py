@@ -212,7 +212,7 @@ def test_a_launched_helper_feeds_the_watchdog_after_each_request(
     for _ in range(3):
         serving.agent.ask(Status(0))
     serving.wait_until(lambda: manager.read_messages().count("WATCHDOG=1") == 6, "each request has fed the watchdog")
-    assert serving.get_due_time("_ping_watchdog") is None
+    assert serving.get_due_time("_keep_pinging_watchdog") is None
 
 
 def test_a_listening_helper_feeds_the_watchdog_without_an_agent(

@@ -214,7 +214,7 @@ class AddressAdvertiser:
             self._backoff.reset()
             self._discover_at = monotonic()
         elif self._known_nodes.nodes and monotonic() >= self._discover_at:
-            self._discover_at = monotonic() + self._backoff.get_next_delay()
+            self._discover_at = monotonic() + self._backoff.take_next_delay()
             self._set_link_interface(self._node.identity.own_ip)
             self._node.announce_on_link()
             self._gossip.process_output()

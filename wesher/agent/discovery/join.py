@@ -122,7 +122,7 @@ class ClusterJoin:
             has_answer = any(not answer.failure for answer in answers.values())
             if members and (has_answer or not members.isdisjoint(answers)):
                 break
-            wait = self._backoff.get_next_delay()
+            wait = self._backoff.take_next_delay()
             if has_answer and self._local_node.ownership.needs_approval:
                 wait = min(wait, REQUEST_INTERVAL_S)
             if members:
@@ -144,7 +144,7 @@ class ClusterJoin:
     async def keep_retrying(self) -> None:
         """Keep trying the contacts that aren't members. Return only if there are no contacts."""
         while self._get_contacts():
-            await self._wait_for_next_attempt(self._backoff.get_next_delay())
+            await self._wait_for_next_attempt(self._backoff.take_next_delay())
             await self._try_contacts(skip_members=True)
 
     def retry_now(self) -> None:
