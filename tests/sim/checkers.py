@@ -33,7 +33,7 @@ from wesher.swim.admission import MAX_PROBED_NEWCOMERS
 from wesher.swim.members import compute_max_valid_time
 from wesher.swim.name_takeovers import MAX_TAKEOVERS
 from wesher.swim.node import Node
-from wesher.swim.prober import MAX_RELAYS
+from wesher.swim.prober import MAX_PROXIED_PINGS
 from wesher.swim.stream_table import MAX_STREAMS
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList
@@ -157,7 +157,7 @@ def memory(machine: Machine, node: Node) -> Iterator[str]:
         ("members", len(members), node.config.max_members),
         ("claims", len(membership._name_takeovers._takeovers), MAX_TAKEOVERS),
         ("streams", len(exchanges), 2 * MAX_STREAMS),
-        ("relays", len(probing._relays), MAX_RELAYS),
+        ("relays", len(probing._proxied_pings), MAX_PROXIED_PINGS),
         ("probes", len(probing._probes), node.config.probe_overlap + MAX_TAKEOVERS + MAX_PROBED_NEWCOMERS),
         ("round trips", len(probing.round_trips), node.config.max_members),
         ("missed pings", len(probing.missed_pings), node.config.max_members),

@@ -27,8 +27,8 @@ _Address: TypeAlias = IPv4Address | IPv6Address
 
 
 class AddressBook:
-    """`working` has the address at which each member currently answers, by name. `has_changed` is set when gossip
-    switches to another address, or when one resumes working. The owner clears it."""
+    """`working` maps each member's name to the address at which it currently answers. `has_changed` is set when gossip
+    switches to another address, or when one resumes working; `Node` clears it."""
 
     def __init__(self, members: Members, admission: AdmissionControl) -> None:
         self.working: dict[str, _Address] = {}
@@ -56,7 +56,7 @@ class AddressBook:
         return member is not None and member.is_live and ip in self._candidates.get(name, (member.endpoint.ip,))
 
     def list_worth_trying(self, name: str) -> list[Endpoint]:
-        """Return the candidates that may be better than the address that works."""
+        """Return the candidates that are better than the working address, or all the others after a missed ping."""
         member, candidates = self._members.get(name), self._candidates.get(name, ())
         if member is None:
             return []
@@ -66,7 +66,7 @@ class AddressBook:
         return [Endpoint(ip, member.port) for ip in candidates if ip != self.working.get(name)]
 
     def add_ping(self, name: str, ip: _Address, seq_no: int) -> None:
-        """Expect the ack of a ping to a candidate, instead of that of an earlier one."""
+        """Record a ping to a candidate so that its ack is recognized, replacing any earlier ping to that candidate."""
         self._pings = {number: ping for number, ping in self._pings.items() if ping != (name, ip)}
         self._pings[seq_no] = name, ip
 
@@ -85,7 +85,7 @@ class AddressBook:
             self.has_changed |= self._missed.pop(name, 0) >= MAX_MISSED_PINGS
 
     def on_probe_missed(self, name: str) -> None:
-        """Record that it has not, even if other members still reach it."""
+        """Count a ping that the member didn't answer directly. After MAX_MISSED_PINGS, drop its working address."""
         if self._members.get(name) is not None:
             self._missed[name] += 1
             if self._missed[name] == MAX_MISSED_PINGS:
@@ -94,6 +94,7 @@ class AddressBook:
                 self._update_detours()
 
     def drop(self, name: str) -> None:
+        """Forget the member's working address and missed pings, but keep its candidates."""
         self.working.pop(name, None)
         del self._missed[name]
 
@@ -102,7 +103,7 @@ class AddressBook:
         return self._detours.get(endpoint, endpoint)
 
     def _update_detours(self) -> None:
-        """A member that advertises another member's address must not get the gossip for that one."""
+        """Rebuild the map behind `locate`, leaving out members that advertise another member's address."""
         members = [member for name in self._candidates if name in self.working and (member := self._members.get(name))]
         self._detours = {
             member.endpoint: Endpoint(self.working[member.name], member.port)

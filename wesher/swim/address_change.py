@@ -1,12 +1,11 @@
-"""The change of this node's address while it runs, because its host has a new one.
+"""Changing this node's address at run time, when its host gets a new one.
 
-Members accept no new address for a live member, because an attacker could then take its traffic (name_takeovers.py). So
-the node first announces that it leaves. When all members know that, it announces the new address. If a member received
-the new address first, it would see a name conflict, and a Go node would log it.
+Members never accept a new address for a live member, or an attacker could steal its traffic (name_takeovers.py). The
+node therefore announces a leave first, and the new address once the leave has spread. A member that received the new
+address first would see a name conflict, which a Go node would log.
 
-Nodes of wesher handle the messages of a packet in order. So they get one packet with the leave and the new address. If
-they received only the leave, they would remove the tunnel after a second. Therefore this packet is sent again and
-again, in case one is lost.
+wesher nodes handle a packet's messages in order, so they get the leave and the new address in one packet. Given only
+the leave, they would remove the tunnel after a second, so that packet is resent in case it gets lost.
 """
 
 from __future__ import annotations
@@ -15,19 +14,19 @@ from collections.abc import Collection
 from math import inf
 from typing import Final
 
-LEAVE_PROPAGATION_S: Final = 2.0  # seconds until all members know of a leave, also Go nodes with memberlist's timings
+LEAVE_PROPAGATION_S: Final = 2.0  # seconds for a leave to reach all members, even with memberlist's timings
 
 MOVE_S: Final = 20.0
-"""Seconds in which members may check whether this node has left a former address that it still has as its local one.
-This is a bit more than TAKEOVER_TIMEOUT_S (name_takeovers.py)."""
+"""Seconds during which members may check that this node has left a former address that it still holds locally. Slightly
+longer than TAKEOVER_TIMEOUT_S (name_takeovers.py)."""
 
 RESEND_INTERVAL_S: Final = 0.3  # seconds until the packet with both messages is sent again
 
 
 class AddressChange:
-    """The progress of a change of address. At `announce_at`, the new address is announced to all members. At
-    `resend_at`, the `direct_recipients` (names of wesher nodes) get the leave and the new address again. At `over_at`,
-    no member checks the former address any more."""
+    """The progress of an address change. The new address goes out to all members at `announce_at`, and the
+    `direct_recipients` (names of wesher nodes) get it again, with the leave, at `resend_at`. By `over_at`, members have
+    stopped checking the former address."""
 
     def __init__(self) -> None:
         self.announce_at = inf
@@ -46,7 +45,7 @@ class AddressChange:
         return min(self.announce_at, self.resend_at, self.over_at)
 
     def begin(self, now: float) -> bool:
-        """Begin the change. Return False if one is in progress already. That one then announces the latest address."""
+        """Begin the change, or return False if one is already in progress, which will announce the latest address."""
         if self.is_in_progress:
             return False
         self.announce_at = now + LEAVE_PROPAGATION_S
@@ -58,5 +57,5 @@ class AddressChange:
         self.resend_at = now + RESEND_INTERVAL_S if direct_recipients else inf
 
     def end(self) -> None:
-        """End the change, because the new address is announced, or because the node leaves for good."""
+        """Stop announcing and resending, because the new address is out or the node is leaving for good."""
         self.announce_at = self.resend_at = inf

@@ -1,15 +1,15 @@
-"""The selection of members, if more are announced than the table has room for.
+"""Choosing which members to keep when more are announced than the table can hold.
 
-An attacker with the cluster key can announce any number of members that do not exist. Therefore members that have been
-known for long come first. There are three ranks:
+An attacker with the cluster key can announce any number of fake members, so long-standing members take priority. There
+are three ranks:
 
     known       The member has answered a ping at its address, now or earlier. The agent remembers the order of these
-                members, also over restarts. So a member keeps its place while it reboots.
-    new         The member was not pinged yet.
-    doubtful    The member did not answer a ping itself. Or another member answers at its address: one address has
+                members across restarts, so a member keeps its place while it reboots.
+    new         The member has not been pinged yet.
+    doubtful    The member did not answer a ping directly, or another member answers at its address: an address has
                 one WireGuard port, so only one of them can have a tunnel.
 
-If the table is full, a new member must answer a ping. Then it takes the place of a member that ranks lower.
+When the table is full, a newcomer must answer a ping before it can replace a lower-ranking member.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from wesher.swim.member import Member
 from wesher.swim.members import Members
 
 MAX_PROBED_NEWCOMERS: Final = 64
-"""New members that are probed at the same time. Those that did not answer before can have half of these places."""
+"""Newcomers that may be probed at once. Those that have failed to answer before can use only half of the slots."""
 
 RANKING_INTERVAL_S: Final = 1.0
 """Seconds between two rankings of a full table, so that a flood of announcements costs little."""
@@ -35,8 +35,8 @@ _KNOWN, _NEW, _DOUBTFUL = range(3)
 
 
 class AdmissionControl:
-    """The ranking of `members`. `seniority` returns a number for each member that the agent remembers. The lowest has
-    been known longest. Up to `max_names` names that did not answer are recorded."""
+    """Ranks `members`. `seniority` returns a number for each member that the agent remembers, lowest for the one known
+    longest. Up to `max_names` unresponsive names are recorded."""
 
     def __init__(self, members: Members, seniority: Callable[[], Mapping[str, int]], max_names: int) -> None:
         self._members = members
@@ -51,19 +51,19 @@ class AdmissionControl:
     # --- results of probes
 
     def record_answer(self, name: str, ip: IPv4Address | IPv6Address) -> None:
-        """Record that a member itself has answered a ping to `ip`, unless another live member there did so before."""
+        """Record that a member answered directly at `ip`, and credit it with `ip` unless a live member came first."""
         self._unanswered_names.pop(name, None)
         if self._find_other_at_ip(name, ip) is None:
             self._name_by_ip[ip] = name
 
     def record_no_answer(self, name: str) -> None:
-        """Record that a member has not answered a ping itself."""
+        """Record that a member didn't answer a ping directly."""
         self._unanswered_names[name] = None
         if len(self._unanswered_names) > self._max_names:
             del self._unanswered_names[next(iter(self._unanswered_names))]
 
     def get_max_probes(self, name: str) -> int:
-        """Return how many new members may be probed at the same time: half as many if `name` did not answer before."""
+        """Return the limit on concurrent newcomer probes that applies to `name`: half if it failed to answer before."""
         return MAX_PROBED_NEWCOMERS // 2 if name in self._unanswered_names else MAX_PROBED_NEWCOMERS
 
     def has_answered(self, member: Member) -> bool:
@@ -77,13 +77,13 @@ class AdmissionControl:
     # --- ranking
 
     def rank_members(self) -> list[Member]:
-        """Return all members in the order of their ranks. If there are too few places, the first ones get them."""
+        """Return all members, best rank first, after reloading seniority and pruning removed members' addresses."""
         self._seniority_by_name = self._seniority()
         self._name_by_ip = {ip: name for ip, name in self._name_by_ip.items() if self._members.get(name) is not None}
         return sorted(self._members, key=self._rank)
 
-    def find_evictable(self, newcomer: Member, own_name: str, now: float) -> Member | None:
-        """Return the member that the caller must remove to make room for `newcomer`, or None if none ranks lower."""
+    def take_evictable(self, newcomer: Member, own_name: str, now: float) -> Member | None:
+        """Pop the lowest-ranking member for the caller to evict, or return None if none ranks below `newcomer`."""
         if now >= self._ranked_at + RANKING_INTERVAL_S:
             self._ranked_at = now
             self._eviction_candidates = [member for member in self.rank_members() if member.name != own_name]

@@ -1,4 +1,4 @@
-"""The health score of this node (protocol 5.8). If answers are missing, this node may be slow, so it waits longer."""
+"""This node's health score (protocol 5.8). Missing answers may mean that this node is slow, so it waits longer."""
 
 from __future__ import annotations
 
@@ -15,5 +15,5 @@ class Awareness:
         self.score = max(0, min(self._limit - 1, self.score + delta))
 
     def scale(self, seconds: float) -> float:
-        """Return how long to wait for an answer, if a healthy node waits for `seconds`."""
+        """Return how long this node should wait for an answer that a healthy node would wait `seconds` for."""
         return seconds * (self.score + 1)

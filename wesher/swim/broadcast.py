@@ -1,4 +1,4 @@
-"""The queue of messages that wait to be gossiped (protocol 5.10).
+"""The queue of messages waiting to be gossiped (protocol 5.10).
 
 The messages that were sent least often come first, then the longest that fit, then the newest.
 """
@@ -13,7 +13,7 @@ from wesher.wire.limits import COMPOUND_PART_OVERHEAD_BYTES
 
 
 class _Broadcast(NamedTuple):
-    """A message. The first three fields give the order in the queue, and no two messages have the same."""
+    """A queued message. The first three fields are its sort key, which is unique."""
 
     transmits: int
     negative_length: int
@@ -28,7 +28,7 @@ class BroadcastQueue:
     def __init__(self) -> None:
         self._by_subject: dict[Hashable, _Broadcast] = {}
         self._in_order: list[_Broadcast] = []
-        """They are always sorted, because a node that joins a large mesh queues all members."""
+        """Kept sorted, because a node that joins a large mesh queues all members."""
         self._number = 0
 
     def __len__(self) -> int:
@@ -38,19 +38,18 @@ class BroadcastQueue:
         return subject in self._by_subject
 
     def queue(self, subject: Hashable, data: bytes) -> None:
-        """Add a message. It replaces the older one with the same subject."""
+        """Add a message, replacing any older one with the same subject."""
         self._number += 1
         self._put(_Broadcast(0, -len(data), -self._number, subject, data))
 
     def drop(self, subject: Hashable) -> None:
-        """Remove the message about `subject`, if there is one, because it no longer applies."""
         item = self._by_subject.pop(subject, None)
         if item is not None:
             del self._in_order[bisect_left(self._in_order, item)]
 
     def take(self, max_bytes: int, retransmit_limit: int, *, is_counted: bool = True) -> list[bytes]:
-        """Return messages for one packet. With 2 more bytes for each, they need at most `max_bytes`. A message leaves
-        the queue when it was returned `retransmit_limit` times. Calls with `is_counted=False` do not count."""
+        """Return as many messages as fit in `max_bytes`, allowing 2 bytes of overhead for each. A message stays queued
+        until it has been returned `retransmit_limit` times, not counting calls with `is_counted=False`."""
         taken = []
         for item in self._in_order:
             cost = len(item.data) + COMPOUND_PART_OVERHEAD_BYTES

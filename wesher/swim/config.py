@@ -1,6 +1,6 @@
-"""The timings of the gossip, and the formulas that adapt them to the number of members.
+"""Gossip timings, and the formulas that scale them with the number of members.
 
-Timings are local: nodes with different profiles work in one mesh. All times are in seconds.
+Timings are local, so nodes with different profiles can share a mesh. All times are in seconds.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 PROFILES: Final = ("mesh", "lan", "wan")  # the names of the profiles, the default first
 
 PUSH_PULL_SCALE_THRESHOLD: Final = 32
-"""Members up to which push/pulls have their base interval (memberlist's pushPullScaleThreshold)."""
+"""The largest mesh in which push/pulls keep their base interval (memberlist's pushPullScaleThreshold)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class SwimConfig:
     """The settings of one profile. Most names are memberlist's. Protocol 6 has the values of `lan` and `wan`."""
 
     probe_interval: float  # seconds between the starts of two probes
-    probe_timeout: float  # seconds until a ping counts as unanswered, and relays are asked
+    probe_timeout: float  # seconds until a ping counts as unanswered, and intermediaries are asked
     suspicion_mult: int  # the factor of the shortest suspicion (protocol 5.6)
     suspicion_max_timeout_mult: int  # the longest suspicion, as a multiple of the shortest
     push_pull_interval: float  # seconds between two push/pulls of this node in a small mesh
@@ -29,14 +29,14 @@ class SwimConfig:
     gossip_to_the_dead: float  # seconds for which a dead or left member still gets messages, and stays in the table
     stream_timeout: float  # seconds for a whole exchange over a stream
     indirect_checks: int = 3
-    """The number of relays that are asked. After a lost ping, all three fail in one of 160 cases."""
+    """The number of intermediaries to ask. After a lost ping, all three fail in one case out of 160."""
     retransmit_mult: int = 4  # the factor of the number of packets in which a message is sent (protocol 5.10)
     awareness_max_multiplier: int = 8  # the highest health score, plus 1 (awareness.py)
     probe_overlap: int = 1
     """Length of a probe in intervals, and number of probes at a time. With 1, as in memberlist, none overlap."""
     leave_timeout: float = 5.0  # seconds for which a leave is gossiped; about two gossip rounds are enough
     max_members: int = 2000
-    """Members that are known at the same time, this node included. The agent derives this number from `--max-peers`."""
+    """The capacity of the member table, including this node. The agent derives it from `--max-peers`."""
 
     @classmethod
     def profile(cls, name: str) -> SwimConfig:
@@ -48,15 +48,14 @@ class SwimConfig:
 
     @classmethod
     def mesh(cls) -> SwimConfig:
-        """Return wesher's own profile. With 5 % of packets lost, 100 members know of most failures within 10 s.
+        """Return wesher's own profile. With 5 % packet loss, 100 members learn of most failures within 10 s.
 
-        Unlike with `lan`, relays can answer before a probe ends. To save time, probes overlap and intervals are
-        shorter. The suspicion is longer, so that slow members can refute it. docs/internals/timing.md has the
-        measurements.
-        """
+        Unlike with `lan`, intermediaries have time to answer before a probe ends. Overlapping probes and shorter
+        intervals speed up detection, while a longer suspicion lets slow members refute it. docs/internals/timing.md has
+        the measurements."""
         return cls(
             probe_interval=0.7,  # the wait for the first probe varies most between failures
-            # a probe takes 1.4 s: relays are asked after 0.5 s, their acks need until 1.1 s, nacks until 1.3 s
+            # a probe takes 1.4 s: intermediaries are asked at 0.5 s, and ack by 1.1 s or nack by 1.3 s
             probe_overlap=2,
             probe_timeout=0.5,  # a round trip of 300 ms, and 200 ms for jitter
             # 3.5 s for up to 10 members, 7 s for 100: a member that reads 2.5 s late can still refute
@@ -103,13 +102,13 @@ class SwimConfig:
 
 
 def retransmit_limit(mult: int, member_count: int) -> int:
-    """Return in how many packets a queued message is sent, before it leaves the queue."""
+    """Return how many times a queued message is sent before it is dropped."""
     return mult * math.ceil(math.log10(member_count + 1))
 
 
 def suspicion_timeout(mult: int, member_count: int, probe_interval: float) -> float:
-    """Return the shortest time that a suspect member has to refute, in seconds. The factor for the number of members is
-    cut to thousandths, as in memberlist."""
+    """Return the minimum time that a suspect member gets to refute, in seconds. As in memberlist, the factor for the
+    mesh's size is truncated to thousandths."""
     scale = max(1.0, math.log10(max(1.0, float(member_count))))
     return mult * math.floor(scale * 1000) / 1000 * probe_interval
 

@@ -1,8 +1,8 @@
-"""The last incarnations of forgotten members, so that a recorded announcement does not bring a member back.
+"""The last incarnations of forgotten members, kept so that a replayed announcement cannot bring one back.
 
-An attacker can record packets and send them again, without the cluster key. Gossip forgets a member a minute after its
-death or leave. Therefore its last incarnation is kept here for longer. If a member is really back with a lower one,
-this node informs it, and the member announces a higher one (`Decision.REPLY_DEAD` in members.py).
+An attacker can replay packets without the cluster key, and gossip forgets a member a minute after it dies or leaves, so
+its last incarnation is kept here for longer. If a member really is back with a lower one, this node tells it so, and
+the member announces a higher one (`Decision.REPLY_DEAD` in members.py).
 """
 
 from __future__ import annotations

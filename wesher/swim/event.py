@@ -42,14 +42,14 @@ class MemberGone:
 
 @dataclass(frozen=True, slots=True)
 class MemberEvicted:
-    """A member was in the table, and is no longer admitted."""
+    """A member was removed from the table because it is no longer admitted."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class UnsignedNodeIgnored:
-    """A node announces itself, but is not admitted. `meta` are its metadata."""
+    """A node announced itself with the metadata `meta`, but was not admitted."""
 
     name: str
     meta: bytes
@@ -80,12 +80,12 @@ class NamesakeRefuted:
 
 @dataclass(frozen=True, slots=True)
 class PingsMissed:
-    """A live member has not answered some pings itself. So this node may have another public address."""
+    """A live member has missed several direct pings, which may mean that this node's public address has changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberForgotten:
-    """An operator has ordered to forget a member that is not alive. The member may be missing in the table already."""
+    """An operator ran `wesher forget` on a member that is not alive. It may already be gone from the table."""
 
     name: str
 
@@ -107,44 +107,44 @@ class ClockSkewDetected:
 
 @dataclass(frozen=True, slots=True)
 class PushPullFinished:
-    """A push/pull that this node began is over."""
+    """A push/pull that this node started has finished."""
 
     endpoint: Endpoint
     join: bool
     failure: str = ""
-    """The reason for the failure, or an empty text."""
+    """The reason for the failure, or an empty string."""
     is_unreadable: bool = False
     """True if the other side got the request, but no readable answer came. It may have another key."""
     name_owner: Endpoint | None = None
-    """The endpoint of another node with this node's name in the answer. The other side then ignores this node."""
+    """The endpoint of a namesake that the answer lists. If there is one, the other side ignores this node."""
     has_other_key: bool = False
     """True if the answer was a well-formed encrypted message that none of this node's keys decrypts. Silence and
     garbage say nothing about keys: a captive portal produces both."""
     responder: str = field(default="", compare=False)
-    """The name of the member that seems to have answered a join. This is a hint, and no proof."""
+    """The name of the member that seems to have answered a join. This is a hint, not proof."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyRecordReceived:
-    """A member has sent a record of a cluster key. Members send these records regularly, and the agent handles them."""
+    """A member has sent a cluster key record for the agent to handle. Members resend these regularly."""
 
     record: KeyRecord
 
 
 @dataclass(frozen=True, slots=True)
 class StatementsReceived:
-    """A member has passed on statements of owners. Members do so regularly, and the agent checks the signatures."""
+    """A member has passed on owners' statements, as members do regularly. The agent checks the signatures."""
 
     statements: tuple[SignedStatement, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ViewQueryFinished:
-    """A view query (view_query.py) that this node began is over."""
+    """A view query (view_query.py) that this node started has finished."""
 
     endpoint: Endpoint
     failure: str = ""
-    """The reason for the failure, or an empty text."""
+    """The reason for the failure, or an empty string."""
     nodes: tuple[PushNodeState, ...] = ()
     """The members that the other side knows."""
     handshakes: tuple[Handshake, ...] | None = None
@@ -179,14 +179,14 @@ class AddressesChanged:
 
 @dataclass(frozen=True, slots=True)
 class PingMissed:
-    """A member has just stopped answering pings itself, although others still reach it."""
+    """A member has just stopped answering direct pings, although others still reach it."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class LeaveFinished:
-    """This node's leave is over, so the agent can stop: the members know, there are none, or the time is over."""
+    """This node's leave has finished, so the agent can stop: the members know, there are none, or it timed out."""
 
 
 Event = (

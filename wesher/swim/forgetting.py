@@ -1,19 +1,19 @@
 """Forget messages: with `wesher forget`, an operator removes a dead or left member from the tables of all nodes.
 
-Each node of wesher applies such a message, keeps it for a day, and passes it on once. The message has a name and an
-incarnation, which is the time of the command. It applies to all incarnations of the member up to that one. So a
-recorded message that is sent again does not affect a member that has started again since.
+Each wesher node applies such a message, keeps it for a day, and passes it on once. The message carries a name and an
+incarnation, which is the time of the command, and covers all of the member's incarnations up to that one. A replay
+therefore cannot affect a member that has restarted since.
 
 The state of the member decides. `i` is the incarnation in the message, `j` the one in the table:
 
                  unknown   ALIVE    SUSPECT                     DEAD, LEFT       self
     forget(i)    apply     ignore   i >= j: defer until dead    i >= j: apply    i >= j: refute, unless leaving
 
-No live member is removed. If a forgotten member announces a higher incarnation, it is a member again, and the message
-is dropped. A member that was forgotten during a cut refutes the message when it finds the mesh again.
+A live member is never removed. If a forgotten member announces a higher incarnation, it becomes a member again and the
+message is dropped. One that was forgotten during a partition refutes the message when it finds the mesh again.
 
-Forget messages are also sent with each push/pull, because Go nodes do not pass them on, and a node may be away. If
-there is no room for a message, it is applied, but not passed on.
+Forget messages also travel with each push/pull, because Go nodes don't pass them on and a node may have been offline. A
+message that doesn't fit in the store is applied, but not passed on.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from wesher.wire.limits import MAX_FORGET_MESSAGES
 from wesher.wire.messages import NodeState
 
 FORGET_MESSAGE_TTL_S: Final = 86_400
-"""Seconds for which a forget message counts. A node that was away for longer does not receive it."""
+"""Seconds for which a forget message is valid. A node that was offline for longer never receives it."""
 
 
 class ForgetDecision(Enum):
@@ -65,7 +65,7 @@ _DECISION_BY_STATE: Final = {
 
 
 def is_expired(message: ForgetMessage, seconds_since_2020: int) -> bool:
-    """Return whether the message is too old. If the clock is not set, no message is too old."""
+    """Return whether the message has outlived FORGET_MESSAGE_TTL_S. Nothing expires while the clock is unset."""
     return seconds_since_2020 >= MIN_VALID_TIME_S and message.incarnation < seconds_since_2020 - FORGET_MESSAGE_TTL_S
 
 
@@ -76,7 +76,8 @@ class ForgetStore:
         self._messages: dict[str, ForgetMessage] = {}
 
     def add(self, message: ForgetMessage, seconds_since_2020: int) -> bool:
-        """Keep a message. Return False if it is not newer than the kept one, or if the store is full of newer ones."""
+        """Store a message, evicting expired ones and, if full, the oldest. Return False if it is no newer than the
+        stored one, or if the store is full of newer ones."""
         known = self._messages.get(message.node)
         if known is not None and known.incarnation >= message.incarnation:
             return False
@@ -97,7 +98,7 @@ class ForgetStore:
         return message if message is not None and message.incarnation >= incarnation else None
 
     def drop(self, name: str) -> ForgetMessage | None:
-        """Remove and return the message about `name`, because the member is alive again. Return None if it has none."""
+        """Remove and return the message about `name`, if there is one."""
         return self._messages.pop(name, None)
 
     def list_messages(self) -> tuple[ForgetMessage, ...]:

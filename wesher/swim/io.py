@@ -1,6 +1,6 @@
-"""The actions on the network that `Node` (node.py) returns to the agent, and the events that the agent reports to it.
+"""The network actions that `Node` (node.py) returns to the agent, and the events that the agent reports back.
 
-Each stream has a number: `Node` gives even ones to the streams that it dials, the agent odd ones to accepted streams.
+Streams are numbered: `Node` gives even numbers to those it dials, and the agent odd ones to those it accepts.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class Endpoint(NamedTuple):
 
 @lru_cache(maxsize=4096)  # idle nodes spend much of their time on a few addresses
 def make_endpoint(addr: bytes, port: int) -> Endpoint:
-    """Return the endpoint for an address of 4 or 16 bytes. Both forms of an IPv4 address give the same endpoint. For Go
-    nodes they are two addresses, so compare members by `addr`."""
+    """Return the endpoint for a 4- or 16-byte address. Both forms of an IPv4 address yield the same endpoint, but Go
+    nodes treat them as different addresses, so compare members by `addr`."""
     ip = ip_address(addr)
     mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
     return Endpoint(mapped or ip, port)
@@ -38,7 +38,7 @@ def make_endpoint(addr: bytes, port: int) -> Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class SendDatagram:
-    """A datagram to send to `to`, from the socket that receives datagrams, because old Go nodes answer to its port."""
+    """Send a datagram to `to`. Use the listening socket, because old Go nodes reply to the source port."""
 
     to: Endpoint
     data: bytes
@@ -46,7 +46,7 @@ class SendDatagram:
 
 @dataclass(frozen=True, slots=True)
 class Connect:
-    """An order to open a TCP connection to `to`, and then to report StreamConnected or StreamEnded."""
+    """Open a TCP connection to `to`, then report StreamConnected or StreamEnded."""
 
     stream: int
     to: Endpoint
@@ -62,7 +62,7 @@ class SendStream:
 
 @dataclass(frozen=True, slots=True)
 class CloseStream:
-    """An order to send the buffered data, to close the stream, and to report nothing more."""
+    """Flush and close the stream, and report nothing more about it."""
 
     stream: int
 

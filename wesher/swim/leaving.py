@@ -1,4 +1,4 @@
-"""The leave of this node: gossip announces it to the members (protocol 5.12). It cannot be cancelled."""
+"""Announcing this node's leave by gossip (protocol 5.12). A leave cannot be cancelled."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ class LeaveBroadcast:
 
     @property
     def has_begun(self) -> bool:
-        """True from the beginning of the leave on."""
+        """True once the leave has begun, even after it has finished."""
         return self._until is not None
 
     @property
     def deadline(self) -> float:
-        """The time at which the leave is over at the latest. It is infinite before the leave and after it."""
+        """The time at which the leave times out, or infinity if it isn't in progress."""
         return inf if self._until is None or self.is_over else self._until
 
     def begin(self, now: float) -> bool:
-        """Begin the leave. Return False if it has begun before."""
+        """Begin the leave, or return False if it has already begun."""
         if self._until is not None:
             return False
         self._until = now + self._timeout
         return True
 
     def try_finish(self, now: float, *, is_broadcast_done: bool, has_live_members: bool) -> bool:
-        """End the leave if it was sent often enough, if no other member is live, or if the time is over. Return True
-        only in the call that ends it."""
+        """Finish the leave if it has been sent often enough, no other member is live, or it has timed out. Return True
+        only from the call that finishes it."""
         if self._until is None or self.is_over:
             return False
         self.is_over = is_broadcast_done or not has_live_members or now >= self._until

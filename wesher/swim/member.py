@@ -16,7 +16,7 @@ class Identity:
 
     name: str
     addr: bytes
-    """The announced address, 4 or 16 bytes. It stays the same byte for byte until the host gets another address."""
+    """The advertised address, 4 or 16 bytes. It stays the same byte for byte until the host gets a new address."""
     port: int
     vsn: bytes = VSN
     """The protocol versions of this node and its application. Nodes of other applications are ignored."""
@@ -26,8 +26,8 @@ class Identity:
     other_reached_ip: IPv4Address | IPv6Address | None = None
     """The last other address of this host at which a member has reached this node."""
     local_ip: IPv4Address | IPv6Address | None = None
-    """This host's own address, if it announces another one: a cloud translates `addr`, or the node is hidden."""
-    alternate_ip: IPv4Address | IPv6Address | None = None  # its public address in the IP version that `addr` is not
+    """This host's own address, if it advertises a different one: a cloud translates `addr`, or the node is hidden."""
+    alternate_ip: IPv4Address | IPv6Address | None = None  # its public address in the other IP version
     is_hidden: bool = False  # others cannot open a connection to this host, so `addr` is the overlay address
     is_moving: bool = False  # members may still check whether this node has left its former address
 
@@ -38,7 +38,7 @@ class Identity:
 
     @property
     def link(self) -> Endpoint:
-        """The endpoint of all nodes on the link of this node's own address."""
+        """The broadcast or multicast endpoint that reaches all nodes on this node's link."""
         return Endpoint(ALL_ON_LINK[self.own_ip.version], self.port)
 
     @property
@@ -49,15 +49,15 @@ class Identity:
     def change_address(
         self, addr: bytes, local_ip: IPv4Address | IPv6Address | None = None, *, is_hidden: bool = False
     ) -> None:
-        """Replace the announced address by `addr`, and remember the old one."""
+        """Switch to `addr`, remember the old endpoint, and forget where members have reached this node."""
         self.former_endpoints.add(self.endpoint)
         self.addr, self.local_ip, self.is_hidden = addr, local_ip, is_hidden
         self.former_endpoints.discard(self.endpoint)
         self.is_reached, self.other_reached_ip = False, None
 
-    def record_local_ip(self, local_ip: IPv4Address | IPv6Address | None) -> None:
-        """Record that a member's message arrived at `local_ip` of this host. So the agent can notice that this node
-        announces a wrong address. None means that the address is unknown, and is ignored."""
+    def record_reached_at(self, local_ip: IPv4Address | IPv6Address | None) -> None:
+        """Set `is_reached` if a member's message arrived at an expected address, and `other_reached_ip` otherwise, so
+        that the agent can detect a wrong advertised address. An unknown address (None) is ignored."""
         if self.is_reached or local_ip is None:
             return
         if local_ip in (self.endpoint.ip, self.local_ip):
@@ -66,17 +66,16 @@ class Identity:
             self.other_reached_ip = local_ip
 
     def is_former_ip(self, ip: IPv4Address | IPv6Address | None) -> bool:
-        """Return whether `ip` is an earlier address of this node."""
         return ip is not None and Endpoint(ip, self.port) in self.former_endpoints
 
     def is_for_former_address(
         self, ping: Ping, source_ip: IPv4Address | IPv6Address | None, local_ip: IPv4Address | IPv6Address | None
     ) -> bool:
-        """Return whether a ping is for an earlier address of this node, at which the node must no longer answer.
+        """Return whether a ping is meant for a former address of this node, where it must no longer answer.
 
-        If this node has announced its local address before, it still gets packets there. Those for the new address also
-        arrive there if a cloud translates it, but they come from outside. A ping without source fields is for any
-        address: it has taken a detour (address_book.py)."""
+        A node that used to advertise its local address still receives packets there. Packets for the new address arrive
+        there too if a cloud translates it, but those come from outside. A ping without source fields has taken a detour
+        (address_book.py), and is valid at any address."""
         if local_ip is not None and local_ip == self.alternate_ip and not ping.source_node:
             return False
         if not ping.node or local_ip is None or local_ip != self.local_ip:
@@ -85,8 +84,8 @@ class Identity:
         return bool(ping.source_node) and (self.is_hidden or (self.is_moving and is_from_inside))
 
     def get_source_fields(self) -> tuple[bytes, int, str]:
-        """Return address, port and name for the source fields of a ping. Since memberlist 0.2.0, acks are sent
-        there. An ack for a hidden node must follow the ping's path back through the NAT."""
+        """Return the address, port and name for a ping's source fields, to which memberlist 0.2.0 and later send the
+        ack. A hidden node gives only its name, because the ack must follow the ping's path back through the NAT."""
         return (b"", 0, self.name) if self.is_hidden else (self.addr, self.port, self.name)
 
 
@@ -105,7 +104,6 @@ class Member:
 
     @classmethod
     def from_alive(cls, message: Alive, state_changed_at: float) -> Member:
-        """Return the member that `message` announces."""
         return cls(
             message.node,
             message.addr,
@@ -133,13 +131,11 @@ class Member:
         return self.state in (NodeState.ALIVE, NodeState.SUSPECT)
 
     def as_alive(self) -> Alive:
-        """Return the alive message that announces this member."""
         return Alive(self.incarnation, self.name, self.addr, self.port, self.meta, self.vsn)
 
     def as_dead(self, accuser: str) -> Dead:
-        """Return the message that this member is dead, from `accuser`. If the member has left, return its own leave."""
+        """Return a dead message about this member from `accuser`, or the member's own leave if it has left."""
         return Dead(self.incarnation, self.name, self.name if self.state is NodeState.LEFT else accuser)
 
     def as_push_pull_entry(self) -> PushNodeState:
-        """Return the entry for this member in a push/pull."""
         return PushNodeState(self.name, self.addr, self.port, self.meta, self.incarnation, self.state, self.vsn)

@@ -11,17 +11,17 @@ The rules are memberlist's (protocol 5.2 to 5.4). `i` is the incarnation in the 
     (1)  0 < i <= e: inform
     (2)  i <= j, but other metadata: inform
 
-If an alive message has another address than the table, it is a name conflict, and is ignored. There are two exceptions:
-the known member has left, or it is dead and i > j. Then the message is accepted after a probe of the known address has
-failed (name_takeovers.py). If the known member has left and i <= j, the rival is informed.
+An alive message whose address differs from the table's is a name conflict, and is ignored unless the known member has
+left, or is dead and i > j. In those cases it is accepted once a probe of the known address has failed
+(name_takeovers.py). If the known member has left and i <= j, the rival is informed.
 
-Inform means `Decision.REPLY_DEAD`. A restarted Go node announces a lower incarnation than this node remembers. But an
-attacker can also repeat such an announcement. So this node sends its dead message to the announced address. If the
-member is alive, it refutes that with a higher incarnation. It does the same if it sees this death in a push/pull.
+"Inform" means `Decision.REPLY_DEAD`. A restarted Go node announces a lower incarnation than this node remembers, but so
+does an attacker who replays an old announcement. This node therefore sends its dead message to the announced address. A
+member that is alive refutes it with a higher incarnation, as it would on seeing its death in a push/pull.
 
-Nodes of wesher ignore an incarnation that is more than a day ahead of the clock. Without this limit, an attacker could
-drive a member's incarnation up, step by step, until no node accepts its messages. A clock with a time before December
-2025 is not set. Then all incarnations up to 2**31 are accepted.
+wesher nodes ignore an incarnation that is more than a day ahead of the clock. Otherwise an attacker could ratchet up a
+member's incarnation until no node accepted its messages. A clock that reads earlier than December 2025 counts as unset,
+in which case any incarnation up to 2**31 is accepted.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ MAX_CLOCK_SKEW_S: Final = 86_400
 """Seconds by which another node's clock may be ahead. Incarnations begin as seconds since 2020."""
 
 MIN_VALID_TIME_S: Final = 189_000_000
-"""December 2025 in seconds since 2020. A clock with an earlier time was not set since the machine was switched on."""
+"""December 2025, in seconds since 2020. A clock that reads earlier has not been set since boot."""
 
 MAX_VALID_TIME_S: Final = 1 << 31
 """The highest incarnation that counts while the clock is not set. The clock reaches it in 2088."""
@@ -51,7 +51,7 @@ def compute_max_valid_time(seconds_since_2020: int) -> int:
     return seconds_since_2020 + MAX_CLOCK_SKEW_S if seconds_since_2020 >= MIN_VALID_TIME_S else MAX_VALID_TIME_S
 
 
-_SAMPLE_TRIES: Final = 8  # random members that are looked at for each one that is wanted
+_SAMPLE_TRIES: Final = 8  # random draws for each member wanted
 
 
 class Decision(Enum):
@@ -64,7 +64,7 @@ class Decision(Enum):
     CONFLICT = auto()  # report that two nodes use the name, and keep the known one
     REPLY_DEAD = auto()
     """Ignore the message, and send the member the dead message that this node has about it."""
-    PROBE_OWNER = auto()
+    PROBE_HOLDER = auto()
     """Accept the message after a probe of the known address has failed."""
 
 
@@ -76,10 +76,10 @@ def decide_alive(
     is_leaving: bool,
     seconds_since_2020: int,
     last_ended_incarnation: int = 0,
-    is_owner_gone: bool = False,
+    is_holder_gone: bool = False,
 ) -> Decision:
-    """Return the action for an alive message. `last_ended_incarnation` is that of its name (ended_incarnations.py), or
-    0. `is_owner_gone` means that no member of that name answers at the known address."""
+    """Return the action for an alive message. `last_ended_incarnation` is the one recorded for its name
+    (ended_incarnations.py), or 0. `is_holder_gone` means that no member of that name answers at the known address."""
     if (is_self and is_leaving) or is_ahead_of_clock(message.incarnation, seconds_since_2020):
         return Decision.IGNORE
     if known is None:
@@ -91,7 +91,7 @@ def decide_alive(
             return Decision.CONFLICT
         if message.incarnation <= known.incarnation:
             return Decision.REPLY_DEAD
-        return Decision.ACCEPT if is_owner_gone else Decision.PROBE_OWNER
+        return Decision.ACCEPT if is_holder_gone else Decision.PROBE_HOLDER
     if is_self:
         same = message.incarnation == known.incarnation and (message.meta, message.vsn) == (known.meta, known.vsn)
         return Decision.IGNORE if message.incarnation < known.incarnation or same else Decision.REFUTE
@@ -101,7 +101,7 @@ def decide_alive(
 
 
 def can_take_over_name(known: Member, message: Alive) -> bool:
-    """Return whether another address may get the name: its owner has left, or has died with a lower incarnation."""
+    """Return whether another address may take the name: its holder has left, or died with a lower incarnation."""
     return known.state is NodeState.LEFT or (known.state is NodeState.DEAD and message.incarnation > known.incarnation)
 
 
@@ -132,8 +132,8 @@ def decide_dead(
 
 
 def _would_exceed_clock(known: Member, incarnation: int, is_self: bool, seconds_since_2020: int) -> bool:
-    """Return whether an accusation, or this node's own refutation, would drive an incarnation too far ahead of the
-    clock. A member that is ahead already can still be declared dead with the incarnation that it has."""
+    """Return whether an accusation, or this node's refutation of it, would push an incarnation too far ahead of the
+    clock. A member that is already ahead can still be declared dead at its current incarnation."""
     return is_ahead_of_clock(incarnation, seconds_since_2020) and (is_self or incarnation > known.incarnation)
 
 
@@ -143,7 +143,7 @@ def is_ahead_of_clock(incarnation: int, seconds_since_2020: int) -> bool:
 
 
 class Members:
-    """The table of members, and the random order of their probes. After each change, `revision` is a new object."""
+    """The member table, and the random order in which members are probed. `revision` is replaced on every change."""
 
     def __init__(self, rng: Random) -> None:
         self.revision = object()
@@ -168,7 +168,7 @@ class Members:
         return list(self._gone.values())
 
     def put(self, member: Member) -> None:
-        """Add or replace a member. A new one gets a random place, so that not all nodes probe it at the same time."""
+        """Add or replace a member. A new one gets a random probe slot, so that nodes don't all probe it at once."""
         if member.name not in self._by_name:
             self._ring.append(member.name)
             other = self._rng.randrange(len(self._ring))
@@ -181,10 +181,10 @@ class Members:
         self.revision = object()
 
     def sample(self, count: int, is_eligible: Callable[[Member], bool]) -> list[Member]:
-        """Return up to `count` different members, selected at random among those that are eligible."""
+        """Return up to `count` distinct eligible members, chosen at random."""
         found: dict[str, Member] = {}
         tries = _SAMPLE_TRIES * count
-        for _ in range(tries if len(self) > tries else 0):  # to look at all members of a large mesh takes long
+        for _ in range(tries if len(self) > tries else 0):  # scanning a large mesh is slow
             member = self._by_name[self._rng.choice(self._ring)]
             if is_eligible(member):
                 found[member.name] = member
@@ -194,8 +194,8 @@ class Members:
         return self._rng.sample(candidates, min(count, len(candidates)))
 
     def next_probe(self, own_name: str) -> tuple[Member | None, bool]:
-        """Return the next live member to probe, or None if no other member is live. Also return whether all members
-        have had their turn, so that a new round begins."""
+        """Advance to the next live member in the probe order. Return it (None if no other member is live), and whether
+        a new round has begun, which reshuffles the order."""
         wrapped = False
         for _ in range(len(self._ring) + 1):
             if self._next >= len(self._ring):
@@ -215,7 +215,7 @@ class Members:
         return gone
 
     def remove(self, name: str) -> None:
-        """Remove a member that is in the table."""
+        """Remove a member. Raise KeyError if it is unknown."""
         del self._by_name[name]
         self._gone.pop(name, None)
         self.revision = object()

@@ -1,7 +1,7 @@
 """The members as this node sees them, itself included.
 
-The rules in members.py decide whether a message about a member counts. If it does, it changes the table, becomes an
-event, and is passed on. So a node gossips only what it accepts itself. It refutes wrong messages about itself.
+The rules in members.py decide whether a message about a member is accepted. An accepted message updates the table,
+becomes an event and is passed on, so a node gossips only what it believes. It refutes false messages about itself.
 """
 
 from __future__ import annotations
@@ -54,21 +54,21 @@ from wesher.wire.extensions import ForgetMessage
 from wesher.wire.messages import Alive, Dead, NodeState, Suspect
 
 INCARNATION_RESET_MARGIN_S: Final = 600
-"""If this node's incarnation exceeds `compute_max_valid_time` by more seconds, the node replaces it by the time. If
-clocks differ, a refutation can exceed that limit by some minutes. Then the node keeps its incarnation, because members
-would ignore a lower one at first."""
+"""How far this node's incarnation may exceed `compute_max_valid_time` before it is reset to the current time. Clock
+skew can push a refutation a few minutes past that limit, and the node then keeps its incarnation, because members would
+ignore a lower one at first."""
 
 DEAD_REPLY_INTERVAL_S: Final = 1.0
-"""Seconds in which a member gets at most one dead message as a reply. An attacker can repeat announcements."""
+"""A member gets at most one dead reply in this many seconds, because an attacker can replay announcements."""
 
 _UINT32_MODULUS: Final = 1 << 32
 
 
 @dataclass(eq=False, repr=False)
 class Membership:
-    """The table of members, and all that changes it. New events are added to the list `events`. `is_admitted` returns
-    whether the node with this name and this metadata may be a member, and `is_hidden` whether the member with this
-    address and this metadata is hidden. `is_same_node` returns whether two sets of metadata are one node's."""
+    """The member table and everything that changes it. New events are appended to `events`. `is_admitted` says whether
+    a node with a given name and metadata may be a member, `is_hidden` whether a member with a given address and
+    metadata is hidden, and `is_same_node` whether two sets of metadata belong to the same node."""
 
     _config: SwimConfig
     _identity: Identity
@@ -107,8 +107,7 @@ class Membership:
         return member
 
     def is_takeover_pending(self, name: str) -> bool:
-        """Return whether `name` is gone, and another address announces it, which is being checked
-        (name_takeovers.py)."""
+        """Return whether another address's claim to `name`, whose holder is gone, is being checked."""
         return self._name_takeovers.is_pending(name)
 
     # --- commands
@@ -120,7 +119,7 @@ class Membership:
         self._announce(meta, incarnation)
 
     def update_meta(self, meta: bytes) -> None:
-        """Announce new metadata. During a change of address, they are announced with the new address."""
+        """Announce new metadata, or during an address change, hold it back to go out with the new address."""
         if self._address_change.is_in_progress:
             # the direct recipients got the next incarnation already, with the old metadata
             incarnation = self._next_incarnation()
@@ -131,23 +130,24 @@ class Membership:
     def set_wall_clock(self, seconds_since_2020: int, now: float) -> None:
         self._wall_clock_offset = seconds_since_2020 - now
 
-    def reset_incarnation(self, now: float) -> None:
-        """Begin again with the present time as incarnation, if the old one is too far ahead of the clock. The reason
-        can be a clock that was wrong, or an attack. Other members ignore such an incarnation."""
+    def reset_incarnation_if_ahead(self, now: float) -> None:
+        """Announce the current time as this node's incarnation if the old one is so far ahead of the clock that members
+        ignore it, which a wrong clock or an attack can cause."""
         today = self._seconds_since_2020(now)
         if is_ahead_of_clock(self.me.incarnation - INCARNATION_RESET_MARGIN_S, today) and not self._is_leaving:
             self._announce(self.me.meta, today)
 
     def leave(self, now: float) -> None:
+        """Mark this node as left and broadcast that, cancelling any address change."""
         # During a change of address, some members have the next incarnation already.
         incarnation = self._next_incarnation() if self._address_change.is_in_progress else self.me.incarnation
         self._address_change.end()
         self._mark_dead_or_left(self.me, Dead(incarnation, self._identity.name, self._identity.name), now)
 
     def advertise_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
-        """Leave at the old address. Announce the new one, which the identity has, and `meta` when all members know of
-        the leave. The members named in `direct_recipients` get both messages now (address_change.py). If there are no
-        other members, nobody knows the old address, so announce the new one at once."""
+        """Leave at the old address, then announce the identity's new one with `meta` once the leave has spread.
+        `direct_recipients` get both messages now (address_change.py). With no other members, nobody knows the old
+        address, so the new one is announced at once."""
         if len(self._members) == 1 and not self._address_change.is_in_progress:
             self.add_local_node(meta, self._next_incarnation(), now)
             return
@@ -161,13 +161,12 @@ class Membership:
         self._send_address_change(direct_recipients, now)
 
     def announce_on_link(self) -> None:
-        """Announce this node to all nodes on its link. A change of address does so itself."""
+        """Announce this node to all nodes on its link, unless it is leaving or in the middle of an address change."""
         if not self._is_leaving:
             self._outbox.send_only(self._identity.link, self.me.as_alive())
 
     def forget(self, name: str, now: float) -> None:
-        """Make all nodes forget the member `name`. If it is alive, do nothing. If it is suspect, they forget it when
-        it is dead (forgetting.py)."""
+        """Make all nodes forget `name`: now if it is gone, on its death if it is suspect, and not if it is alive."""
         known = self._members.get(name)
         today = self._seconds_since_2020(now)
         self.on_forget_message(ForgetMessage(name, today if known is None else max(today, known.incarnation)), now)
@@ -175,7 +174,7 @@ class Membership:
     # --- received messages
 
     def on_forget_message(self, message: ForgetMessage, now: float) -> None:
-        """Handle a forget message, which came by gossip or with a push/pull."""
+        """Apply, defer, refute or ignore a forget message (forgetting.py), and pass it on if it is new and accepted."""
         known = self._members.get(message.node)
         is_self = message.node == self._identity.name
         today = self._seconds_since_2020(now)
@@ -190,8 +189,8 @@ class Membership:
                 pass
 
     def _store_and_broadcast(self, message: ForgetMessage, today: int) -> bool:
-        """Store and broadcast a forget message. Return whether it is new. A message that it displaces leaves the
-        broadcast queue too, so that a flood of them cannot fill the queue."""
+        """Store and broadcast a forget message if it is new, and return whether it was. Any message that it displaces
+        also leaves the broadcast queue, so that a flood cannot fill the queue."""
         before = self._forget_store.list_messages()
         is_new = self._forget_store.add(message, today)
         if is_new:
@@ -201,7 +200,7 @@ class Membership:
         return is_new
 
     def _forget(self, message: ForgetMessage) -> None:
-        """Remove the member if it is in the table. The event is for the agent, which remembers members for longer."""
+        """Remove the member if present, record its last incarnation, and tell the agent, which has a longer memory."""
         known = self._members.get(message.node)
         if known is not None:
             self._remove(known)
@@ -209,26 +208,27 @@ class Membership:
         self._events.append(MemberForgotten(message.node))
 
     def _remove(self, member: Member) -> None:
+        """Remove a member along with its probe statistics and its queued broadcast."""
         self._members.remove(member.name)
         self._prober.drop(member.name)
         self._outbox.broadcasts.drop(member.name)
 
     def evict_refused(self, now: float) -> None:
-        """Remove the members that are no longer admitted. Their names are free at once, even if they still answer.
-        If another node waits for such a name, it gets that now."""
+        """Remove the members that are no longer admitted, sending each a last gossip packet. Their names are free at
+        once, even if they still answer, and pass to any node that is waiting for them."""
         others = [member for member in self._members if member.name != self._identity.name]
         for member in [one for one in others if not self._is_admitted(one.name, one.meta)]:
-            self._outbox.gossip(member.endpoint, is_counted=False)  # the revocation, so that it ends its own tunnels
+            self._outbox.gossip(member.endpoint, is_counted=False)  # the revocation, so that it closes its tunnels
             self._suspicions.pop(member.name, None)
             self._remove(member)
             self._events.append(MemberEvicted(member))
             takeovers = self._name_takeovers
-            for successor in (takeovers.on_owner_silent(member.name), takeovers.on_owner_gone(member.name, now)):
+            for successor in (takeovers.pop_pending(member.name), takeovers.pop_waiting(member.name, now)):
                 if successor is not None:
                     self._on_alive(successor, now)
 
     def on_member_reaped(self, member: Member) -> None:
-        """Clean up after a member that was gone for long, and was removed from the table."""
+        """Drop a reaped member's queued broadcast, and remember its last incarnation."""
         self._outbox.broadcasts.drop(member.name)
         self._ended_incarnations.add(member.name, member.incarnation)
 
@@ -243,7 +243,7 @@ class Membership:
                 self._on_dead(message, now)
 
     def on_probe_step(self, step: ProbeStep, now: float) -> None:
-        """Handle the result of a probe. Node handles a StreamPing itself."""
+        """Act on a probe's result: suspect a member, admit a newcomer, or advance a takeover. Ignore a StreamPing."""
         match step:
             case ProbeSucceeded(Probe(purpose=ProbePurpose.NEWCOMER) as probe):
                 message = self._newcomers.pop(probe.name)
@@ -256,20 +256,20 @@ class Membership:
             case ProbeFailed(Probe(purpose=ProbePurpose.ROUND_ROBIN) as probe):
                 self._on_suspect(Suspect(probe.incarnation, probe.name, self._identity.name), now)
             case ProbeFailed(probe):
-                self._on_owner_silent(probe, now)
+                self._on_holder_silent(probe, now)
             case ProbeSucceeded(Probe(purpose=ProbePurpose.NAME_TAKEOVER) as probe):
-                self._on_owner_answered(probe, now)
+                self._on_holder_answered(probe, now)
             case ProbeSucceeded() | StreamPing():
                 pass
 
     def expire(self, now: float) -> None:
-        """Declare suspect members dead if their time is over. Continue name takeovers and a change of address."""
+        """Declare members dead whose suspicion has timed out, and advance name takeovers and any address change."""
         for name in [name for name, suspicion in self._suspicions.items() if now >= suspicion.deadline]:
             member = self._members.get(name)
             if member is not None:
                 self._on_dead(Dead(member.incarnation, name, self._identity.name), now)
         for name in self._name_takeovers.take_due(now):
-            self._probe_name_owner(name, now)
+            self._probe_name_holder(name, now)
         if now >= self._address_change.announce_at:
             self._address_change.end()
             self.add_local_node(self.me.meta, self._next_incarnation(), now)
@@ -279,12 +279,13 @@ class Membership:
         elif now >= self._address_change.resend_at:
             self._send_address_change(self._address_change.direct_recipients, now)
 
-    def _on_alive(self, message: Alive, now: float, *, is_owner_gone: bool = False) -> None:
+    def _on_alive(self, message: Alive, now: float, *, is_holder_gone: bool = False) -> None:
+        """Ignore an incompatible, unsigned or future-dated announcement, and otherwise carry out `decide_alive`."""
         if not is_protocol_compatible(message.vsn, self._identity.vsn):
             self._counters["protocol version"] += 1
             return
         if not self._is_admitted(message.node, message.meta) and not self._is_about_this_node(message):
-            # So a stranger cannot take a name, fill the table, or claim an address.
+            # This keeps a stranger from taking a name, filling the table or claiming an address.
             self._counters["not signed"] += 1
             self._events.append(UnsignedNodeIgnored(message.node, message.meta))
             return
@@ -303,7 +304,7 @@ class Membership:
             is_leaving=self._is_leaving,
             seconds_since_2020=today,
             last_ended_incarnation=ended,
-            is_owner_gone=is_owner_gone,
+            is_holder_gone=is_holder_gone,
         ):
             case Decision.CONFLICT if (
                 is_self and make_endpoint(message.addr, message.port) in self._identity.former_endpoints
@@ -324,7 +325,7 @@ class Membership:
             case Decision.REPLY_DEAD:
                 own = self._identity.name
                 self._reply_dead(message, Dead(ended, message.node, own) if known is None else known.as_dead(own), now)
-            case Decision.PROBE_OWNER:
+            case Decision.PROBE_HOLDER:
                 assert known is not None  # noqa: S101 - see the table in members.py
                 is_same_endpoint = make_endpoint(message.addr, message.port) == known.endpoint
                 self._name_takeovers.add(message, now, is_same_endpoint=is_same_endpoint)
@@ -336,11 +337,12 @@ class Membership:
                 pass
 
     def _has_moved(self, known: Member, message: Alive) -> bool:
+        """Return whether a message with a conflicting address is a newer one from the same live node."""
         is_newer = known.is_live and message.incarnation > known.incarnation
         return is_newer and self._is_same_node(known.meta, message.meta)
 
     def on_answer_from(self, source: Endpoint, message: Alive, now: float) -> None:
-        """Bring back a member that counts as gone, but has answered a push/pull at `source`.
+        """Revive a member that counts as gone, but has just answered a push/pull at `source`.
 
         If that is its old address, accept its new one. A probe would never find the old one silent, because a server
         keeps its private address when it learns its public one. If it is no longer in the table, make it refute its
@@ -349,11 +351,11 @@ class Membership:
         if known is None and ended >= message.incarnation:
             self._outbox.send_exactly(source, Suspect(ended, message.node, self._identity.name))
         elif known is not None and not known.is_live and known.endpoint == source:
-            self._on_alive(message, now, is_owner_gone=True)
+            self._on_alive(message, now, is_holder_gone=True)
 
     def _try_admit(self, alive: Alive, now: float) -> bool:
-        """Return whether there is a place for a new member. If the table is full, the member must first answer a ping.
-        Then it can take the place of another member (admission.py)."""
+        """Return whether there is room for a new member, evicting a lower-ranking one if necessary (admission.py). When
+        the table is full, a newcomer that has not yet answered a ping is probed, and refused for now."""
         if len(self._members) < self._config.max_members:
             return True
         newcomer = Member.from_alive(alive, now)
@@ -362,7 +364,7 @@ class Membership:
                 self._newcomers[alive.node] = alive
                 self._prober.probe_newcomer(newcomer, now)
             return False
-        evicted = self._admission.find_evictable(newcomer, self._identity.name, now)
+        evicted = self._admission.take_evictable(newcomer, self._identity.name, now)
         if evicted is None:
             return False
         self._suspicions.pop(evicted.name, None)
@@ -372,6 +374,7 @@ class Membership:
         return True
 
     def _accept(self, message: Alive, known: Member | None, now: float) -> None:
+        """Store and broadcast an announcement, cancel any suspicion, takeover or forget message, and report changes."""
         self._suspicions.pop(message.node, None)
         self._name_takeovers.drop(message.node)
         if (forget_message := self._forget_store.drop(message.node)) is not None:
@@ -409,6 +412,7 @@ class Membership:
                 pass
 
     def _on_dead(self, message: Dead, now: float) -> None:
+        """Carry out `decide_dead`. A death also triggers any takeover or forget message that was waiting for it."""
         known = self._members.get(message.node)
         is_self = message.node == self._identity.name
         today = self._seconds_since_2020(now)
@@ -420,7 +424,7 @@ class Membership:
                 assert known is not None  # noqa: S101 - see the table in members.py
                 gone = self._mark_dead_or_left(known, message, now)
                 self._events.append(MemberGone(gone))
-                takeover = self._name_takeovers.on_owner_gone(message.node, now)
+                takeover = self._name_takeovers.pop_waiting(message.node, now)
                 if takeover is not None and can_take_over_name(gone, takeover):
                     self._on_alive(takeover, now)
                 if (forget_message := self._forget_store.find_covering(message.node, message.incarnation)) is not None:
@@ -431,8 +435,9 @@ class Membership:
                 pass
 
     def _mark_dead_or_left(self, known: Member, message: Dead, now: float) -> Member:
+        """Store and broadcast a death or leave, end any suspicion, and return the updated member."""
         self._suspicions.pop(message.node, None)
-        # A leave of memberlist before 0.1.6 has no accuser. All other dead messages have one.
+        # Before memberlist 0.1.6, a leave had no accuser. All other dead messages have one.
         state = NodeState.LEFT if message.accuser in (message.node, "") else NodeState.DEAD
         gone = replace(known, incarnation=message.incarnation, state=state, state_changed_at=now)
         self._members.put(gone)
@@ -446,13 +451,12 @@ class Membership:
         return self.me.state is NodeState.LEFT
 
     def _is_about_this_node(self, message: Alive) -> bool:
-        """Return whether the message announces this node at its address. Even without a certificate, the node must be
-        able to refute it."""
+        """Return whether the message has this node's name and address. It must be refutable even if unsigned."""
         return (message.node, message.addr, message.port) == (self.me.name, self.me.addr, self.me.port)
 
     def _send_address_change(self, direct_recipients: Collection[str], now: float) -> None:
-        """Send the leave and the new address in one packet to each live member in `direct_recipients`. If there are
-        no Go nodes, send it to the whole link too, because the members there may also have new addresses."""
+        """Send the leave and the new address in one packet to each live direct recipient, and schedule a resend. If
+        there are no Go nodes, send it to the whole link too, because members there may also have new addresses."""
         leave = self.me.as_dead(self._identity.name)
         arrival = replace(self.me.as_alive(), addr=self._identity.addr, incarnation=self._next_incarnation())
         live = [member for member in self._members if member.is_live]
@@ -464,13 +468,13 @@ class Membership:
         self._address_change.mark_sent(direct_recipients, now)
 
     def _refute(self, incarnation: int) -> None:
-        """Announce this node with a higher incarnation than `incarnation`, which a wrong message has. Such a message
-        can mean that this node is slow, so its health score rises."""
+        """Announce a higher incarnation than the false message's `incarnation`. Being accused suggests that this node
+        is slow, so its health score rises too."""
         self._prober.awareness.apply(1)
         self._announce(self.me.meta, max(self._next_incarnation(), (incarnation + 1) % _UINT32_MODULUS))
 
     def _announce(self, meta: bytes, incarnation: int) -> None:
-        """Announce this node. Unlike in memberlist, the message replaces older ones about this node in the queue."""
+        """Update and broadcast this node's entry. Unlike in memberlist, this replaces queued messages about it."""
         me = replace(self.me, meta=meta, incarnation=incarnation)
         self._members.put(me)
         self._outbox.broadcast(me.name, me.as_alive())
@@ -484,8 +488,8 @@ class Membership:
     # --- about members that are gone
 
     def _reply_dead(self, message: Alive, reply: Dead, now: float) -> None:
-        """Send the dead message about a member to the address that it announces. The reply is shorter than the
-        announcement, and rare, so that an attacker cannot use replies to multiply traffic."""
+        """Send `reply` to the announced address and, for a forgotten member's last incarnation, a suspicion to a public
+        member. Replies are rate-limited and shorter than the announcement, so they cannot amplify an attack."""
         if now >= self._dead_replies_since + DEAD_REPLY_INTERVAL_S:
             self._dead_reply_names.clear()
             self._dead_replies_since = now
@@ -495,39 +499,39 @@ class Membership:
         to = make_endpoint(message.addr, message.port)
         self._outbox.send_only(to, reply)
         if message.incarnation == reply.incarnation and self._members.get(message.node) is None:
-            # Others know it alive. Without its tunnel there may be no path from here, but they pass a suspicion on.
+            # Others think it alive. Without its tunnel there may be no path from here, but they pass suspicions on.
             for member in self._members.sample(1, self._is_public_other):
                 self._outbox.send_only(member.endpoint, Suspect(reply.incarnation, reply.node, self._identity.name))
 
     def _is_public_other(self, member: Member) -> bool:
+        """Return whether `member` is live, not hidden, and not this node."""
         is_other = member.is_live and member.name != self._identity.name
         return is_other and not self._is_hidden(member.endpoint.ip, member.meta)
 
-    def _probe_name_owner(self, name: str, now: float) -> None:
-        """Probe the old address of a name that another one announces. If the name is no longer in the table, accept
-        the takeover."""
+    def _probe_name_holder(self, name: str, now: float) -> None:
+        """Probe the old address of a contested name, or accept the takeover if the name has left the table."""
         known = self._members.get(name)
         if known is not None:
-            self._prober.probe_name_owner(known, now)
+            self._prober.probe_name_holder(known, now)
         else:
-            self._accept_takeover(self._name_takeovers.on_owner_silent(name), now)
+            self._accept_takeover(self._name_takeovers.pop_pending(name), now)
 
-    def _on_owner_silent(self, probe: Probe, now: float) -> None:
-        """Accept the takeover, because no member answers at the old address. If the member's incarnation has changed
-        since the probe began, do nothing."""
+    def _on_holder_silent(self, probe: Probe, now: float) -> None:
+        """Accept the takeover, unless the holder's incarnation has changed since the probe began."""
         if self._is_current_incarnation(probe):
-            self._accept_takeover(self._name_takeovers.on_owner_silent(probe.name), now)
+            self._accept_takeover(self._name_takeovers.pop_pending(probe.name), now)
 
-    def _on_owner_answered(self, probe: Probe, now: float) -> None:
-        """Record that the member still answers at its old address. The ping's packet also had the member's leave or
-        death, so that the member could refute it."""
+    def _on_holder_answered(self, probe: Probe, now: float) -> None:
+        """Record that the holder still answers, and accept the takeover if only the form of its address has changed.
+        The ping carried the holder's leave or death, so it has had the chance to refute."""
         is_current = self._is_current_incarnation(probe)
-        self._accept_takeover(self._name_takeovers.on_owner_answered(probe.name, now, is_current=is_current), now)
+        self._accept_takeover(self._name_takeovers.on_holder_answered(probe.name, now, is_current=is_current), now)
 
     def _is_current_incarnation(self, probe: Probe) -> bool:
+        """Return whether the probed member's incarnation is unchanged, or the member is no longer in the table."""
         known = self._members.get(probe.name)
         return known is None or known.incarnation == probe.incarnation
 
     def _accept_takeover(self, takeover: Alive | None, now: float) -> None:
         if takeover is not None:
-            self._on_alive(takeover, now, is_owner_gone=True)
+            self._on_alive(takeover, now, is_holder_gone=True)

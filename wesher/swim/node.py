@@ -1,8 +1,8 @@
-"""This node's part in the gossip, without a socket, a clock or random numbers of its own.
+"""This node's part in the gossip, with no sockets, clock or randomness of its own.
 
-The caller passes in datagrams, events of streams, and the time `now`, in monotonic seconds. After each call, the caller
-takes `drain_actions()` and `drain_events()`. Then it waits for the next input, or until `get_timer()`, to call
-`handle_timer()`. The same seed and the same input give the same bytes.
+The caller passes in datagrams, stream events and the time `now`, in monotonic seconds. After each call it collects
+`drain_actions()` and `drain_events()`, then waits for more input, or until `get_timer()` to call `handle_timer()`. The
+same seed and input always produce the same bytes.
 
     membership   the members as this node sees them: messages in, decisions and events out
     prober       this node's probes, and help with those of other members
@@ -87,16 +87,16 @@ if TYPE_CHECKING:
     from random import Random
 
 MAX_PINGS_PER_PACKET: Final = 4
-"""Further pings in a packet are ignored, because each answer costs a packet. Honest nodes send one ping in a packet."""
+"""Further pings in a packet are ignored, because each answer costs a packet. Honest nodes send only one."""
 
 HASTE: Final = 1 / 16
-"""The part of the usual time until the next push/pull of a hidden node that may have missed gossip. Each later wait is
-twice as long. So the load on the public members stays low, even if a relay fails that hundreds of nodes use."""
+"""The fraction of the usual push/pull interval that a hidden node waits if it may have missed gossip. Each later wait
+doubles, which keeps the load on public members low even if a relay with hundreds of users fails."""
 
 MAX_UNSIGNED_NODES: Final = 100
-"""Nodes in a packet or push/pull that are not admitted. The rest is ignored after them: a check takes 0.3 ms. An honest
-member passes on such nodes only if it has other owners or exceptions. So a long push/pull is read in random order, and
-each signed node in it is found sooner or later."""
+"""The rest of a packet or push/pull is ignored after this many unadmitted nodes, because each check takes 0.3 ms. An
+honest member passes on such nodes only if it has different owners or exceptions. For its sake, a long push/pull is read
+in random order, so that every signed node in it is found eventually."""
 
 
 class Node:
@@ -178,8 +178,8 @@ class Node:
         self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
         self._link_answer_at = now
         self._introduce_at = now
-        self._haste = 1.0  # the part of the usual time until the push/pull after the next one
-        # The first times are random, as in memberlist. So nodes that start together do not act together.
+        self._haste = 1.0  # the fraction of the usual interval to wait after the next push/pull
+        # As in memberlist, the first deadlines are random, so that nodes that start together don't act in step.
         self._gossip_at = now + rng.uniform(0, config.gossip_interval)
         self._probe_at = now + rng.uniform(0, config.probe_interval)
         self._push_pull_at = now + rng.uniform(config.push_pull_interval, 2 * config.push_pull_interval)
@@ -189,11 +189,11 @@ class Node:
     # --- output
 
     def drain_actions(self) -> list[Action]:
-        """Return the actions that are due on the network, in order, and empty the list."""
+        """Return and clear the pending network actions, in order."""
         return self._outbox.drain()
 
     def drain_events(self) -> list[Event]:
-        """Return the events since the last call, in order."""
+        """Return and clear the events since the last call, in order."""
         if self._address_book.has_changed:
             self._address_book.has_changed = False
             self._events.append(AddressesChanged())
@@ -218,7 +218,6 @@ class Node:
         return list(self._members)
 
     def get_live_others(self) -> list[Member]:
-        """Return the live members without this node."""
         return [member for member in self._others() if member.is_live]
 
     def rank_members(self) -> list[Member]:
@@ -226,8 +225,8 @@ class Node:
         return self._admission.rank_members()
 
     def get_answered_keys(self) -> dict[str, bytes]:
-        """Return the names of the members that have answered a ping at their address, each with the cluster key of the
-        last ping that the member answered itself. The key is empty if only relays had an answer."""
+        """Map each member that has answered at its address to the cluster key of the last ping that it answered
+        directly. The key is empty if only intermediaries got an answer."""
         names = (member.name for member in self._others() if self._admission.has_answered(member))
         return {name: self._prober.working_keys.get(name, b"") for name in names}
 
@@ -242,8 +241,7 @@ class Node:
         return self._membership.me
 
     def is_takeover_pending(self, name: str) -> bool:
-        """Return whether `name` is gone, and another address announces it, which is being checked
-        (name_takeovers.py)."""
+        """Return whether another address's claim to `name`, whose holder is gone, is being checked."""
         return self._membership.is_takeover_pending(name)
 
     @property
@@ -262,20 +260,20 @@ class Node:
 
     @property
     def queued_broadcasts(self) -> int:
-        """Number of messages that wait to be gossiped."""
+        """The number of messages waiting to be gossiped."""
         return len(self._outbox.broadcasts)
 
     # --- commands
 
     def join(self, contacts: Iterable[Endpoint], now: float, key: bytes | None = None) -> None:
-        """Begin a push/pull with each of `contacts`. A PushPullFinished event follows for each. `key` encrypts it, by
-        default the primary key. A contact that was away during a key rotation may need another one."""
+        """Start a push/pull with each contact; a PushPullFinished event follows for each. `key` overrides the primary
+        key, for a contact that was offline during a key rotation."""
         for contact in contacts:
             self._on_stream_results(self._streams.start_push_pull(contact, now, join=True, key=key), now)
 
     def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord], closed: Sequence[bytes] = ()) -> None:
-        """Encrypt with the first of `keys`, and decrypt with all of them. Send the `records` to all members. `closed`
-        keys decrypt only key requests (view_query.py)."""
+        """Encrypt with the first of `keys` and decrypt with any of them; `closed` keys decrypt only key requests
+        (view_query.py). Send `records` with each push/pull, and gossip the new ones."""
         self.keyring.set_keys(keys, closed)
         former, self._streams.key_records = set(self._streams.key_records), tuple(records)
         current = set(self._streams.key_records)
@@ -286,8 +284,7 @@ class Node:
                 self._outbox.broadcast_extension(record)
 
     def set_statements(self, statements: Iterable[SignedStatement], now: float) -> None:
-        """Send these statements of owners with each push/pull, and the new ones also by gossip. Remove the members that
-        are no longer admitted."""
+        """Send the owners' `statements` with each push/pull, gossip new ones, and evict members no longer admitted."""
         former, self._streams.statements = set(self._streams.statements), tuple(statements)
         for statement in self._streams.statements:
             if statement not in former:
@@ -295,8 +292,8 @@ class Node:
         self._membership.evict_refused(now)
 
     def set_reply_deferred(self, *, is_deferred: bool) -> None:
-        """Set whether this node merges a push/pull before it answers. Then the agent can first adapt the metadata. When
-        the agent sets `is_deferred` to False, the answers that wait are sent."""
+        """Set whether to merge a push/pull before answering it, which lets the agent adapt the metadata first. Turning
+        this off sends the answers that are waiting."""
         self._streams.set_reply_deferred(is_deferred=is_deferred)
 
     def start_view_query(
@@ -317,17 +314,17 @@ class Node:
             self._events.append(LocalNodeUpdated())
 
     def set_wall_clock(self, seconds_since_2020: int, now: float) -> None:
-        """Set the time of day. Call this again whenever the clock may have been set."""
+        """Set the time of day, and reset this node's incarnation if it is far ahead. Call this on every clock step."""
         self._membership.set_wall_clock(seconds_since_2020, now)
         if not self._leave_broadcast.has_begun:
-            self._membership.reset_incarnation(now)
+            self._membership.reset_incarnation_if_ahead(now)
 
     def leave(self, now: float) -> None:
         """Announce that this node leaves. A LeaveFinished event follows. This object cannot join again."""
         if self._leave_broadcast.begin(now):
             self._membership.leave(now)
             self._gossip_at = now
-            self._check_leave(now)
+            self._finish_leave_if_done(now)
 
     def change_address(
         self,
@@ -339,9 +336,9 @@ class Node:
         is_hidden: bool = False,
         direct_recipients: Collection[str] = (),
     ) -> None:
-        """Announce `addr` (4 or 16 bytes) instead of the present address. While leaving, do nothing.
+        """Advertise `addr` (4 or 16 bytes) from now on. Do nothing if it is unchanged or the node is leaving.
 
-        meta                 the metadata to announce with `addr`; None for the present ones
+        meta                 the metadata to announce with `addr`; None to keep the current metadata
         local_ip             see `Identity`; None if `addr` is an address of this host's network
         is_hidden            whether `addr` is the overlay address, because others cannot reach this host
         direct_recipients    the names of members that are not Go nodes (address_change.py)
@@ -362,12 +359,12 @@ class Node:
         self._membership.announce_on_link()
 
     def forget(self, name: str, now: float) -> None:
-        """Make all nodes forget a dead or left member. Then a MemberForgotten event follows. Live members stay."""
+        """Make all nodes forget a member that has died or left; a MemberForgotten event follows. Live members stay."""
         self._membership.forget(name, now)
 
-    def request_ping(self, relay: Member, to: Endpoint) -> None:
-        """Ask a member for a ping to `to`, whose ack nobody needs. Only Go nodes ping an address of no member."""
-        self._prober.request_ping(relay, to)
+    def request_ping(self, intermediary: Member, to: Endpoint) -> None:
+        """Ask a member to ping `to`, and ignore any ack. Only Go nodes will ping an address that isn't a member's."""
+        self._prober.request_ping(intermediary, to)
 
     # --- input
 
@@ -386,9 +383,9 @@ class Node:
         self.counters.update(error.code for error in packet.damage)
         self.heard_at = now
         if is_for_link:
-            self._answer_on_link(source, now)
+            self._maybe_join_link_sender(source, now)
         else:
-            self.identity.record_local_ip(local_ip)
+            self.identity.record_reached_at(local_ip)
         is_answer = any(isinstance(one, Ack) and self._prober.is_awaited(one.seq_no) for one in packet.messages)
         pings, unsigned = 0, self.counters["not signed"]
         for message in packet.messages:
@@ -399,21 +396,21 @@ class Node:
                 self._on_message(message, source, now, local_ip)
             else:
                 self.counters["too many pings"] += 1
-        if self.identity.is_hidden and is_answer:  # a stranger can repeat recorded answers
-            self._introduce_hidden_node(packet.messages, now)
+        if self.identity.is_hidden and is_answer:  # a stranger can replay old answers
+            self._rejoin_restarted_member(packet.messages, now)
 
-    def _introduce_hidden_node(self, messages: Iterable[Message], now: float) -> None:
-        """Do a push/pull with a member that has just announced itself in its answer to a ping. The member has started
-        again, and does not know this node (see Prober). It cannot begin, because the tunnel has failed."""
+    def _rejoin_restarted_member(self, messages: Iterable[Message], now: float) -> None:
+        """Start a push/pull, at most once per second, with a member that announced itself in its answer to a ping. It
+        has restarted and doesn't know this hidden node (see Prober), and cannot dial it while the tunnel is down."""
         for message in messages:
             member = self._members.get(message.node) if isinstance(message, Alive) else None
             if member is not None and member.is_live and now >= self._introduce_at:
                 self._introduce_at = now + 1.0
                 self.join([member.endpoint], now)
 
-    def _answer_on_link(self, source: Endpoint, now: float) -> None:
-        """Do a push/pull with a member that looks for the others, because it or they have new addresses. Only a few
-        members do so, and at most once per second, because an attacker can send a recorded packet again."""
+    def _maybe_join_link_sender(self, source: Endpoint, now: float) -> None:
+        """Start a push/pull with a member that is searching the link because it or the others have new addresses. Only
+        a few random members respond, and at most once per second, because an attacker can replay the packet."""
         live = sum(member.is_live for member in self._members)
         if now >= self._link_answer_at and self._rng.random() * live < self.config.gossip_nodes:
             self._link_answer_at = now + 1.0
@@ -424,9 +421,9 @@ class Node:
         self._on_stream_results(self._streams.receive(event, now), now)
 
     def handle_timer(self, now: float) -> None:
-        """Do all that is due, once. Missed rounds are not repeated. An early call does no harm."""
+        """Run everything that is due, once, without catching up on missed rounds. Calling it early is harmless."""
         self._on_stream_results(self._streams.expire(now), now)
-        self._prober.expire_relays(now)
+        self._prober.expire_proxied_pings(now)
         self._on_probe_steps(self._prober.advance(now), now)
         self._membership.expire(now)  # after the probes, because their result can end a suspicion
         if now >= self._gossip_at:
@@ -434,12 +431,12 @@ class Node:
             self._gossip(now)
         if now >= self._probe_at:
             self._probe_at = now + self.config.probe_interval
-            self._probe(now)
+            self._probe_and_reap(now)
         if now >= self._push_pull_at:
             self._haste = min(1.0, 2 * self._haste)
-            self._push_pull_at = now + self._haste * self._get_push_pull_interval()
+            self._push_pull_at = now + self._haste * self._compute_push_pull_interval()
             self._start_push_pull(now)
-        self._check_leave(now)
+        self._finish_leave_if_done(now)
 
     # --- received messages
 
@@ -473,6 +470,7 @@ class Node:
                 self.counters["user message"] += 1
 
     def _on_extension_messages(self, data: bytes, now: float, max_count: int = MAX_EXTENSION_MESSAGES) -> None:
+        """Apply forget messages, and report key records and statements as events. Count and drop a bad payload."""
         try:
             messages = decode_extensions(data)
         except WireError as error:
@@ -506,6 +504,7 @@ class Node:
                     self.counters["word of a newer version"] += 1
 
     def _on_probe_steps(self, steps: Iterable[ProbeStep], now: float) -> None:
+        """Start stream pings, pass probe results on, and report missed pings. A failure may hasten a push/pull."""
         for step in steps:
             if isinstance(step, StreamPing):
                 self._streams.start_ping(step, now)
@@ -519,41 +518,43 @@ class Node:
                 self._events.append(PingsMissed())
 
     def _on_stream_results(self, results: Iterable[StreamResult], now: float) -> None:
+        """Merge received push/pulls, follow up on finished ones, and report everything else as events."""
         answer = None
         for result in results:
             if isinstance(result, PushPull):
                 self._merge(answer := result, now)
             else:
                 if isinstance(result, PushPullFinished) and answer is not None:
-                    self._follow_responder(answer, result.endpoint, now)
-                    self._outlive_death(answer)
+                    self._revive_responder(answer, result.endpoint, now)
+                    self._reannounce_if_unlisted(answer)
                 if isinstance(result, PushPullFinished) and result.join and not result.failure:
                     self._hasten_push_pull(now)
                 if isinstance(result, PushPullFinished) and result.failure == NO_ANSWER and not result.is_unreadable:
-                    self._report_closed_port(result.endpoint)
+                    self._warn_unreachable_member(result.endpoint)
                 self._events.append(result)
 
-    def _follow_responder(self, answer: PushPull, source: Endpoint, now: float) -> None:
-        """Nodes of wesher list themselves first."""
+    def _revive_responder(self, answer: PushPull, source: Endpoint, now: float) -> None:
+        """Revive the sender of `answer` if it counts as gone. wesher nodes list themselves first."""
         own = make_gossip_message(answer.nodes[0], self.identity) if answer.nodes else None
         if isinstance(own, Alive) and self._address_book.locate(source) == source:
             self._membership.on_answer_from(source, own, now)
 
-    def _outlive_death(self, answer: PushPull) -> None:
-        """Raise this hidden node's incarnation if a member doesn't list it. The member may have buried it with the
-        present one, and cannot say so, because the tunnel is gone."""
+    def _reannounce_if_unlisted(self, answer: PushPull) -> None:
+        """If this node is hidden and `answer` omits it, announce a higher incarnation. The member may have declared the
+        current one dead, and cannot say so, because the tunnel is gone."""
         if self.identity.is_hidden and all(entry.name != self.identity.name for entry in answer.nodes):
             self.update_meta(self.me.meta)
 
-    def _report_closed_port(self, endpoint: Endpoint) -> None:
-        """Inform a member whose host does not answer when this node opens a stream. A firewall may let in only answers
-        by now. Then the member answers pings, but others cannot open a tunnel to it. If the host refuses the stream,
-        the member has only ended. Its next run would refute this, and a Go member would log a warning."""
+    def _warn_unreachable_member(self, endpoint: Endpoint) -> None:
+        """Send a suspicion to a member whose host ignored a connection attempt. Its firewall may now admit only
+        replies, so that it answers pings although others cannot open a tunnel to it. A refused connection doesn't
+        count: the member has merely stopped, its next run would refute this, and a Go member would log a warning."""
         for member in self._others():
             if member.endpoint == endpoint == self.locate(member) and member.state is NodeState.ALIVE:
                 self._outbox.send_only(endpoint, Suspect(member.incarnation, member.name, self.identity.name))
 
     def _merge(self, exchange: PushPull, now: float) -> None:
+        """Apply a push/pull's entries as gossip messages, and then its extension messages."""
         self.counters.update(error.code for error in exchange.rejected)
         entries, unsigned = list(exchange.nodes), self.counters["not signed"]
         if len(entries) > MAX_UNSIGNED_NODES:
@@ -573,11 +574,10 @@ class Node:
     # --- regular tasks
 
     def _gossip(self, now: float) -> None:
-        """Send queued messages to some members. Dead ones get them too for a while, because they may be alive.
+        """Send queued messages to a few random members, including recently dead ones, which may in fact be alive.
 
-        One member that left recently gets them too. Otherwise, if all members believed forged leaves of all others, no
-        member would receive a refutation. This packet does not count for the retransmit limit.
-        """
+        One member that left recently gets them too, without counting towards the retransmit limit. Otherwise, if every
+        member believed forged leaves of all the others, nobody would ever receive a refutation."""
         if not self._outbox.broadcasts:
             return
         recently = now - self.config.gossip_to_the_dead
@@ -595,26 +595,26 @@ class Node:
             if not self._outbox.gossip(member.endpoint):
                 return
 
-    def _probe(self, now: float) -> None:
+    def _probe_and_reap(self, now: float) -> None:
         if self._leave_broadcast.is_over:
             return
         for forgotten in self._prober.probe_next(now):
             self._membership.on_member_reaped(forgotten)
 
-    def _get_push_pull_interval(self) -> float:
+    def _compute_push_pull_interval(self) -> float:
         return push_pull_interval(self.config.push_pull_interval, len(self._members))
 
     def _hasten_push_pull(self, now: float) -> None:
-        """If this node is hidden, do the next push/pull soon. Gossip reaches the node only through its tunnels. While
-        they open, or after its relay has started again with a new key, the node misses joins and new keys."""
+        """If this node is hidden, bring the next push/pull forward. Gossip reaches it only through its tunnels, so it
+        misses joins and new keys while they open, or after its relay has restarted with a new key."""
         if self.identity.is_hidden:
             self._haste = HASTE
-            self._push_pull_at = min(self._push_pull_at, now + HASTE * self._get_push_pull_interval())
+            self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
 
     def _start_push_pull(self, now: float) -> None:
-        """Begin a push/pull with any member. A hidden node needs a public one, which it reaches without a tunnel. That
-        member may be suspect, because it has just started again. Those that answer pings come first, because others may
-        be in an IP version that this node doesn't have."""
+        """Start a push/pull with a random member. A hidden node needs a public one, which it can reach without a
+        tunnel, even one that is suspect because it has just restarted. It prefers those that answer pings, because the
+        others may use an IP version that this node lacks."""
         own = self.identity
 
         def is_suitable(member: Member) -> bool:
@@ -629,7 +629,7 @@ class Node:
         for member in preferred or self._members.sample(1, is_suitable):
             self._on_stream_results(self._streams.start_push_pull(member.endpoint, now, join=False), now)
 
-    def _check_leave(self, now: float) -> None:
+    def _finish_leave_if_done(self, now: float) -> None:
         is_done = self.identity.name not in self._outbox.broadcasts
         has_others = any(member.is_live for member in self._others())
         if self._leave_broadcast.try_finish(now, is_broadcast_done=is_done, has_live_members=has_others):

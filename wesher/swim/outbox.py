@@ -1,4 +1,4 @@
-"""The messages of this node: encrypted packets, filled up with queued broadcasts (protocol 5.10, 5.11)."""
+"""This node's outgoing messages: encrypted packets, topped up with queued broadcasts (protocol 5.10, 5.11)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _MAX_PAYLOAD_BYTES: Final = UDP_BUFFER_SIZE - ENCRYPTION_OVERHEAD_BYTES - COMPOU
 
 
 class Outbox:
-    """The actions that are due on the network, and the broadcasts that wait for a packet."""
+    """The pending network actions, and the broadcasts that are waiting for a packet."""
 
     def __init__(
         self,
@@ -54,12 +54,12 @@ class Outbox:
         return self._keyring.keys()[0]
 
     def drain(self) -> list[Action]:
-        """Return the actions that are due, in order, and empty the list."""
+        """Return and clear the pending actions, in order."""
         actions, self._actions = self._actions, []
         return actions
 
     def add_action(self, action: Action) -> None:
-        """Add an action that sends no message: Connect or CloseStream."""
+        """Queue an action that carries no message: Connect or CloseStream."""
         self._actions.append(action)
 
     def make_ping(self, seq_no: int, name: str, sender: Identity) -> Ping:
@@ -72,26 +72,26 @@ class Outbox:
         return Ping(seq_no, name, *(() if is_detour else sender.get_source_fields()))
 
     def connect(self, stream: int, to: Endpoint) -> None:
-        """Open a stream to the member that announces `to`."""
+        """Open a stream to the member that advertises `to`, at the address where it currently answers."""
         self._actions.append(Connect(stream, self._address_book.locate(to)))
 
     def broadcast(self, name: str, message: Message) -> None:
-        """Queue a message about the member `name`. It replaces a queued one about the same member."""
+        """Queue a message about the member `name`, replacing any earlier one about it."""
         self.broadcasts.queue(name, encode(message))
 
     def broadcast_extension(self, message: ForgetMessage | KeyRecord | StatementList) -> None:
-        """Queue an extension message. It does not replace the alive or dead message about the same member. If two keys
-        were made in the same second, gossip sends only one record. A push/pull sends both."""
+        """Queue an extension message, without replacing an alive or dead message about the same member. Of two keys
+        created in the same second, gossip carries only one record, while a push/pull carries both."""
         self.broadcasts.queue(_get_subject(message), encode(UserMessage(encode_extensions([message]))))
 
     def drop_extension(self, message: ForgetMessage | KeyRecord) -> None:
-        """Remove an extension message from the queue, because it no longer applies."""
+        """Remove an extension message from the broadcast queue."""
         self.broadcasts.drop(_get_subject(message))
 
     def gossip(self, to: Endpoint, *, is_counted: bool = True) -> bool:
-        """Send a packet of queued messages. Return False if there are none. If `is_counted` is False, the packet does
-        not count for the retransmit limit."""
-        parts = self.broadcasts.take(_MAX_PAYLOAD_BYTES, self._get_retransmit_limit(), is_counted=is_counted)
+        """Send a packet of queued messages, or return False if there are none. With `is_counted=False`, it doesn't
+        count towards the retransmit limit."""
+        parts = self.broadcasts.take(_MAX_PAYLOAD_BYTES, self._compute_retransmit_limit(), is_counted=is_counted)
         if parts:
             self._send_packet(to, parts)
         return bool(parts)
@@ -100,7 +100,7 @@ class Outbox:
         """Send one message, and as many queued messages as fit into the packet."""
         data = encode(message)
         room = _MAX_PAYLOAD_BYTES - COMPOUND_PART_OVERHEAD_BYTES - len(data)
-        self._send_packet(to, [data, *self.broadcasts.take(room, self._get_retransmit_limit())])
+        self._send_packet(to, [data, *self.broadcasts.take(room, self._compute_retransmit_limit())])
 
     def send_only(self, to: Endpoint, *messages: Message) -> None:
         """Send these messages in one packet, without queued messages."""
@@ -112,15 +112,14 @@ class Outbox:
         self._actions.append(SendDatagram(to, packet))
 
     def send_stream(self, stream: int, message: StreamMessage, key: bytes | None = None) -> int:
-        """Send one message on an open stream. `key` selects the key for the encryption; None means the primary key.
-        Return the number of bytes."""
+        """Send one message on an open stream, encrypted with `key` or the primary key. Return the bytes sent."""
         data = self._encrypt(message, key)
         self._actions.append(SendStream(stream, data))
         return len(data)
 
     def send_push_pull(self, stream: int, *, join: bool, user_state: bytes, key: bytes | None) -> int:
-        """Send all members that this node knows, and `user_state`. Return the number of bytes. The encrypted bytes are
-        used again until something changes, because an attacker can repeat recorded requests."""
+        """Send all known members and `user_state`, and return the number of bytes. The ciphertext is cached until
+        something changes, because an attacker can replay requests."""
         key = key or self.primary_key
         inputs = (self._members.revision, join, user_state, key)
         if inputs != self._cached_push_pull[0]:
@@ -137,11 +136,12 @@ class Outbox:
         packet = encrypt_packet(parts, self._keyring, self._nonce())
         self._actions.append(SendDatagram(self._address_book.locate(to), packet))
 
-    def _get_retransmit_limit(self) -> int:
+    def _compute_retransmit_limit(self) -> int:
         return retransmit_limit(self._config.retransmit_mult, len(self._members))
 
 
 def _get_subject(message: ForgetMessage | KeyRecord | StatementList) -> Hashable:
+    """Return the message's key in the broadcast queue, where it replaces any message with the same key."""
     if isinstance(message, StatementList):
         return message
     return (ForgetMessage, message.node) if isinstance(message, ForgetMessage) else (KeyRecord, message.epoch)

@@ -19,23 +19,23 @@ class ProbePurpose(Enum):
 
 @dataclass(slots=True)
 class Probe:
-    """A running probe. Direct and relayed acks have the same `seq_no`, so any of them ends the probe."""
+    """A running probe. Direct and indirect acks share a `seq_no`, so any of them ends the probe."""
 
     purpose: ProbePurpose
     name: str
     incarnation: int  # the member's incarnation when the probe began
     seq_no: int
-    indirect_ping_at: float  # the time at which relays are asked; infinite after that
+    indirect_ping_at: float  # the time at which intermediaries are asked; infinite after that
     deadline: float
     sent_at: float
     key: bytes  # the cluster key that encrypts the ping
-    expected_nacks: int = 0  # relays that report it if the member does not answer them
-    nacks: int = 0  # such reports
+    expected_nacks: int = 0  # intermediaries that will send a nack if the member doesn't answer them
+    nacks: int = 0  # the nacks received so far
     has_stream_ack: bool = False
-    """True if the stream ping was answered. Then the member is alive, although UDP does not get through."""
+    """True if the stream ping was answered, so the member is alive although UDP doesn't get through."""
 
     def get_awareness_delta(self) -> int:
-        """Return how much a failure changes the health score. Silent relays mean that this node may receive nothing."""
+        """Return how much a failure adds to the health score. Missing nacks suggest that this node is at fault."""
         return max(0, self.expected_nacks - self.nacks) if self.expected_nacks else 1
 
 
@@ -65,8 +65,8 @@ ProbeStep = ProbeSucceeded | ProbeFailed | StreamPing
 
 
 @dataclass(frozen=True, slots=True)
-class Relay:
-    """A ping that this node sends for another member, the `requester`."""
+class ProxiedPing:
+    """A ping that this node sends as an intermediary, on behalf of `requester`."""
 
     requester: Endpoint
     seq_no: int  # the requester's number for the ping

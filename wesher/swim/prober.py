@@ -1,7 +1,7 @@
-"""This node's probes of other members, and the pings that it relays for their probes (protocol 5.7, 5.8, 1.10).
+"""This node's probes of other members, and the pings that it sends on behalf of theirs (protocol 5.7, 5.8, 1.10).
 
-Answers and relayed pings have no queued broadcasts. Otherwise a stranger could replay recorded pings until these
-broadcasts are used up, or to send much larger packets to others.
+Answers and proxied pings carry no queued broadcasts. Otherwise a stranger could replay pings to use those broadcasts
+up, or to aim much larger packets at others.
 """
 
 from __future__ import annotations
@@ -21,26 +21,26 @@ from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.outbox import Outbox
-from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, Relay, StreamPing
+from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, ProxiedPing, StreamPing
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
 
 if TYPE_CHECKING:
     from random import Random
 
-MAX_RELAYS: Final = 128  # pings that this node may relay at the same time
+MAX_PROXIED_PINGS: Final = 128  # pings that this node may have outstanding on behalf of others
 
-MAX_INFORMED_ADDRESSES: Final = 4  # that get a longer answer to the pings of one hidden member, in each probe interval
+MAX_INFORMED_ADDRESSES: Final = 4  # addresses per hidden member that may get a longer answer in each probe interval
 
-MAX_TAKEOVER_SCALE: Final = 3  # the most by which a bad health score lengthens the probe of a former address
+MAX_TAKEOVER_SCALE: Final = 3  # the most by which a bad health score may stretch the probe of a former address
 
 _UINT32_MODULUS: Final = 1 << 32
 
 
 @dataclass(eq=False, repr=False)
 class Prober:
-    """This node's probes, and its relayed pings. `round_trips` has the seconds that each member's last direct ack took.
-    `missed_pings` counts the pings in a row that only relays or a stream answered: UDP does not get through.
-    `working_keys` has the cluster key of the last ping that each member answered itself, so the member has this key."""
+    """This node's probes and proxied pings. For each member, `round_trips` has the seconds that its last direct ack
+    took, `missed_pings` the pings in a row that were answered only indirectly or over TCP, and `working_keys` the
+    cluster key of the last ping that it answered directly, which proves that it has that key."""
 
     _config: SwimConfig
     _identity: Identity
@@ -58,25 +58,25 @@ class Prober:
         self.missed_pings: Counter[str] = Counter()
         self.working_keys: dict[str, bytes] = {}
         self._probes: dict[int, Probe] = {}
-        self._relays: dict[int, Relay] = {}
+        self._proxied_pings: dict[int, ProxiedPing] = {}
         self._informed: defaultdict[str, set[IPv4Address | IPv6Address]] = defaultdict(set)
-        """The addresses that lately got a longer answer to the ping of each hidden member."""
-        # If each process began with 1, an attacker could record first acks, and answer with them for a dead member.
+        """The addresses that recently got a longer answer to a ping, by hidden member."""
+        # If every process started at 1, an attacker could replay early acks on behalf of a dead member.
         self._first_seq_no = self._rng.getrandbits(32)
 
     @property
     def deadline(self) -> float:
-        """The time at which `advance` or `expire_relays` must be called next, or infinity."""
+        """The time at which `advance` or `expire_proxied_pings` must be called next, or infinity."""
         return min(
             min((min(probe.indirect_ping_at, probe.deadline) for probe in self._probes.values()), default=inf),
-            min((relay.deadline for relay in self._relays.values()), default=inf),
+            min((proxied.deadline for proxied in self._proxied_pings.values()), default=inf),
         )
 
     # --- probes of other members
 
     def probe_next(self, now: float) -> list[Member]:
-        """Probe the next member, unless too many probes are running. When all members have had their turn, remove those
-        that have been gone for long, and return them."""
+        """Probe the next member, unless too many probes are running. At the end of each round, also reap the members
+        that have long been gone, and return those."""
         self._informed.clear()
         in_turn = [probe for probe in self._probes.values() if probe.purpose is ProbePurpose.ROUND_ROBIN]
         if len(in_turn) >= self._config.probe_overlap:
@@ -91,15 +91,15 @@ class Prober:
         return forgotten
 
     def drop(self, name: str) -> None:
-        """Remove the data about a forgotten member."""
+        """Discard a forgotten member's round trip, missed pings, working key and working address."""
         self.round_trips.pop(name, None)
         self.missed_pings.pop(name, None)
         self.working_keys.pop(name, None)
         self._address_book.drop(name)
 
-    def probe_name_owner(self, member: Member, now: float) -> None:
-        """Probe a member that is gone, because another address announces its name (name_takeovers.py). The packet
-        includes the leave or death, so a live member can refute it."""
+    def probe_name_holder(self, member: Member, now: float) -> None:
+        """Probe a departed member whose name another address has claimed (name_takeovers.py). The packet carries the
+        leave or death, so that a live member can refute it."""
         probe = self._start_probe(ProbePurpose.NAME_TAKEOVER, member, now)
         dead = member.as_dead(self._identity.name)
         self._outbox.send_only(member.endpoint, self._make_ping(probe.seq_no, member.name), dead)
@@ -109,40 +109,40 @@ class Prober:
         probe = self._start_probe(ProbePurpose.NEWCOMER, member, now)
         self._outbox.send_only(member.endpoint, self._make_ping(probe.seq_no, member.name))
 
-    def request_ping(self, relay: Member, to: Endpoint) -> None:
-        """Ask `relay` for a ping to `to`. No probe is running, so an ack would be ignored."""
+    def request_ping(self, intermediary: Member, to: Endpoint) -> None:
+        """Ask `intermediary` to ping `to`. This starts no probe, so any ack is ignored."""
         name = self._identity.name
         request = IndirectPing(self._new_seq_no(), to.ip.packed, to.port, name, nack=False)
-        self._outbox.send_only(relay.endpoint, request)
+        self._outbox.send_only(intermediary.endpoint, request)
 
     def advance(self, now: float) -> list[ProbeStep]:
-        """Continue or end the probes that are due. Return results, and the stream pings that the caller must begin."""
+        """Escalate or finish the probes that are due. Return results, and stream pings for the caller to start."""
         steps: list[ProbeStep] = []
         for probe in list(self._probes.values()):
-            if now >= probe.deadline:  # checked first, because after a long pause it is too late for relays
+            if now >= probe.deadline:  # checked first: after a long pause it is too late for intermediaries
                 steps.append(self._finish_expired(probe))
             elif now >= probe.indirect_ping_at:
                 probe.indirect_ping_at = inf
-                steps += self._ask_relays(probe)
+                steps += self._ask_intermediaries(probe)
         return steps
 
     def on_ack(self, seq_no: int, source: Endpoint, now: float) -> list[ProbeStep]:
-        """End the probe that an ack over UDP answers, and return its result. If the ack answers a relayed ping, send an
-        ack to the requester."""
+        """Finish the probe that a UDP ack answers, and return its result. If the ack answers a proxied ping, forward it
+        to the requester; if it comes from a candidate address, tell the address book."""
         self._address_book.on_ack(seq_no)
-        relay = self._relays.pop(seq_no, None)
-        if relay is not None and now < relay.deadline:
-            self._outbox.send_only(relay.requester, Ack(relay.seq_no))
+        proxied = self._proxied_pings.pop(seq_no, None)
+        if proxied is not None and now < proxied.deadline:
+            self._outbox.send_only(proxied.requester, Ack(proxied.seq_no))
         probe = self._probes.pop(seq_no, None)
         if probe is None:
             return []
         in_time = probe.indirect_ping_at < inf
         if in_time and probe.purpose is not ProbePurpose.NEWCOMER:
             self.round_trips[probe.name] = now - probe.sent_at
-            self.working_keys[probe.name] = probe.key  # a later ack can be a forgery of a relay
+            self.working_keys[probe.name] = probe.key  # an intermediary could have forged a later ack
         answered_directly = in_time or self._is_from_member(probe.name, source)
         self._update_missed_pings(probe.name, answered_directly=answered_directly)
-        self._update_admission(probe, answered=answered_directly)
+        self._record_for_admission(probe, answered=answered_directly)
         return [self._finish_answered(probe)]
 
     def is_awaited(self, seq_no: int) -> bool:
@@ -157,12 +157,13 @@ class Prober:
             self._outbox.send_exactly(to, Ping(seq_no, name))
 
     def on_nack(self, seq_no: int) -> None:
-        """Record that a relay is there, but has no ack from the member."""
+        """Record that an intermediary is reachable, but got no ack from the member."""
         probe = self._probes.get(seq_no)
         if probe is not None:
             probe.nacks += 1
 
     def _probe_round_robin(self, member: Member, now: float) -> None:
+        """Start a regular probe of `member`, and also ping its other candidate addresses."""
         self.try_addresses(member.name)
         probe = self._start_probe(ProbePurpose.ROUND_ROBIN, member, now)
         ping = self._make_ping(probe.seq_no, member.name)
@@ -174,37 +175,40 @@ class Prober:
             self._outbox.send(member.endpoint, ping)
 
     def _start_probe(self, purpose: ProbePurpose, member: Member, now: float) -> Probe:
+        """Register a probe and its deadlines. The caller sends the ping."""
         seq_no = self._new_seq_no()
         length = self._config.probe_interval * self._config.probe_overlap
         deadline = now + self.awareness.scale(length)
         if purpose is ProbePurpose.NAME_TAKEOVER:  # a member's move often cuts this node off, which ruins its score
             deadline = min(deadline, now + MAX_TAKEOVER_SCALE * length)
-        relays_at = now + self._config.probe_timeout
+        indirect_ping_at = now + self._config.probe_timeout
         key = self._outbox.primary_key
-        probe = Probe(purpose, member.name, member.incarnation, seq_no, relays_at, deadline, now, key)
+        probe = Probe(purpose, member.name, member.incarnation, seq_no, indirect_ping_at, deadline, now, key)
         self._probes[seq_no] = probe
         return probe
 
-    def _ask_relays(self, probe: Probe) -> list[ProbeStep]:
+    def _ask_intermediaries(self, probe: Probe) -> list[ProbeStep]:
+        """Ask a few members to ping the target, and return a StreamPing if the target supports one."""
         target = self._members.get(probe.name)
         if target is None:
             return []
         ends = (probe.name, self._identity.name)
-        relays = self._members.sample(
+        intermediaries = self._members.sample(
             self._config.indirect_checks, lambda m: m.state is NodeState.ALIVE and m.name not in ends
         )
-        for relay in relays:
-            nack = relay.vsn[1] >= 4  # PMax; older memberlists cannot send nacks
+        for intermediary in intermediaries:
+            nack = intermediary.vsn[1] >= 4  # PMax; older memberlists cannot send nacks
             probe.expected_nacks += nack
             request = IndirectPing(
                 probe.seq_no, target.addr, target.port, target.name, nack, *self._identity.get_source_fields()
             )
-            self._outbox.send(relay.endpoint, request)
+            self._outbox.send(intermediary.endpoint, request)
         return [StreamPing(probe, target.endpoint)] if target.vsn[1] >= 3 else []
 
     def _finish_expired(self, probe: Probe) -> ProbeStep:
+        """Finish a probe that got no UDP ack: it succeeds if a stream ping was answered, and fails otherwise."""
         del self._probes[probe.seq_no]
-        self._update_admission(probe, answered=probe.has_stream_ack)
+        self._record_for_admission(probe, answered=probe.has_stream_ack)
         if probe.has_stream_ack:
             self._counters["reached over TCP only"] += 1
             if probe.purpose is not ProbePurpose.NEWCOMER:
@@ -217,12 +221,13 @@ class Prober:
         return ProbeFailed(probe)
 
     def _finish_answered(self, probe: Probe) -> ProbeStep:
+        """Improve the health score if the probe was a regular one, and return its success."""
         if probe.purpose is ProbePurpose.ROUND_ROBIN:
             self.awareness.apply(-1)
         return ProbeSucceeded(probe)
 
     def _update_missed_pings(self, name: str, *, answered_directly: bool) -> None:
-        """Record whether a live member has answered a ping itself over UDP."""
+        """Reset or raise the member's count of missed pings. After a miss, also ping its other addresses."""
         if answered_directly:
             self.missed_pings.pop(name, None)
             self._address_book.on_probe_answered(name)
@@ -232,10 +237,11 @@ class Prober:
             self._on_probe_missed(name)
 
     def _on_probe_missed(self, name: str) -> None:
+        """Report the miss to the address book, and ping the member's other addresses."""
         self._address_book.on_probe_missed(name)
         self.try_addresses(name)
 
-    def _update_admission(self, probe: Probe, *, answered: bool) -> None:
+    def _record_for_admission(self, probe: Probe, *, answered: bool) -> None:
         member = self._members.get(probe.name)
         if member is None:
             return
@@ -245,29 +251,29 @@ class Prober:
             self._admission.record_no_answer(member.name)
 
     def _is_from_member(self, name: str, source: Endpoint) -> bool:
-        """Return whether the member `name` sent a packet. The port is not compared, because a NAT can change it."""
+        """Return whether `source` is the member's address, ignoring the port, which NAT may change."""
         member = self._members.get(name)
         return member is not None and source.ip in (member.endpoint.ip, self._address_book.working.get(name))
 
     # --- pings from other members
 
     def on_ping(self, ping: Ping, source: Endpoint) -> None:
-        """Answer a ping, unless it is for another node."""
+        """Answer a ping, unless it is for another node. A hidden sender may get news along with the ack."""
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
-        send(to, Ack(ping.seq_no), *self._inform_hidden(ping, source))
+        send(to, Ack(ping.seq_no), *self._take_news_for_hidden(ping, source))
 
-    def _inform_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
-        """Return the message for a hidden member that this node does not know as alive. Such a member cannot be reached
-        while its tunnels fail, and the answer to its own ping reaches it. If this node has started again, the member
-        learns its new public key. An attacker can repeat recorded pings, so only a few answers are longer, and only one
-        to each address. Otherwise the attacker could use up those for the member.
+    def _take_news_for_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
+        """Return the message, if any, to add to the ack for a hidden member that this node doesn't know as alive, and
+        count it against the member's quota. While its tunnels are down, only the answer to its own ping can reach it;
+        if this node has restarted, that is how it learns the new public key. Pings can be replayed, so the quota is
+        small, and limited to one per address so that an attacker cannot exhaust it.
 
-        If only other members reach the hidden one, it must open its tunnel to this node again. It gets that message
-        once, because it cannot open a port that is closed."""
+        A hidden member that only others can reach must reopen its tunnel to this node. It is told so only once, because
+        there is nothing it can do about a closed port."""
         known, own = self._members.get(ping.source_node), self._identity.name
         if ping.source_addr or not ping.source_node:
             return []
@@ -284,34 +290,35 @@ class Prober:
         return [Suspect(known.incarnation, known.name, own) if known.is_live else known.as_dead(own)]
 
     def on_indirect_ping(self, request: IndirectPing, source: Endpoint, now: float) -> None:
-        """Ping a member for another member, unless MAX_RELAYS such pings are running.
+        """Ping a member on another's behalf, unless MAX_PROXIED_PINGS are outstanding.
 
-        The target must be a member at its announced address. Otherwise an attacker with the key could make this node
-        send packets to any address. Each request is relayed once at a time. Otherwise a stranger could replay one, to
-        take the places of others."""
+        The target must be a member at its advertised address, or an attacker with the key could aim this node's packets
+        anywhere. A request that is already running is refused, or a stranger could replay it to crowd out others."""
         target = self._members.get(request.node)
         port = request.port or self._identity.port
         requester = self._get_reply_endpoint(request, source)
-        is_running = (requester, request.seq_no) in ((relay.requester, relay.seq_no) for relay in self._relays.values())
-        is_refused = is_running or len(self._relays) >= MAX_RELAYS
+        is_running = (requester, request.seq_no) in (
+            (proxied.requester, proxied.seq_no) for proxied in self._proxied_pings.values()
+        )
+        is_refused = is_running or len(self._proxied_pings) >= MAX_PROXIED_PINGS
         if target is None or make_endpoint(request.target, port) != target.endpoint or is_refused:
             self._counters["relay refused"] += 1
             return
         seq_no = self._new_seq_no()
         deadline = now + self._config.probe_timeout
-        self._relays[seq_no] = Relay(requester, request.seq_no, request.nack, deadline)
+        self._proxied_pings[seq_no] = ProxiedPing(requester, request.seq_no, request.nack, deadline)
         self._outbox.send_only(target.endpoint, self._make_ping(seq_no, target.name))
 
-    def expire_relays(self, now: float) -> None:
-        """End the relayed pings that were not answered in time. Send a nack to each requester that wants one."""
-        for seq_no in [seq_no for seq_no, relay in self._relays.items() if now >= relay.deadline]:
-            relay = self._relays.pop(seq_no)
-            if relay.nack:
-                self._outbox.send_only(relay.requester, Nack(relay.seq_no))
+    def expire_proxied_pings(self, now: float) -> None:
+        """Drop the proxied pings that have timed out, and send a nack to each requester that wants one."""
+        for seq_no in [seq_no for seq_no, proxied in self._proxied_pings.items() if now >= proxied.deadline]:
+            proxied = self._proxied_pings.pop(seq_no)
+            if proxied.nack:
+                self._outbox.send_only(proxied.requester, Nack(proxied.seq_no))
 
     def _get_reply_endpoint(self, request: Ping | IndirectPing, source: Endpoint) -> Endpoint:
-        """Return where an answer goes: to the source fields if they name a member or the sender, else to `source`. If
-        the member has sent from one of its own addresses, `source` is better, because NAT may have changed the port."""
+        """Return where to reply: to the source fields if they name a member or the sender, and otherwise to `source`.
+        `source` also wins if it is one of the member's own addresses, because NAT may have changed the port."""
         if not request.source_addr or not request.source_port:
             return source
         if self._address_book.is_candidate(request.source_node, source.ip):
@@ -324,5 +331,5 @@ class Prober:
         return self._outbox.make_ping(seq_no, name, self._identity)
 
     def _new_seq_no(self) -> int:
-        """Return a number that nobody can guess. Otherwise a member could answer for members that it has invented."""
+        """Return an unguessable number, so that a member cannot answer for members that it has invented."""
         return (self._first_seq_no + int.from_bytes(self._nonce())) % _UINT32_MODULUS

@@ -9,13 +9,12 @@ from wesher.wire.messages import Alive, Dead, NodeState, PushNodeState, PushPull
 
 
 def make_push_pull(members: Iterable[Member], *, join: bool, user_state: bytes) -> PushPull:
-    """Return a push/pull with all `members`, and with `user_state`."""
     return PushPull(join, tuple(member.as_push_pull_entry() for member in members), user_state)
 
 
 def make_gossip_message(entry: PushNodeState, me: Identity) -> Alive | Suspect | Dead | None:
-    """Return the gossip message for an entry; None if the entry has an incompatible protocol version. A death becomes a
-    suspicion, so that the member can refute it. A leave stays a leave, because the member announced it itself."""
+    """Return the gossip message for an entry, or None if its protocol version is incompatible. A death becomes a
+    suspicion, so that the member can refute it, while a leave stays a leave, because the member announced it itself."""
     if not is_protocol_compatible(entry.vsn, me.vsn):
         return None
     match entry.state:
@@ -30,10 +29,10 @@ def make_gossip_message(entry: PushNodeState, me: Identity) -> Alive | Suspect |
 
 def is_protocol_compatible(vsn: bytes, ours: bytes) -> bool:
     """Return whether each side supports the other's current versions. Both have the form of `VSN` in limits.py."""
-    return _offers(vsn, ours) and _offers(ours, vsn)
+    return _supports_current_versions(vsn, ours) and _supports_current_versions(ours, vsn)
 
 
-def _offers(vsn: bytes, other: bytes) -> bool:
+def _supports_current_versions(vsn: bytes, other: bytes) -> bool:
     p_min, p_max, _, d_min, d_max, _ = vsn
     _, _, p_cur, _, _, d_cur = other
     return p_min <= p_cur <= p_max and d_min <= d_cur <= d_max

@@ -1,9 +1,9 @@
 """The rate limit for requests over streams.
 
-An attacker can record a request without the cluster key, and send it again and again. With 2000 members, each answer
-has half a megabyte. Therefore the bytes from and to each source are counted. The count falls by RATE_BYTES_PER_S. While
-it is BURST_BYTES or more, streams of that source are refused. A source is an IPv4 address, or an IPv6 network of 64
-bits, because one host can have such a network.
+An attacker can replay a request without the cluster key, and with 2000 members each answer is half a megabyte. The
+bytes to and from each source therefore fill a leaky bucket, which drains at RATE_BYTES_PER_S. While it holds
+BURST_BYTES or more, that source's streams are refused. A source is an IPv4 address or an IPv6 /64, since a single host
+can have a whole /64.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 BURST_BYTES: Final = 32 * 1024 * 1024
-"""Bytes that a source can use at once. 300 nodes that join through one member need them: each gets 300 entries."""
+"""Bytes that a source may use in a burst: enough for 300 nodes to join through one member, with 300 entries each."""
 
 RATE_BYTES_PER_S: Final = 1024 * 1024  # bytes by which the count falls in each second
 
@@ -29,17 +29,18 @@ class RateLimit:
         self._now = 0.0
 
     def is_allowed(self, source: IPv4Address | IPv6Address | None, now: float) -> bool:
-        """Return whether `source` may open a stream. All unknown sources (None) share one count."""
+        """Return whether `source` may open a stream, and remember `now` for `count`. Unknown sources share a bucket."""
         self._now = now
-        return self._free_at.get(_host(source), now) < now + BURST_BYTES / RATE_BYTES_PER_S
+        return self._free_at.get(_get_source_key(source), now) < now + BURST_BYTES / RATE_BYTES_PER_S
 
     def count(self, source: IPv4Address | IPv6Address | None, size: int) -> None:
-        """Count `size` bytes from or to `source`, at the time of the last call of `is_allowed`."""
-        host = _host(source)
+        """Charge `size` bytes to `source`, as of the last call to `is_allowed`."""
+        host = _get_source_key(source)
         self._free_at[host] = max(self._now, self._free_at.get(host, self._now)) + size / RATE_BYTES_PER_S
         if len(self._free_at) > MAX_SOURCES:
             del self._free_at[min(self._free_at, key=lambda known: self._free_at[known])]
 
 
-def _host(source: IPv4Address | IPv6Address | None) -> object:
+def _get_source_key(source: IPv4Address | IPv6Address | None) -> object:
+    """Return the key of the source's bucket: the /64 prefix of an IPv6 address, or else the source itself."""
     return int(source) >> _IPV6_HOST_BITS if isinstance(source, IPv6Address) else source

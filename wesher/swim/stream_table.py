@@ -1,6 +1,6 @@
-"""The open streams, with limits for their number, their bytes and their time.
+"""The open streams, with limits on their number, size and duration.
 
-Only a complete message shows whether its sender has the cluster key. Therefore all that waits here is limited.
+Only a complete message proves that its sender has the cluster key, so everything that waits here is bounded.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from wesher.wire.messages import PushPull
 from wesher.wire.stream import StreamReader
 
 MAX_STREAMS: Final = 128
-"""Streams that may be accepted at the same time. The same number may be dialled. memberlist serves 127 push/pulls."""
+"""Accepted streams that may be open at once; as many again may be dialled. memberlist serves 127 push/pulls."""
 
 BASE_STREAM_BYTES: Final = 256 * 1024
-"""Bytes that each stream may have. So a node that allows only a few peers can still join a mesh of 1000 members."""
+"""Bytes that any stream may carry, so that a node that allows few peers can still join a mesh of 1000 members."""
 STREAM_BYTES_PER_MEMBER: Final = 1024
 """Further bytes for each of `max_members`. The longest possible entry has 900 bytes, an honest one 250."""
 
 MAX_BUFFERED_BYTES: Final = 64 * 1024 * 1024
-"""Bytes that accepted streams may buffer, and dialled ones as many, so that an attacker cannot prevent a join."""
+"""Bytes that accepted streams may buffer. Dialled ones have their own budget, so an attacker cannot block a join."""
 
 
 class StreamPurpose(Enum):
     """The purpose of a stream."""
 
     SERVE = auto()  # to answer a request of another node
-    JOIN = auto()  # a push/pull that the agent has ordered, to find members
+    JOIN = auto()  # a push/pull that the agent has requested, to find members
     PUSH_PULL = auto()  # a regular push/pull with a random member
     VIEW_QUERY = auto()  # see view_query.py
     PING = auto()  # a part of a probe
@@ -80,7 +80,7 @@ class StreamTable:
 
     @property
     def deadline(self) -> float:
-        """The time at which the next stream has taken too long, or infinity if none is open."""
+        """The time at which the next stream times out, or infinity if none is open."""
         return min((exchange.deadline for exchange in self._by_stream.values()), default=inf)
 
     def dial(
@@ -92,8 +92,8 @@ class StreamTable:
         key: bytes | None = None,
         report_request: ReportRequest | None = None,
     ) -> int | None:
-        """Add a stream that this node dials, and return its number. Return None if there are too many. A stream for a
-        ping ends with its probe."""
+        """Register an outgoing stream and return its number, or None if there are too many. The caller opens the
+        connection. A ping's stream expires with its probe."""
         if len(self._by_stream) - len(self._list_accepted()) >= MAX_STREAMS:
             return None
         self._last_dialled += 2
@@ -107,8 +107,8 @@ class StreamTable:
         return self._last_dialled
 
     def accept(self, accepted: StreamAccepted, now: float) -> int | None:
-        """Add an accepted stream. If there are too many, return the oldest one, which the caller must close. A member's
-        request takes milliseconds, so the oldest one probably belongs to no member."""
+        """Register an accepted stream. If there are now too many, return the oldest for the caller to close: a member's
+        request takes milliseconds, so that one probably isn't a member's."""
         served = self._list_accepted()
         until = now + self._config.stream_timeout
         reader = self._make_reader(self._keyring, closed_key_limit=MAX_KEY_REQUEST_BYTES)
@@ -117,8 +117,7 @@ class StreamTable:
         return served[0] if len(served) >= MAX_STREAMS else None
 
     def find_overfull(self) -> int | None:
-        """If the accepted streams together buffer too much, return the one that buffers most. The same applies to the
-        dialled streams. Otherwise return None."""
+        """Return the fullest of the accepted or the dialled streams if that group buffers too much, or else None."""
         accepted = self._list_accepted()
         for streams in (accepted, self._by_stream.keys() - set(accepted)):
             buffered = {stream: self._by_stream[stream].reader.buffered_bytes for stream in streams}
@@ -127,19 +126,16 @@ class StreamTable:
         return None
 
     def pop(self, stream: int) -> ActiveStream:
-        """Remove and return a stream."""
         return self._by_stream.pop(stream)
 
     def find_expired(self, now: float) -> list[int]:
-        """Return the streams that have taken too long."""
         return [stream for stream, exchange in self._by_stream.items() if now >= exchange.deadline]
 
     def find_awaiting_report(self, request: ReportRequest) -> list[int]:
         """Return the accepted streams whose answer waits for the report that `request` names."""
         return [stream for stream in self._list_accepted() if self._by_stream[stream].report_request == request]
 
-    def list_checked_addresses(self) -> list[Endpoint | None]:
-        """Return the endpoint of each address check."""
+    def list_address_check_targets(self) -> list[Endpoint | None]:
         return [one.endpoint for one in self._by_stream.values() if one.purpose is StreamPurpose.ADDRESS_CHECK]
 
     def find_deferred(self) -> list[int]:

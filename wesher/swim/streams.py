@@ -58,17 +58,17 @@ from wesher.wire.messages import (
 )
 
 DEFERRED_REPLY_DELAY_S: Final = 0.05
-"""The most seconds from the merge of a push/pull to its deferred answer. The agent adapts the metadata in between."""
+"""The longest delay between merging a push/pull and answering it, while the agent adapts the metadata."""
 
 ADDRESS_CHECK_TIMEOUT_S: Final = 1.2
-"""Seconds in which a node must accept a connection and answer. The kernel repeats a lost packet after 1 s."""
+"""Seconds within which a node must accept a connection and answer. The kernel retransmits after 1 s."""
 
 MAX_ADDRESS_CHECKS: Final = 64
-"""Address checks at the same time, because any member may ask for them. One address may use an eighth of them.
-Otherwise a stranger could repeat a recorded request, and use up all."""
+"""The limit on concurrent address checks, which any member may request. One address may use only an eighth of them, or
+a stranger could exhaust them by replaying a request."""
 
 StreamResult = PushPull | PushPullFinished | ViewQueryFinished | ReportRequested
-"""A push/pull to merge, the result of a request of this node, or a member's request for a report."""
+"""A push/pull to merge, the result of this node's request, or a member's request for a report."""
 
 
 NO_ANSWER: Final = "no answer in time"
@@ -101,8 +101,8 @@ class Streams:
     # --- requests of this node
 
     def start_push_pull(self, to: Endpoint, now: float, *, join: bool, key: bytes | None = None) -> list[StreamResult]:
-        """Begin a push/pull. Return its failure if too many streams are open, else an empty list. `key` selects the key
-        for the encryption; None means the primary key."""
+        """Start a push/pull, encrypted with `key` or the primary key. Return its failure if too many streams are open,
+        and otherwise an empty list."""
         stream = self._stream_table.dial(StreamPurpose.JOIN if join else StreamPurpose.PUSH_PULL, to, now, key=key)
         if stream is None:
             self._counters["too many streams"] += 1
@@ -113,8 +113,7 @@ class Streams:
     def start_view_query(
         self, to: Endpoint, now: float, request: ReportRequest | None, key: bytes | None = None
     ) -> list[StreamResult]:
-        """Begin to ask a node for its members, and for the report that `request` names. Return the failure if too many
-        streams are open, else an empty list. `key` is the same as for `start_push_pull`."""
+        """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
         stream = self._stream_table.dial(StreamPurpose.VIEW_QUERY, to, now, key=key, report_request=request)
         if stream is None:
             self._counters["too many streams"] += 1
@@ -126,7 +125,7 @@ class Streams:
         return []
 
     def start_ping(self, wanted: StreamPing, now: float) -> None:
-        """Begin a ping over a stream, unless too many streams are open. The answer is recorded in the probe."""
+        """Start a ping over a stream, unless too many are open. The answer is recorded in the probe."""
         stream = self._stream_table.dial(StreamPurpose.PING, wanted.to, now, wanted.probe)
         if stream is None:
             self._counters["too many streams"] += 1
@@ -136,7 +135,7 @@ class Streams:
     # --- input
 
     def receive(self, event: StreamInput, now: float) -> list[StreamResult]:
-        """Process an event of a stream, and return the results. Send the request or the answer that is due."""
+        """Handle a stream event, send any request or answer that it makes due, and return the results."""
         match event:
             case StreamAccepted():
                 return self._on_accepted(event, now)
@@ -153,19 +152,20 @@ class Streams:
         return []
 
     def expire(self, now: float) -> list[StreamResult]:
-        """End the streams whose time is over, and return the failures of this node's requests. Requests of other nodes
-        that wait for a report or for metadata are answered first."""
-        self._send_deferred_views(self._stream_table.find_expired(now), ())
+        """Close the streams that have timed out, and return the failures of this node's requests. Other nodes' requests
+        that are still waiting for a report or for metadata are answered first."""
+        self._answer_report_requests(self._stream_table.find_expired(now), ())
         self._send_deferred_replies(self._stream_table.find_expired(now))
         return [result for stream in self._stream_table.find_expired(now) for result in self._finish(stream, NO_ANSWER)]
 
     def set_reply_deferred(self, *, is_deferred: bool) -> None:
-        """Set whether a push/pull is merged before it is answered. If it is not, send the answers that wait."""
+        """Set whether to merge a push/pull before answering it. Turning this off sends the answers that are waiting."""
         self._is_reply_deferred = is_deferred
         if not is_deferred:
             self._send_deferred_replies(self._stream_table.find_deferred())
 
     def _send_deferred_replies(self, streams: list[int]) -> None:
+        """Answer and close those of `streams` that hold a deferred push/pull."""
         for stream in streams:
             exchange = self._stream_table[stream]
             if exchange.deferred_request is not None:
@@ -174,9 +174,10 @@ class Streams:
 
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
         """Send `report` to all nodes that wait for the answer to `request`."""
-        self._send_deferred_views(self._stream_table.find_awaiting_report(request), report)
+        self._answer_report_requests(self._stream_table.find_awaiting_report(request), report)
 
-    def _send_deferred_views(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
+    def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
+        """Answer and close those of `streams` that await a report, adding the members or statements they need."""
         for stream in streams:
             exchange = self._stream_table[stream]
             if exchange.purpose is StreamPurpose.SERVE and exchange.report_request is not None:
@@ -194,16 +195,16 @@ class Streams:
         self._rate_limit.count(exchange.source, self._outbox.send_stream(stream, answer, exchange.reader.key))
 
     def _reply_push_pull(self, stream: int, exchange: ActiveStream, *, join: bool, user_state: bytes) -> None:
-        """Answer a request, encrypted with the same key. After a key rotation, the other side may have no other key."""
+        """Answer with all members, under the request's key, which after a key rotation may be the sender's only one."""
         size = self._outbox.send_push_pull(stream, join=join, user_state=user_state, key=exchange.reader.key)
         self._rate_limit.count(exchange.source, size)
 
-    def _check_address(self, request: AddressRequest, key: bytes | None, now: float) -> None:
-        """Ping the sender of `request` over a new connection to the address from which the request came. An answer to a
-        datagram would prove nothing, because routers and firewalls let answers in."""
+    def _start_address_check(self, request: AddressRequest, key: bytes | None, now: float) -> None:
+        """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
+        to a datagram would prove nothing, because NAT and firewalls let replies in."""
         if request.source is None:
             return
-        to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_checked_addresses()
+        to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_address_check_targets()
         if len(checked) >= MAX_ADDRESS_CHECKS or checked.count(to) >= MAX_ADDRESS_CHECKS // 8:
             return
         stream = self._stream_table.dial(StreamPurpose.ADDRESS_CHECK, to, now, key=key, report_request=request)
@@ -212,13 +213,13 @@ class Streams:
             self._outbox.add_action(Connect(stream, to))
 
     def _report_address(self, check: ActiveStream, failure: str) -> None:
-        """Report the result of an address check. If there is a connection, but no answer in time, the other node may
-        only be slow. Then it gets no report."""
+        """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
         request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
         if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
             self.send_report(request, [AddressReport(request.source, is_reached=not failure)])
 
     def _on_accepted(self, accepted: StreamAccepted, now: float) -> list[StreamResult]:
+        """Register an incoming stream, closing the oldest if there are too many, or refuse a rate-limited source."""
         if not self._rate_limit.is_allowed(accepted.source, now):
             self._counters["asked too often"] += 1
             self._outbox.send_stream(accepted.stream, ErrorReply(RATE_LIMIT_ERROR_TEXT))
@@ -231,6 +232,7 @@ class Streams:
         return self._finish(displaced, "")
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
+        """Send the request that the stream was dialled for: a ping, a view query or a push/pull."""
         if exchange.probe is not None:
             ping = self._outbox.make_ping(exchange.probe.seq_no, exchange.probe.name, self._identity)
             self._outbox.send_stream(stream, ping)
@@ -247,6 +249,8 @@ class Streams:
                 self._outbox.send_push_pull(stream, join=join, user_state=self._make_user_state(), key=exchange.key)
 
     def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
+        """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
+        the reply is deferred. An unreadable message closes it too. Return what `Node` must merge or report."""
         exchange = self._stream_table[stream]
         if exchange.purpose is StreamPurpose.SERVE:
             self._rate_limit.count(exchange.source, len(data))
@@ -264,13 +268,13 @@ class Streams:
             has_other_key = error.code == Reason.UNDECRYPTABLE
             return self._finish(stream, f"answer could not be read: {error}", has_other_key=has_other_key)
         if message is None:
-            return self._make_room()
+            return self._close_overfull_stream()
         if exchange.purpose is StreamPurpose.SERVE:
-            self._identity.record_local_ip(exchange.local_ip)
+            self._identity.record_reached_at(exchange.local_ip)
             if request is not None:
                 if isinstance(request, AddressRequest):
                     request = replace(request, source=exchange.source)
-                    self._check_address(request, exchange.reader.key, now)
+                    self._start_address_check(request, exchange.reader.key, now)
                 exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
                 if isinstance(message, PushPull) and not isinstance(request, KeyRequest | AddressRequest):
                     return [message, ReportRequested(request)]
@@ -288,7 +292,8 @@ class Streams:
             return self._finish(stream, "", message)
         return [message, *self._finish(stream, "", message)]
 
-    def _make_room(self) -> list[StreamResult]:
+    def _close_overfull_stream(self) -> list[StreamResult]:
+        """If streams buffer too much, close the fullest and return its failure, if the request was this node's."""
         largest = self._stream_table.find_overfull()
         if largest is None:
             return []
@@ -296,6 +301,7 @@ class Streams:
         return self._finish(largest, "too much is buffered")
 
     def _serve(self, stream: int, exchange: ActiveStream, message: StreamMessage) -> None:
+        """Answer a ping for this node or a push/pull, and ignore any other message. The stream stays open."""
         match message:
             case Ping() if self._identity.is_for_former_address(message, exchange.source, exchange.local_ip):
                 self._counters["ping where nobody lives"] += 1
@@ -313,19 +319,21 @@ class Streams:
         statements = make_statement_lists(self.statements)
         return encode_extensions([*self.key_records, *self._forget_store.list_messages(), *statements])
 
-    def _find_name_owner(self, answer: PushPull) -> Endpoint | None:
-        """Return the endpoint of another node that has this node's name in the answer, or None. The name is free again
-        when that node has left, or is forgotten after its death. A node that is not admitted has no name."""
+    def _find_namesake(self, answer: PushPull) -> Endpoint | None:
+        """Return the endpoint of another node that holds this node's name in `answer`, or None. A name is free again
+        once its holder has left, or has died and been forgotten. A node that isn't admitted holds no name."""
         for entry in answer.nodes:
             is_there = entry.name == self._identity.name and entry.state is not NodeState.LEFT
             if is_there and self._is_admitted(entry.name, entry.meta):
-                owner = make_endpoint(entry.addr, entry.port or self._identity.port)
-                return None if owner == self._identity.endpoint or owner in self._identity.former_endpoints else owner
+                other = make_endpoint(entry.addr, entry.port or self._identity.port)
+                return None if other == self._identity.endpoint or other in self._identity.former_endpoints else other
         return None
 
     def _finish(
         self, stream: int, failure: str, answer: PushPull | None = None, *, has_other_key: bool = False
     ) -> list[StreamResult]:
+        """Close a stream, and return the result event if it was this node's push/pull or view query. For an address
+        check, send the requester its report instead. An empty `failure` means success."""
         exchange = self._stream_table.pop(stream)
         self._outbox.add_action(CloseStream(stream))
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
@@ -335,28 +343,28 @@ class Streams:
         unreadable = bool(failure) and exchange.is_request_sent and RATE_LIMIT_ERROR_TEXT not in failure
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             request = exchange.report_request
-            if isinstance(request, KeyRequest):  # members in the answer do not count, because it may be an attacker's
+            if isinstance(request, KeyRequest):  # ignore any members, because the answer may be an attacker's
                 found = ((), None) if answer is None else read_key_answer(answer)
                 return [ViewQueryFinished(exchange.endpoint, failure, (), None, None, unreadable, request, *found)]
             view = ((), None, None) if answer is None else (answer.nodes, *read_reports(answer))
             address = None if answer is None else read_address_report(answer)
             return [ViewQueryFinished(exchange.endpoint, failure, *view, unreadable, request, address=address)]
-        owner = None if answer is None else self._find_name_owner(answer)
+        namesake = None if answer is None else self._find_namesake(answer)
         is_join = exchange.purpose is StreamPurpose.JOIN
         responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
-        return [PushPullFinished(exchange.endpoint, is_join, failure, unreadable, owner, has_other_key, responder)]
+        return [PushPullFinished(exchange.endpoint, is_join, failure, unreadable, namesake, has_other_key, responder)]
 
 
 def _find_responder(answer: PushPull, dialled: Endpoint) -> str:
-    """Return the name of the member that has sent `answer`. If nobody advertises the dialled address, that is probably
-    the first entry, because nodes of wesher list themselves first."""
+    """Return the name of the member that sent `answer`. If nobody advertises the dialled address, guess the first
+    entry, because wesher nodes list themselves first."""
     names = (entry.name for entry in answer.nodes if make_endpoint(entry.addr, 0).ip == dialled.ip)
     return next(names, answer.nodes[0].name if answer.nodes else "")
 
 
 def _handle_reply(exchange: ActiveStream, message: StreamMessage) -> str:
-    """Check the type of the answer to a request of this node, and record the ack of a ping. Return an error text, which
-    is empty if the type is right."""
+    """Check that the answer to this node's request has the right type, and record a ping's ack in its probe. Return the
+    failure, or an empty string."""
     match exchange.purpose, message:
         case StreamPurpose.ADDRESS_CHECK, Ack():
             return ""

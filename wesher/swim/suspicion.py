@@ -1,6 +1,6 @@
-"""The suspicion against a member: its accusers, and its end (Lifeguard; protocol 5.6).
+"""The suspicion against a member: who accuses it, and when it times out (Lifeguard; protocol 5.6).
 
-Each independent accuser shortens it. So one node that receives nothing cannot quickly declare another one dead.
+Each independent accuser shortens it, so a lone node that receives nothing cannot quickly declare another dead.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Suspicion:
         )
 
     def confirm(self, accuser: str) -> bool:
-        """Count another accuser. Return False if the accuser is not new, or if there are enough confirmations."""
+        """Count another accuser, or return False if it isn't new or there are already enough confirmations."""
         if self._confirmations >= self._expected_confirmations or accuser in self._accusers:
             return False
         self._accusers.add(accuser)

@@ -1,15 +1,15 @@
-"""View queries: push/pulls that show which members another node sees, and change nothing.
+"""View queries: push/pulls that show which members another node sees, without changing anything.
 
-The request has no entries, and the answer is not merged. So an operator can look at a cut without healing it. An
-extension message in the request can ask for a report about tunnels, which a node of wesher gets from its helper. Go
-nodes ignore this message.
+The request has no entries and the answer is not merged, so an operator can inspect a partition without healing it. An
+extension message in the request can ask for a tunnel report, which a wesher node gets from its helper. Go nodes ignore
+that message.
 
-A key request is a view query, too, in a mesh with an owner. The sender may be a node that was away during a change of
-the cluster key, or one that was evicted. So the answer has no members, but the owners' statements. It also has the
-newest cluster key in a sealed box, if the sender is still a member. Only a key request may come under a closed key.
+In a mesh with an owner, a key request is a view query too. Its sender may have been offline during a key rotation, or
+may have been evicted, so the answer carries the owners' statements instead of members. If the sender is still a member,
+it also carries the newest cluster key in a sealed box. Only a key request may use a closed key.
 
-With an address request, a node asks before it joins whether others can open a connection to it. The answer has no
-members either.
+Before joining, a node sends an address request to ask whether others can connect to it. That answer has no members
+either.
 """
 
 from __future__ import annotations
@@ -60,13 +60,12 @@ def make_view_query(request: ReportRequest | None) -> PushPull:
 
 
 def find_report_request(message: PushPull) -> ReportRequest | None:
-    """Return the request for a report in `message`, or None."""
     found = (one for one in decode_user_state(message.user_state) if isinstance(one, ReportRequest))
     return next(found, None)
 
 
 def make_handshake_reports(handshakes: Sequence[Handshake]) -> list[HandshakeReport]:
-    """Return the messages that report `handshakes`. An empty report means that there are no tunnels."""
+    """Split `handshakes` into reports of at most MAX_HANDSHAKES. No tunnels yield one empty report."""
     begins = range(0, len(handshakes), MAX_HANDSHAKES)
     return [HandshakeReport(tuple(handshakes[begin : begin + MAX_HANDSHAKES])) for begin in begins] or [
         HandshakeReport(())
@@ -82,7 +81,7 @@ def read_reports(answer: PushPull) -> tuple[tuple[Handshake, ...] | None, Tunnel
 
 
 def make_statement_lists(statements: Sequence[SignedStatement]) -> list[StatementList]:
-    """Return the messages with all `statements`."""
+    """Split `statements` into messages of at most MAX_STATEMENTS."""
     begins = range(0, len(statements), MAX_STATEMENTS)
     return [StatementList(tuple(statements[begin : begin + MAX_STATEMENTS])) for begin in begins]
 
@@ -96,12 +95,11 @@ def read_key_answer(answer: PushPull) -> tuple[tuple[SignedStatement, ...], byte
 
 
 def read_address_report(answer: PushPull) -> AddressReport | None:
-    """Return the address report in an answer, or None."""
     return next((one for one in decode_user_state(answer.user_state) if isinstance(one, AddressReport)), None)
 
 
 def decode_user_state(state: bytes) -> tuple[ExtensionMessage, ...]:
-    """Return the extension messages in a user state. If there are none, or they are bad, return an empty tuple."""
+    """Return the extension messages in a user state, or an empty tuple if it is foreign or malformed."""
     try:
         return decode_extensions(state) if is_extension_payload(state) else ()
     except WireError:

@@ -1,8 +1,8 @@
-"""The wire protocol of memberlist, a Go library for gossip: encode messages to bytes, and decode them.
+"""The wire protocol of memberlist, a Go gossip library: encoding messages to bytes, and decoding them.
 
-This package has no socket, no clock and no random numbers. The caller passes in bytes, keys and nonces.
+This package has no sockets, clock or randomness. The caller passes in bytes, keys and nonces.
 
-The modules, from the inside to the outside:
+The modules, from the innermost layer outwards:
 
     limits, errors, messages        sizes, errors, and the messages as values
     structs -> codec                a struct in msgpack; a message, which is a type byte and a struct

@@ -1,7 +1,7 @@
 """Encode and decode single messages: a type byte and a struct (protocol 3.4).
 
-structs.py reads a struct in all forms that Go accepts. Then this module checks values that Go does not check, but
-should (protocol 8.1, rows 10 and 11). A bad entry of a push/pull is dropped alone, if the others are readable.
+structs.py reads a struct in every form that Go accepts, and this module then validates the values that Go doesn't but
+should (protocol 8.1, rows 10 and 11). A bad push/pull entry is dropped on its own if the others are readable.
 
 The names in ping, suspect and dead messages may be empty, as in Go. A ping without a name is for any node.
 """
@@ -50,15 +50,15 @@ USER_FIELDS: Final = (b"UserMsgLen",)
 
 
 class _Kind(NamedTuple):
-    """A kind of field: the function that returns what is sent for a value, and the one that reads the value."""
+    """A kind of field, with the functions that convert a value for sending and read it back."""
 
     write: Callable[[Any], object]
     read: Callable[[Fields, bytes], object]
 
 
 def encode(message: Message) -> bytes:
-    """Return `message` with its type byte, as memberlist encodes it (protocol 3.4). A UserMessage gets the form for
-    packets. Sequence numbers and incarnations wrap at 2**32. Raise UnsendableError for values that no node may send."""
+    """Return `message` with its type byte, as memberlist encodes it (protocol 3.4). A UserMessage gets its packet form,
+    and sequence numbers and incarnations wrap at 2**32. Raise UnsendableError for values that no node may send."""
     if isinstance(message, UserMessage):
         return bytes([MessageType.USER]) + message.payload
     if isinstance(message, PushPull):
@@ -84,6 +84,7 @@ def decode_stream_message(data: bytes) -> StreamMessage:
 
 
 def _decode(data: bytes, known: Mapping[int, Callable[[bytes], _M]]) -> _M:
+    """Decode `data` with the function that `known` has for its type byte. Raise WireError if there is none."""
     if not data:
         raise WireError(Reason.EMPTY, "a message without a type byte")
     decode_body = known.get(data[0])
@@ -92,8 +93,8 @@ def _decode(data: bytes, known: Mapping[int, Callable[[bytes], _M]]) -> _M:
     return decode_body(data[1:])
 
 
-def _writer(kind: type) -> Callable[[Any], bytes]:
-    """Return the function that writes the struct of a `kind`."""
+def _make_struct_writer(kind: type) -> Callable[[Any], bytes]:
+    """Return a function that encodes a `kind` as a struct, omitting empty source fields."""
     fields = [
         (name, attribute, field.write, name not in _SOURCE)
         for (name, field), attribute in zip(FIELDS[kind].items(), kind.__dict__["__slots__"], strict=True)
@@ -111,8 +112,7 @@ def _writer(kind: type) -> Callable[[Any], bytes]:
     return write
 
 
-def _reader(kind: type[_M]) -> Callable[[bytes], _M]:
-    """Return the function that reads a `kind` from its struct."""
+def _make_struct_reader(kind: type[_M]) -> Callable[[bytes], _M]:
     fields = FIELDS[kind]
     names = tuple(fields)
 
@@ -126,15 +126,15 @@ def _reader(kind: type[_M]) -> Callable[[bytes], _M]:
 def _decode_stream_user(body: bytes) -> UserMessage:
     reader = StructReader(body)
     length = reader.read(USER_FIELDS).signed(b"UserMsgLen")
-    return UserMessage(_exactly(body, reader.offset, length))
+    return UserMessage(_slice_exactly(body, reader.offset, length))
 
 
 def _decode_push_pull(body: bytes) -> PushPull:
-    """Decode a push/pull. Split the entries first, so that an entry with wrong fields does not damage the next one."""
+    """Decode a push/pull. Entries are split first, so that a bad one goes to `rejected` without spoiling others."""
     reader = StructReader(body)
     header = reader.read(PUSH_PULL_FIELDS)
-    entries = [_next_entry(reader, body) for _ in range(_node_count(header))]
-    user_state = _exactly(body, reader.offset, _user_state_size(header))
+    entries = [_take_entry_bytes(reader, body) for _ in range(_read_node_count(header))]
+    user_state = _slice_exactly(body, reader.offset, _read_user_state_size(header))
     nodes: list[PushNodeState] = []
     rejected: list[WireError] = []
     for entry in entries:
@@ -145,77 +145,78 @@ def _decode_push_pull(body: bytes) -> PushPull:
     return PushPull(header.flag(b"Join"), tuple(nodes), user_state, tuple(rejected))
 
 
-def _node_count(header: Fields) -> int:
+def _read_node_count(header: Fields) -> int:
     count = header.signed(b"Nodes")
     if not 0 <= count <= MAX_PUSH_PULL_NODES:
         raise WireError(Reason.TOO_MANY, f"{count} nodes in a push/pull")
     return count
 
 
-def _user_state_size(header: Fields) -> int:
+def _read_user_state_size(header: Fields) -> int:
     size = header.signed(b"UserStateLen")
     if size > MAX_USER_STATE_BYTES:
         raise WireError(Reason.TOO_LARGE, f"{size} bytes of user state")
     return size
 
 
-def _next_entry(reader: StructReader, body: bytes) -> bytes:
+def _take_entry_bytes(reader: StructReader, body: bytes) -> bytes:
+    """Advance `reader` past the next entry, and return that entry undecoded."""
     start = reader.offset
     reader.skip()
     return body[start : reader.offset]
 
 
-# --- checked values
+# --- field values: reading an invalid one raises WireError, and writing one raises UnsendableError
 
 
-def _exactly(data: bytes, start: int, size: int) -> bytes:
+def _slice_exactly(data: bytes, start: int, size: int) -> bytes:
     if not 0 <= size <= len(data) - start:
         raise WireError(Reason.TRUNCATED, f"{size} bytes announced, {len(data) - start} there")
     return data[start : start + size]
 
 
-def _name(fields: Fields, key: bytes) -> str:
+def _read_name(fields: Fields, key: bytes) -> str:
     raw = fields.octets(key)
     if len(raw) > MAX_NAME_BYTES:
         raise WireError(Reason.BAD_NAME, f"{key.decode()}: {len(raw)} bytes")
     return fields.text(key)
 
 
-def _member_name(fields: Fields, key: bytes) -> str:
-    name = _name(fields, key)
+def _read_nonempty_name(fields: Fields, key: bytes) -> str:
+    name = _read_name(fields, key)
     if not name:
         raise WireError(Reason.BAD_NAME, "a member without a name")
     return name
 
 
-def _address(fields: Fields, key: bytes) -> bytes:
+def _read_address(fields: Fields, key: bytes) -> bytes:
     addr = fields.octets(key)
     if len(addr) not in _ADDRESS_SIZES:
         raise WireError(Reason.BAD_ADDRESS, f"{key.decode()}: {len(addr)} bytes")
     return addr
 
 
-def _optional_address(fields: Fields, key: bytes) -> bytes:
-    return _address(fields, key) if fields.octets(key) else b""
+def _read_address_or_empty(fields: Fields, key: bytes) -> bytes:
+    return _read_address(fields, key) if fields.octets(key) else b""
 
 
-def _error_text(fields: Fields, key: bytes) -> str:
+def _read_error_text(fields: Fields, key: bytes) -> str:
     size = len(fields.octets(key))
     if size > MAX_ERROR_TEXT_BYTES:
         raise WireError(Reason.TOO_LARGE, f"an error text of {size} bytes")
     return fields.text(key)
 
 
-def _meta(fields: Fields, key: bytes) -> bytes:
+def _read_meta(fields: Fields, key: bytes) -> bytes:
     meta = fields.octets(key)
     if len(meta) > MAX_RECEIVED_META_BYTES:
         raise WireError(Reason.BAD_META, f"{len(meta)} bytes of metadata")
     return meta
 
 
-def _vsn(fields: Fields, key: bytes) -> bytes:
-    """Return the protocol versions. Raise WireError if they contradict each other, because Go nodes would then drop
-    each push/pull with them (protocol 4.3)."""
+def _read_vsn(fields: Fields, key: bytes) -> bytes:
+    """Read the protocol versions. Raise WireError unless they are 6 consistent bytes, because Go nodes would drop every
+    push/pull that carried them (protocol 4.3)."""
     vsn = fields.octets(key)
     if len(vsn) != VSN_SIZE:
         raise WireError(Reason.BAD_VSN, f"a Vsn of {len(vsn)} bytes")
@@ -225,7 +226,7 @@ def _vsn(fields: Fields, key: bytes) -> bytes:
     return vsn
 
 
-def _state(fields: Fields, key: bytes) -> NodeState:
+def _read_state(fields: Fields, key: bytes) -> NodeState:
     state = fields.signed(key)
     try:
         return NodeState(state)
@@ -233,38 +234,38 @@ def _state(fields: Fields, key: bytes) -> NodeState:
         raise WireError(Reason.BAD_STATE, f"node state {state}") from None
 
 
-def _raw(name: str) -> bytes:
+def _encode_text(name: str) -> bytes:
     return name.encode("utf-8", "surrogateescape")
 
 
-def _address_to_send(addr: bytes) -> bytes:
+def _validate_address(addr: bytes) -> bytes:
     if len(addr) not in _ADDRESS_SIZES:
         raise UnsendableError(f"an address of {len(addr)} bytes")
     return addr
 
 
-def _meta_to_send(meta: bytes) -> bytes | None:
+def _encode_meta(meta: bytes) -> bytes | None:
+    """Return `meta` after checking its size, or None (msgpack's nil) if it is empty."""
     if len(meta) > MAX_SENT_META_BYTES:
         raise UnsendableError(f"{len(meta)} bytes of metadata")
     return meta or None
 
 
-def _vsn_to_send(vsn: bytes) -> bytes:
-    """Return the protocol versions. Raise UnsendableError if they do not have 6 bytes, which makes old Go nodes
-    crash."""
+def _validate_vsn(vsn: bytes) -> bytes:
+    """Return `vsn`, or raise UnsendableError if it isn't 6 bytes long, which would crash old Go nodes."""
     if len(vsn) != VSN_SIZE:
         raise UnsendableError(f"a Vsn of {len(vsn)} bytes")
     return vsn
 
 
-def _u16(value: int) -> int:
+def _validate_port(value: int) -> int:
     if not 0 <= value <= 0xFFFF:
         raise UnsendableError(f"port {value}")
     return value
 
 
-def _u32(value: int) -> int:
-    """Return `value` wrapped at 2**32, as Go does with sequence numbers and incarnations."""
+def _wrap_uint32(value: int) -> int:
+    """Wrap `value` at 2**32, as Go does. Raise UnsendableError if it is negative."""
     if value < 0:
         raise UnsendableError(f"a negative number: {value}")
     return value & _UINT32
@@ -272,16 +273,16 @@ def _u32(value: int) -> int:
 
 # --- the tables
 
-_NUMBER: Final = _Kind(_u32, lambda fields, key: fields.unsigned(key, 32))
-_PORT: Final = _Kind(_u16, lambda fields, key: fields.unsigned(key, 16))
-_NAME: Final = _Kind(_raw, _name)
-_MEMBER_NAME: Final = _Kind(_raw, _member_name)
-_ADDRESS: Final = _Kind(_address_to_send, _address)
-_META: Final = _Kind(_meta_to_send, _meta)
-_VSN: Final = _Kind(_vsn_to_send, _vsn)
+_NUMBER: Final = _Kind(_wrap_uint32, lambda fields, key: fields.unsigned(key, 32))
+_PORT: Final = _Kind(_validate_port, lambda fields, key: fields.unsigned(key, 16))
+_NAME: Final = _Kind(_encode_text, _read_name)
+_MEMBER_NAME: Final = _Kind(_encode_text, _read_nonempty_name)
+_ADDRESS: Final = _Kind(_validate_address, _read_address)
+_META: Final = _Kind(_encode_meta, _read_meta)
+_VSN: Final = _Kind(_validate_vsn, _read_vsn)
 
 _SOURCE: Final = {
-    b"SourceAddr": _Kind(bytes, _optional_address),
+    b"SourceAddr": _Kind(bytes, _read_address_or_empty),
     b"SourcePort": _PORT,
     b"SourceNode": _NAME,
 }
@@ -317,13 +318,13 @@ FIELDS: Final[Mapping[type, Mapping[bytes, _Kind]]] = {
         b"Port": _PORT,
         b"Meta": _META,
         b"Incarnation": _NUMBER,
-        b"State": _Kind(int, _state),
+        b"State": _Kind(int, _read_state),
         b"Vsn": _VSN,
     },
-    ErrorReply: {b"Error": _Kind(_raw, _error_text)},
+    ErrorReply: {b"Error": _Kind(_encode_text, _read_error_text)},
 }
-"""The fields of each struct by their names in Go, in the order of the attributes here. Go declares them in the same
-order, which a struct has that is sent as an array (protocol 3.3)."""
+"""Each struct's fields by their Go names, in the order of the attributes here. Go declares them in the same order,
+which matters for a struct that is sent as an array (protocol 3.3)."""
 
 _TYPES: Final[Mapping[type, MessageType]] = {
     Ping: MessageType.PING,
@@ -336,17 +337,17 @@ _TYPES: Final[Mapping[type, MessageType]] = {
     ErrorReply: MessageType.ERROR,
 }
 
-_WRITERS: Final = {kind: (bytes([number]), _writer(kind)) for kind, number in _TYPES.items()}
+_WRITERS: Final = {kind: (bytes([number]), _make_struct_writer(kind)) for kind, number in _TYPES.items()}
 
-_read_node_state, _write_node_state = _reader(PushNodeState), _writer(PushNodeState)
+_read_node_state, _write_node_state = _make_struct_reader(PushNodeState), _make_struct_writer(PushNodeState)
 
 _PACKET_MESSAGES: Final[Mapping[int, Callable[[bytes], PacketMessage]]] = {
-    **{_TYPES[kind]: _reader(kind) for kind in (Ping, IndirectPing, Ack, Suspect, Alive, Dead, Nack)},
+    **{_TYPES[kind]: _make_struct_reader(kind) for kind in (Ping, IndirectPing, Ack, Suspect, Alive, Dead, Nack)},
     MessageType.USER: UserMessage,
 }
 
 _STREAM_MESSAGES: Final[Mapping[int, Callable[[bytes], StreamMessage]]] = {
-    **{_TYPES[kind]: _reader(kind) for kind in (Ping, Ack, ErrorReply)},
+    **{_TYPES[kind]: _make_struct_reader(kind) for kind in (Ping, Ack, ErrorReply)},
     MessageType.PUSH_PULL: _decode_push_pull,
     MessageType.USER: _decode_stream_user,
 }

@@ -25,8 +25,8 @@ def join_compound(parts: Sequence[bytes]) -> bytes:
 
 
 def split_compound(body: bytes) -> tuple[list[bytes], int]:
-    """Return the complete parts, and the number of parts that are cut off. `body` begins after the type byte. Ignore
-    bytes after the last part. Raise WireError if the number or the lengths of the parts are cut off."""
+    """Return the complete parts, and how many more were truncated. `body` starts after the type byte, and trailing
+    bytes are ignored. Raise WireError if the count or the table of lengths is truncated."""
     if not body:
         raise WireError(Reason.TRUNCATED, "a compound without a count")
     count = body[0]

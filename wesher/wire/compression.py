@@ -1,4 +1,4 @@
-"""The compress message, which has another message in compressed form.
+"""The compress message, which wraps another message in compressed form.
 
     09 | msgpack {Algo: 0, Buf: raw}                                                  (protocol 1.5)
 
@@ -15,8 +15,8 @@ _FIELDS = (b"Algo", b"Buf")
 
 
 def decompress_message(body: bytes, limit: int) -> bytes:
-    """Return the message inside a compress message. `body` begins after the type byte. Raise WireError if it is bad, if
-    the message has more than `limit` bytes, or if the compressed bytes are too many (COMPRESSED_LIMIT_DIVISOR)."""
+    """Return the message inside a compress message. `body` starts after the type byte. Raise WireError if it is
+    malformed, expands beyond `limit` bytes, or is too large even when compressed (COMPRESSED_LIMIT_DIVISOR)."""
     fields = read_struct(_FIELDS, body)
     algorithm = fields.unsigned(b"Algo", 8)
     if algorithm != _LZW:

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 
 class Reason(StrEnum):
-    """The reason for which received bytes were dropped. `Node.counters` counts the errors by reason."""
+    """Why received bytes were dropped. `Node.counters` counts errors by reason."""
 
     # about a whole packet or stream
     EMPTY = "empty"  # no bytes, or a layer without content
@@ -30,7 +30,7 @@ class Reason(StrEnum):
 
 
 class WireError(Exception):
-    """Received bytes are wrong. Count the error by `code`, and drop the bytes. `detail` is for the log."""
+    """Received bytes are invalid. Count the error by `code`, and drop the bytes. `detail` is for the log."""
 
     def __init__(self, code: Reason, detail: str) -> None:
         super().__init__(code, detail)
@@ -41,12 +41,12 @@ class WireError(Exception):
         return f"{self.code}: {self.detail}"
 
     def strip_traceback(self) -> "WireError":
-        """Return this error without its traceback and without the earlier exception in `__context__`. Call this before
-        you store the error, because both keep the received bytes in memory."""
+        """Clear this error's traceback and `__context__`, and return it. Call this before storing the error, because
+        both keep the received bytes in memory."""
         self.__traceback__ = self.__context__ = None
         return self
 
 
 class UnsendableError(AssertionError):
-    """This node was about to send bytes that other nodes would misread, or that would crash them (protocol 8.2). This
-    is a bug of this node. Unlike an `assert`, the check also works with `python -O`."""
+    """A bug: this node was about to send bytes that other nodes would misread or crash on (protocol 8.2). Unlike an
+    `assert`, the check also works under `python -O`."""

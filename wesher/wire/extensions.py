@@ -1,6 +1,6 @@
 """Extension messages: wesher's own messages, sent where memberlist leaves room for applications.
 
-This room is the user message, and the user state of a push/pull. The Go wesher ignores both. Integers are big-endian:
+They travel in user messages and in a push/pull's user state, which the Go wesher ignores. Integers are big-endian:
 
     payload             "wesher" | version 1 | message …           a user message has one, a user state any number
     message             kind u8 | length of the body u16 | body
@@ -25,12 +25,11 @@ This room is the user message, and the user state of a push/pull. The Go wesher 
                                                                    one do I come, and do you reach me there?
     address report      kind 12: 16 bytes | u8                 from this address; 1 if I reach you there, else 0
 
-A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses have 16 bytes, those of IPv4 in the mapped
-form.
+A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
 Kinds 5 to 7 are used only in a mesh with an owner. docs/internals/compatibility.md has all kinds that are taken.
 
-An unknown kind comes from a later version. It is not an error, and becomes an UnknownExtension. All other checks are
+An unknown kind comes from a later version, and becomes an UnknownExtension rather than an error. All other checks are
 strict, because only wesher writes this format. A payload that does not begin with "wesher" belongs to another
 application.
 """
@@ -69,7 +68,7 @@ _TUNNEL: Final = struct.Struct(">IQQBB16s")
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
 _SEALED_KEY_BYTES: Final = 80
-MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault because of which a member has no tunnel
+MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,11 +112,11 @@ class SignedStatement:
 
     @classmethod
     def from_bytes(cls, data: bytes) -> SignedStatement:
-        """Return what `__bytes__` has made. Raise ValueError if the size is wrong."""
+        """The inverse of `__bytes__`. Raise ValueError if the size is wrong."""
         return cls(data[SIGNATURE_SIZE:], data[:SIGNATURE_SIZE])
 
     def __bytes__(self) -> bytes:
-        """Return the signature, and the statement behind it."""
+        """Return the signature followed by the statement."""
         return self.signature + self.statement
 
 
@@ -159,8 +158,7 @@ class Handshake:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeReport:
-    """The handshakes of at most MAX_HANDSHAKES tunnels of the sender. If the sender has no tunnels, the report is
-    empty."""
+    """The handshakes of at most MAX_HANDSHAKES of the sender's tunnels; empty if it has none."""
 
     handshakes: tuple[Handshake, ...]
 
@@ -182,7 +180,7 @@ class TunnelReport:
     missed_pings     pings in a row that the member has not answered over UDP, at most 255
     is_tcp_open      whether the member's gossip port has just accepted a connection; None if that is unknown
     source_ip        the address from which the tunnel's packets come, if that is not the announced one
-    refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty text
+    refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty string
     """
 
     handshake_age: int | None = None
@@ -217,7 +215,7 @@ class UnknownExtension:
     """An extension message of a later version, with its kind (u8) and its body."""
 
     kind: int
-    body: bytes = field(repr=False)  # can have a cluster key
+    body: bytes = field(repr=False)  # may contain a cluster key
 
 
 ExtensionMessage = (
@@ -237,13 +235,12 @@ ExtensionMessage = (
 
 
 def is_extension_payload(data: bytes) -> bool:
-    """Return whether `data` has extension messages of wesher, and not data of another application."""
+    """Return whether `data` starts with wesher's magic bytes, rather than belonging to another application."""
     return data.startswith(MAGIC)
 
 
 def encode_extensions(messages: Iterable[ExtensionMessage]) -> bytes:
-    """Return the payload with `messages`, or b"" if there are none. Receivers refuse more than
-    MAX_EXTENSION_MESSAGES."""
+    """Return the payload for `messages`, or b"" for none. Receivers refuse more than MAX_EXTENSION_MESSAGES."""
     parts = [_encode(message) for message in messages]
     return b"".join([MAGIC, bytes([_VERSION]), *parts]) if parts else b""
 
@@ -263,7 +260,8 @@ def decode_extensions(data: bytes) -> tuple[ExtensionMessage, ...]:
 
 
 def _split(data: bytes, header: struct.Struct, max_parts: int) -> Iterator[tuple[int, bytes]]:
-    """Yield each part of `data`: the number in its `header`, and its bytes, whose length is in the header too."""
+    """Yield (number, body) for each part of `data`, whose `header` holds a number and the body's length. Raise
+    WireError if a part is truncated, or there are more than `max_parts`."""
     at = count = 0
     while at < len(data):
         if count == max_parts:
@@ -416,6 +414,7 @@ def _decode_ip(data: bytes) -> IPv4Address | IPv6Address:
 
 
 def _encode_age(age: int | None) -> int:
+    """Return the age as a u32, capped below _NO_HANDSHAKE, which stands for None."""
     return _NO_HANDSHAKE if age is None else min(age, _NO_HANDSHAKE - 1)
 
 

@@ -4,8 +4,8 @@ An encrypted blob has the same form in packets and streams (protocol 1.7):
 
     01 | nonce, 12 bytes | AES-GCM ciphertext | tag, 16 bytes
 
-A key has 16, 24 or 32 bytes, and its length selects the variant of AES. The first byte is the version of the
-encryption. It is not authenticated, so an attacker can change it. Therefore only version 1 is accepted.
+A key is 16, 24 or 32 bytes long, which selects the AES variant. The first byte of the blob is the encryption version.
+It is not authenticated, so an attacker could change it, and only version 1 is accepted.
 """
 
 from collections.abc import Sequence
@@ -22,9 +22,9 @@ _CIPHERTEXT_OFFSET = 1 + NONCE_SIZE
 
 
 class Keyring:
-    """The cluster keys of this node, in the order in which decryption tries them. The first one, the primary key, also
-    encrypts. Closed keys have been replaced, and decrypt only what a caller explicitly allows. No repr and no error
-    shows a key."""
+    """This node's cluster keys, in the order in which decryption tries them. The first, the primary key, also encrypts.
+    Closed keys have been replaced, and decrypt only when a caller explicitly allows it. Keys never appear in a repr or
+    an error."""
 
     __slots__ = ("_ciphers", "_closed")
 
@@ -52,13 +52,13 @@ class Keyring:
         self._closed = {key: AESGCM(key) for key in closed}
 
     def is_closed(self, key: bytes) -> bool:
-        """Return whether `key` has been replaced, and decrypts only what a caller allows."""
+        """Return whether `key` is not among the active keys: it has been replaced, or is unknown."""
         return key not in self._ciphers
 
     def encrypt(self, plaintext: bytes, aad: bytes, nonce: bytes, key: bytes | None = None) -> bytes:
-        """Return the encrypted blob. `aad` is authenticated, but not part of the blob. Never use a nonce twice with the
-        same key. `key` selects a key for a receiver that may have no other. If `key` is None, or is not in the keyring
-        any more, the primary key is used. Raise ValueError if `nonce` does not have NONCE_SIZE bytes."""
+        """Return the encrypted blob. `aad` is authenticated, but not included. Never reuse a nonce with the same key.
+        `key` selects a key for a receiver that may have no other; if it is None or no longer in the keyring, the
+        primary key is used. Raise ValueError unless `nonce` is NONCE_SIZE bytes long."""
         if len(nonce) != NONCE_SIZE:
             raise ValueError(f"a nonce of {len(nonce)} bytes: must be {NONCE_SIZE}")
         primary = next(iter(self._ciphers.values()))

@@ -1,7 +1,7 @@
 """The sizes of the wire format, each with its reason.
 
-Some limits come from other nodes, for example the size of a datagram. The others protect this node. An attacker with
-the cluster key can make this node drop the attacker's own messages, but cannot fill its memory.
+Some limits, such as the size of a datagram, are imposed by other nodes. The rest protect this one: an attacker with the
+cluster key can get their own messages dropped, but cannot exhaust its memory.
 
 This is the most that one datagram or stream can cost. The first column adds received and decompressed bytes. "Limit" is
 the limit of a stream, which `wesher/swim/stream_table.py` sets: 2.2 MiB for 1000 peers.
@@ -60,7 +60,7 @@ MAX_COMPOUND_PARTS: Final = 127
 """Parts that this node puts into one compound, because memberlist before 0.2.4 misreads more. It reads up to 255."""
 
 MAX_COMPOUND_PART_BYTES: Final = 65535
-"""Bytes of one part, because its length is a uint16. memberlist does not check this, and then sends a bad compound."""
+"""Bytes of one part, whose length is a uint16. memberlist doesn't check this, and would send a corrupt compound."""
 
 # --- limits for a message
 
@@ -71,13 +71,13 @@ MAX_RECEIVED_META_BYTES: Final = 512
 """Bytes of metadata that this node accepts from others. memberlist stores up to 64 KiB, and passes them on."""
 
 MAX_NAME_BYTES: Final = 255
-"""Bytes of a node's name. This is longer than any host name, and short enough that many names need little memory."""
+"""Bytes of a node's name: longer than any host name, yet short enough that many names take little memory."""
 
 MAX_ERROR_TEXT_BYTES: Final = 1024
 """Bytes of the text in an error message (protocol 1.9). The text is only logged."""
 
 MAX_STRUCT_FIELDS: Final = 64
-"""Fields of one struct. The longest known struct has 8. The others are for fields that later versions add."""
+"""Fields of one struct. The largest known struct has 8, which leaves room for later versions to add more."""
 
 MAX_BYTE_ARRAY_LENGTH: Final = 512
 """Bytes of a field that is sent as an array of integers, which Go decoders accept. This is enough for metadata."""

@@ -1,7 +1,7 @@
 """LZW decompression as in Go's compress/lzw: lowest bit first, 8-bit literals (protocol 1.5).
 
-The code "clear" empties the table. The width of a code depends only on the number of codes since the last clear. So
-there are two separate steps: bits <-> codes, and codes <-> bytes.
+The "clear" code empties the table. A code's width depends only on the number of codes since the last clear, so decoding
+splits into two independent steps: bits to codes, and codes to bytes.
 """
 
 from collections.abc import Iterable, Iterator
@@ -19,10 +19,10 @@ _ROOTS = [bytes([byte]) for byte in range(256)] + [b"", b""]
 def decompress(data: bytes, limit: int) -> bytes:
     """Return the decompressed bytes. Raise WireError if a code is invalid, if the end code is missing, or if there are
     more than `limit` bytes. This needs memory for at most twice `limit`."""
-    return _decode(_unpack(data), limit)
+    return _expand_codes(_unpack_codes(data), limit)
 
 
-def _decode(codes: Iterable[int], limit: int) -> bytes:
+def _expand_codes(codes: Iterable[int], limit: int) -> bytes:
     """Turn codes into bytes. A full table has 4096 entries, and stays unchanged until a clear."""
     out = bytearray()
     table = _ROOTS.copy()
@@ -47,7 +47,7 @@ def _decode(codes: Iterable[int], limit: int) -> bytes:
     return bytes(out)
 
 
-def _unpack(data: bytes) -> Iterator[int]:
+def _unpack_codes(data: bytes) -> Iterator[int]:
     """Turn bits into codes, without the end code. Raise WireError if the end code is missing."""
     bits = bit_count = 0
     width, newest = _FIRST_WIDTH, _END

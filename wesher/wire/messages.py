@@ -1,7 +1,7 @@
 """The messages of the protocol, as values (protocol 3.4).
 
-Names are `str`, decoded as UTF-8 with surrogateescape. So bytes that are not UTF-8 are kept too, and names are equal if
-their bytes are equal.
+Names are `str`, decoded as UTF-8 with surrogateescape, so invalid bytes survive and two names are equal if their bytes
+are.
 
 Addresses are the raw bytes as sent, 4 or 16. They are never normalised here: an IPv4 address has two forms, and Go
 compares the bytes.
@@ -48,8 +48,8 @@ class NodeState(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """A question whether `node` is there. If `node` is empty, any node answers. The ack goes to `source_addr` and
-    `source_port` if they are set (since memberlist 0.2.0), else to the source of the packet."""
+    """Asks whether `node` is there; if it is empty, any node answers. The ack goes to `source_addr` and `source_port`
+    if they are set (since memberlist 0.2.0), and otherwise to the packet's source."""
 
     seq_no: int
     node: str
@@ -60,8 +60,8 @@ class Ping:
 
 @dataclass(frozen=True, slots=True)
 class IndirectPing:
-    """A request to another member, the relay, to ping `node` at `target`:`port` for the sender. Port 0 means the
-    relay's own port. If `nack` is set, the relay also reports that `node` did not answer."""
+    """Asks another member, the intermediary, to ping `node` at `target`:`port` for the sender. Port 0 means the
+    intermediary's own port. If `nack` is set, the intermediary also reports when `node` doesn't answer."""
 
     seq_no: int
     target: bytes
@@ -83,7 +83,7 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """A relay's report that the node of an indirect ping did not answer."""
+    """An intermediary's report that the target of an indirect ping did not answer."""
 
     seq_no: int
 
@@ -122,7 +122,7 @@ class Alive:
 class UserMessage:
     """Bytes that memberlist hands to the application. wesher sends its extension messages (extensions.py) in them."""
 
-    payload: bytes = field(repr=False)  # can have a cluster key, and a repr ends up in logs
+    payload: bytes = field(repr=False)  # may contain a cluster key, and a repr ends up in logs
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,11 +141,11 @@ class PushNodeState:
 @dataclass(frozen=True, slots=True)
 class PushPull:
     """One side of a push/pull: all members that the sender knows. `rejected` has an error for each received entry that
-    could not be decoded, and is missing in `nodes`."""
+    could not be decoded, and is therefore missing from `nodes`."""
 
     join: bool  # the sender has just started, or looks for lost members
     nodes: tuple[PushNodeState, ...]
-    user_state: bytes = field(default=b"", repr=False)  # can have cluster keys
+    user_state: bytes = field(default=b"", repr=False)  # may contain cluster keys
     rejected: tuple[WireError, ...] = field(default=(), compare=False)
 
 

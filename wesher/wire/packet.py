@@ -5,8 +5,7 @@
 wesher sends no compress and no CRC layer, but reads those of Go nodes. The CRC layer is `0c | crc32, uint32 | inner
 bytes` (protocol 1.6). It is allowed only directly inside the encryption.
 
-Compress and compound messages can be nested in each other. Limits for each layer would multiply. Therefore all limits
-are for the datagram as a whole.
+Compress and compound messages can nest. Per-layer limits would multiply, so all limits apply to the whole datagram.
 """
 
 import zlib
@@ -54,9 +53,9 @@ def encrypt_packet(parts: Sequence[bytes], keyring: Keyring, nonce: bytes) -> by
 def decrypt_packet(data: bytes, keyring: Keyring) -> DecryptedPacket:
     """Return the messages of a datagram. Raise WireError if no key decrypts it, or if its CRC is wrong. A single
     message that cannot be decoded only adds an error to `damage`."""
-    unwrapping = _PacketDecoder()
-    unwrapping.unwrap(unwrapping.check_crc(unwrapping.decrypt(data, keyring)))
-    return DecryptedPacket(tuple(unwrapping.layers), tuple(unwrapping.messages), tuple(unwrapping.damage))
+    decoder = _PacketDecoder()
+    decoder.unwrap(decoder.strip_crc(decoder.decrypt(data, keyring)))
+    return DecryptedPacket(tuple(decoder.layers), tuple(decoder.messages), tuple(decoder.damage))
 
 
 class _PacketDecoder:
@@ -69,6 +68,7 @@ class _PacketDecoder:
         self._bytes_left = MAX_DECOMPRESSED_PACKET_BYTES
 
     def decrypt(self, data: bytes, keyring: Keyring) -> bytes:
+        """Return the plaintext and record the layer. Raise WireError if it is undecryptable or empty."""
         _check_encrypted(data)
         plain = keyring.decrypt(data, _NO_AAD)
         self.layers.append("encrypt")
@@ -76,7 +76,8 @@ class _PacketDecoder:
             raise WireError(Reason.EMPTY, "an encrypted datagram without a message")
         return plain
 
-    def check_crc(self, plain: bytes) -> bytes:
+    def strip_crc(self, plain: bytes) -> bytes:
+        """Verify, record and remove the CRC layer, if there is one. Raise WireError on a mismatch."""
         if plain[0] != MessageType.HAS_CRC or len(plain) < CRC_OVERHEAD_BYTES:
             return plain
         inner = plain[CRC_OVERHEAD_BYTES:]
@@ -86,7 +87,7 @@ class _PacketDecoder:
         return inner
 
     def unwrap(self, message: bytes) -> None:
-        """Decode all messages inside, in order. Each part is visited once, and all parts count towards one limit."""
+        """Decode everything inside into `messages` and `damage`, in order, visiting at most MAX_PACKET_PARTS parts."""
         pending = [(message, 0)]
         for _ in range(MAX_PACKET_PARTS):
             if not pending:
@@ -95,10 +96,10 @@ class _PacketDecoder:
             inside = self._unwrap_part(part, depth)
             pending += [(inner, depth + 1) for inner in reversed(inside)]
         if pending:
-            self._drop(WireError(Reason.TOO_MANY, f"more than {MAX_PACKET_PARTS} parts in a datagram"))
+            self._record_damage(WireError(Reason.TOO_MANY, f"more than {MAX_PACKET_PARTS} parts in a datagram"))
 
     def _unwrap_part(self, part: bytes, depth: int) -> list[bytes]:
-        """Return the parts inside a compound or compress message. Any other part is decoded here, and has none."""
+        """Return the parts of a compound or compress message. Decode any other into `messages` or `damage`."""
         try:
             if part[:1] == bytes([MessageType.COMPOUND]):
                 return self._split(part, depth)
@@ -106,31 +107,33 @@ class _PacketDecoder:
                 return self._decompress(part, depth)
             self.messages.append(decode_packet_message(part))
         except WireError as error:
-            self._drop(error)
+            self._record_damage(error)
         return []
 
     def _split(self, part: bytes, depth: int) -> list[bytes]:
-        self._enter("compound", depth)
+        """Return the complete parts of a compound, and record truncated ones as damage."""
+        self._enter_layer("compound", depth)
         parts, missing = split_compound(part[1:])
         if missing:
-            self._drop(WireError(Reason.TRUNCATED, f"a compound lacks {missing} parts"))
+            self._record_damage(WireError(Reason.TRUNCATED, f"a compound lacks {missing} parts"))
         return parts
 
     def _decompress(self, part: bytes, depth: int) -> list[bytes]:
-        """Decompress one part. If that fails, refuse all further compressed parts of the datagram. Otherwise each of
-        many bad parts could cost as much time as the whole limit allows."""
-        self._enter("compress", depth)
+        """Decompress one part, charging it to the datagram's budget. A failure uses up the whole budget, or each of
+        many bad parts could cost as much time as the full limit allows."""
+        self._enter_layer("compress", depth)
         limit, self._bytes_left = self._bytes_left, 0
         message = decompress_message(part[1:], limit)
         self._bytes_left = limit - len(message)
         return [message]
 
-    def _enter(self, layer: str, depth: int) -> None:
+    def _enter_layer(self, layer: str, depth: int) -> None:
+        """Record a layer, or raise WireError if it is nested too deeply."""
         if depth >= MAX_NESTING:
             raise WireError(Reason.NESTING, f"{layer} inside {depth} layers")
         self.layers.append(layer)
 
-    def _drop(self, error: WireError) -> None:
+    def _record_damage(self, error: WireError) -> None:
         self.damage.append(error.strip_traceback())
 
 

@@ -5,9 +5,9 @@
 The five bytes before the blob are its additional authenticated data (AAD). The blob has a message, or a compress
 message around it.
 
-No side half-closes the connection. So only the length shows where the message ends, and bytes after it are ignored. The
-tag at the end of the blob shows whether the sender has a cluster key. An attacker can announce any length, and make
-this node wait for the tag. Therefore the header and the first byte of the blob are checked on arrival.
+Neither side half-closes the connection, so only the length marks the end of the message, and later bytes are ignored.
+Only the tag at the end of the blob proves that the sender has a cluster key, and an attacker can announce any length to
+keep this node waiting for it. The header and the blob's first byte are therefore checked on arrival.
 """
 
 import struct
@@ -35,8 +35,8 @@ def encrypt_stream(message: bytes, keyring: Keyring, nonce: bytes, *, key: bytes
 
 
 class StreamReader:
-    """A reader for the one message of a stream, which takes the bytes as they arrive. When the message is complete,
-    `layers` has the names of the removed layers, the outermost first, and `key` is the key that decrypted it."""
+    """An incremental reader for a stream's single message. Once that is complete, `layers` names the removed layers,
+    outermost first, and `key` is the key that decrypted it."""
 
     def __init__(self, keyring: Keyring, *, limit: int = MAX_STREAM_BLOB_BYTES, closed_key_limit: int = 0) -> None:
         """Accept a blob of at most `limit` bytes. Its decompressed message may not be longer either. Closed keys
@@ -53,12 +53,12 @@ class StreamReader:
 
     @property
     def is_key_closed(self) -> bool:
-        """Whether a closed key has decrypted the message. Then the sender may be a node that was evicted."""
+        """Whether a closed key decrypted the message, in which case the sender may have been evicted."""
         return self.key is not None and self._keyring.is_closed(self.key)
 
     @property
     def buffered_bytes(self) -> int:
-        """Number of buffered bytes. It never exceeds the announced length and the header."""
+        """The number of buffered bytes, at most the header plus the announced length."""
         return len(self._buffer)
 
     def feed(self, data: bytes) -> StreamMessage | None:
@@ -80,10 +80,10 @@ class StreamReader:
         _check_first_byte(self._buffer)
         if len(self._buffer) < _HEADER.size:
             return None
-        end = _HEADER.size + self._blob_size()
+        end = _HEADER.size + self._read_blob_size()
         self._fill(rest, end)
         _check_blob_version(self._buffer)
-        return self._finish() if len(self._buffer) == end else None
+        return self._decrypt_and_decode() if len(self._buffer) == end else None
 
     def _fill(self, data: bytes, end: int) -> bytes:
         """Buffer the bytes that are missing up to `end`, and return the rest."""
@@ -91,7 +91,8 @@ class StreamReader:
         self._buffer += data[:missing]
         return data[missing:]
 
-    def _blob_size(self) -> int:
+    def _read_blob_size(self) -> int:
+        """Return the size that the header announces. Raise WireError if it is over the limit or impossibly small."""
         size = int.from_bytes(self._buffer[1 : _HEADER.size], "big")
         if size > self._limit:
             raise WireError(Reason.TOO_LARGE, f"a stream of {size} bytes announced")
@@ -99,7 +100,8 @@ class StreamReader:
             raise WireError(Reason.TRUNCATED, f"an encrypted blob of {size} bytes announced")
         return size
 
-    def _finish(self) -> StreamMessage:
+    def _decrypt_and_decode(self) -> StreamMessage:
+        """Consume the buffer, set `key` and `layers`, and return the message, decompressing it if necessary."""
         header, blob = bytes(self._buffer[: _HEADER.size]), bytes(self._buffer[_HEADER.size :])
         self._buffer.clear()
         self._done = True

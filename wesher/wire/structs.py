@@ -40,14 +40,14 @@ class Fields:
 
     def unsigned(self, name: bytes, bits: int) -> int:
         """Return an unsigned integer of `bits` bits. Raise WireError if the value has another type, or does not fit."""
-        value = self._number(name)
+        value = self._get_integer(name)
         if not 0 <= value < 1 << bits:
-            raise _malformed(name, f"{value} does not fit {bits} bits")
+            raise _make_field_error(name, f"{value} does not fit {bits} bits")
         return value
 
     def signed(self, name: bytes) -> int:
         """Return a value of Go's type int. A value above int64 wraps as in Go, so a huge count becomes negative."""
-        value = self._number(name)
+        value = self._get_integer(name)
         return value - (1 << 64) if value >= 1 << 63 else value
 
     def flag(self, name: bytes) -> bool:
@@ -55,7 +55,7 @@ class Fields:
         value = self._values.get(name)
         if value is None or (isinstance(value, int) and value in (0, 1)):
             return bool(value)
-        raise _malformed(name, "not a bool")
+        raise _make_field_error(name, "not a bool")
 
     def octets(self, name: bytes) -> bytes:
         """Return bytes, whether they were sent as raw, as bin, or as an array of small integers."""
@@ -64,19 +64,19 @@ class Fields:
             return b""
         if isinstance(value, bytes):
             return value
-        raise _malformed(name, "not bytes")
+        raise _make_field_error(name, "not bytes")
 
     def text(self, name: bytes) -> str:
         """Return a string. Bytes that are not UTF-8 become surrogates."""
         return self.octets(name).decode("utf-8", "surrogateescape")
 
-    def _number(self, name: bytes) -> int:
+    def _get_integer(self, name: bytes) -> int:
         value = self._values.get(name)
         if value is None:
             return 0
         if isinstance(value, int) and not isinstance(value, bool):
             return value
-        raise _malformed(name, "not an integer")
+        raise _make_field_error(name, "not an integer")
 
 
 class StructReader:
@@ -104,79 +104,81 @@ class StructReader:
         return at
 
     def read(self, names: tuple[bytes, ...]) -> Fields:
-        """Return the next struct. Raise WireError if it is bad. `names` are its fields in the order of Go's
-        declaration. This order is needed if the struct was sent as an array, without names."""
+        """Consume and return the next struct, or raise WireError. `names` lists its fields in Go's declaration order,
+        which is needed if the struct was sent as an array."""
         try:
-            return Fields(self._known_values(names))
+            return Fields(self._read_known_values(names))
         except _MSGPACK_ERRORS as error:
-            raise _unreadable(error) from None
+            raise _to_wire_error(error) from None
 
     def skip(self) -> None:
         """Skip the next value, whatever its type is. Raise WireError if it is bad."""
         try:
             self._unpacker.skip()
         except _MSGPACK_ERRORS as error:
-            raise _unreadable(error) from None
+            raise _to_wire_error(error) from None
 
-    def _known_values(self, names: tuple[bytes, ...]) -> dict[bytes, object]:
+    def _read_known_values(self, names: tuple[bytes, ...]) -> dict[bytes, object]:
+        """Consume a struct sent as a map, an array or nil, and return the values of the fields in `names`."""
         tag = self._data[self.offset] if self.offset < len(self._data) else None
         if tag is None:
             raise WireError(Reason.TRUNCATED, "no struct")
         if tag in _MAP_TAGS:
-            return self._from_map(names, self._unpacker.read_map_header())
+            return self._read_map(names, self._unpacker.read_map_header())
         if tag in _ARRAY_TAGS:
-            return self._from_array(names, self._unpacker.read_array_header())
+            return self._read_array(names, self._unpacker.read_array_header())
         if tag != _NIL:
             raise WireError(Reason.MALFORMED, f"a struct cannot begin with {tag:#04x}")
         self._unpacker.skip()
         return {}
 
-    def _from_map(self, names: tuple[bytes, ...], count: int) -> dict[bytes, object]:
-        _check_count(count)
+    def _read_map(self, names: tuple[bytes, ...], count: int) -> dict[bytes, object]:
+        _check_field_count(count)
         values = {}
         for _ in range(count):
             key = self._unpacker.unpack()
             if not isinstance(key, bytes):
                 raise WireError(Reason.MALFORMED, "a field name is not text")
             if key in names:
-                values[key] = self._value()
+                values[key] = self._read_value()
             else:
                 self._unpacker.skip()
         return values
 
-    def _from_array(self, names: tuple[bytes, ...], count: int) -> dict[bytes, object]:
-        _check_count(count)
-        values = {name: self._value() for name in names[:count]}
+    def _read_array(self, names: tuple[bytes, ...], count: int) -> dict[bytes, object]:
+        _check_field_count(count)
+        values = {name: self._read_value() for name in names[:count]}
         for _ in range(count - len(values)):
             self._unpacker.skip()
         return values
 
-    def _value(self) -> object:
+    def _read_value(self) -> object:
+        """Consume the next value, converting an array of integers to bytes."""
         value = self._unpacker.unpack()
-        return _bytes_of(value) if isinstance(value, list) else value
+        return _array_to_bytes(value) if isinstance(value, list) else value
 
 
 _MSGPACK_ERRORS = (msgpack.UnpackException, ValueError)
 
 
-def _bytes_of(values: Iterable[object]) -> bytes:
-    """Return the bytes that were sent as an array of integers."""
+def _array_to_bytes(values: Iterable[object]) -> bytes:
+    """Raise WireError if a value is not an integer, or ValueError if it doesn't fit in a byte."""
     numbers = [value for value in values if isinstance(value, int) and not isinstance(value, bool)]
     if numbers != values:
         raise WireError(Reason.MALFORMED, "an array of something other than bytes")
     return bytes(numbers)  # raises ValueError above 255
 
 
-def _check_count(count: int) -> None:
+def _check_field_count(count: int) -> None:
     if count > MAX_STRUCT_FIELDS:
         raise WireError(Reason.MALFORMED, f"a struct of {count} fields")
 
 
-def _malformed(name: bytes, what: str) -> WireError:
+def _make_field_error(name: bytes, what: str) -> WireError:
     return WireError(Reason.MALFORMED, f"{name.decode()}: {what}")
 
 
-def _unreadable(error: Exception) -> WireError:
+def _to_wire_error(error: Exception) -> WireError:
     if isinstance(error, msgpack.OutOfData):
         return WireError(Reason.TRUNCATED, "the struct ends early")
     return WireError(Reason.MALFORMED, f"msgpack: {error or type(error).__name__}")

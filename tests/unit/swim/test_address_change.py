@@ -190,12 +190,12 @@ def test_an_identity_records_at_which_addresses_members_reach_it():
     After a change of address, this must be shown again.
     """
     me = Identity("a", HERE.ip.packed, PORT)
-    me.record_local_ip(None)
+    me.record_reached_at(None)
     assert (me.is_reached, me.other_reached_ip) == (False, None)
-    me.record_local_ip(THERE.ip)
+    me.record_reached_at(THERE.ip)
     assert (me.is_reached, me.other_reached_ip) == (False, THERE.ip)
-    me.record_local_ip(HERE.ip)
-    me.record_local_ip(STRANGER.ip)
+    me.record_reached_at(HERE.ip)
+    me.record_reached_at(STRANGER.ip)
     assert (me.is_reached, me.other_reached_ip) == (True, THERE.ip)
     me.change_address(THERE.ip.packed)
     assert (me.is_reached, me.other_reached_ip) == (False, None)

@@ -64,7 +64,7 @@ def test_each_of_two_name_takeovers_is_checked_at_once():
     assert takeovers.deadline == float("inf")
     takeovers.add(alive("c", 9), START + 1)
     assert takeovers.deadline == START + 1
-    takeovers.on_owner_answered("b", START + 1)
+    takeovers.on_holder_answered("b", START + 1)
     assert takeovers.deadline == START + 1
     assert takeovers.take_due(START + 1) == ["c"]
     assert takeovers.deadline == START + 2
@@ -76,8 +76,8 @@ def test_a_takeover_is_kept_while_another_probe_can_begin_in_its_time(answered, 
     takeovers = NameTakeovers(1.0)
     takeovers.add(alive("b", 9), START)
     takeovers.take_due(START)
-    takeovers.on_owner_answered("b", START + answered)
-    assert (takeovers.on_owner_silent("b") is not None) is is_kept
+    takeovers.on_holder_answered("b", START + answered)
+    assert (takeovers.pop_pending("b") is not None) is is_kept
 
 
 def wait_for_first_ping(node: Node) -> float:

@@ -164,9 +164,9 @@ def test_the_first_takeover_to_a_name_counts_and_the_number_of_takeovers_is_limi
         takeovers.add(alive(f"n{number}", 10), START)
     assert len(takeovers.take_due(START)) == MAX_TAKEOVERS
     assert takeovers.take_due(START) == []
-    assert takeovers.on_owner_silent("n0") == alive("n0", 9)
-    assert takeovers.on_owner_silent("n0") is None
-    assert takeovers.on_owner_silent(f"n{MAX_TAKEOVERS}") is None
+    assert takeovers.pop_pending("n0") == alive("n0", 9)
+    assert takeovers.pop_pending("n0") is None
+    assert takeovers.pop_pending(f"n{MAX_TAKEOVERS}") is None
 
 
 @pytest.mark.parametrize("profile", PROFILES)
@@ -323,11 +323,11 @@ def test_waiting_takeovers_are_limited_in_time_and_number():
     for number in range(MAX_TAKEOVERS + 5):
         takeovers.add_waiting(alive(f"n{number}", 9, 1), START)
     takeovers.add_waiting(alive("n1", 9, 2), START + 1)
-    assert takeovers.on_owner_gone("n0", START + WAITING_TAKEOVER_TIMEOUT_S - 0.001) == alive("n0", 9, 1)
-    assert takeovers.on_owner_gone("n0", START) is None
-    assert takeovers.on_owner_gone("n1", START + WAITING_TAKEOVER_TIMEOUT_S) == alive("n1", 9, 2)
-    assert takeovers.on_owner_gone("n2", START + WAITING_TAKEOVER_TIMEOUT_S) is None
-    assert takeovers.on_owner_gone(f"n{MAX_TAKEOVERS}", START) is None
+    assert takeovers.pop_waiting("n0", START + WAITING_TAKEOVER_TIMEOUT_S - 0.001) == alive("n0", 9, 1)
+    assert takeovers.pop_waiting("n0", START) is None
+    assert takeovers.pop_waiting("n1", START + WAITING_TAKEOVER_TIMEOUT_S) == alive("n1", 9, 2)
+    assert takeovers.pop_waiting("n2", START + WAITING_TAKEOVER_TIMEOUT_S) is None
+    assert takeovers.pop_waiting(f"n{MAX_TAKEOVERS}", START) is None
 
 
 def test_expired_waiting_takeovers_make_room_for_new_ones():
@@ -336,9 +336,9 @@ def test_expired_waiting_takeovers_make_room_for_new_ones():
     for number in range(MAX_TAKEOVERS):
         takeovers.add_waiting(alive(f"n{number}", 9, 1), START)
     takeovers.add_waiting(alive("early", 9, 1), START + WAITING_TAKEOVER_TIMEOUT_S - 0.001)
-    assert takeovers.on_owner_gone("early", START + WAITING_TAKEOVER_TIMEOUT_S) is None
+    assert takeovers.pop_waiting("early", START + WAITING_TAKEOVER_TIMEOUT_S) is None
     takeovers.add_waiting(alive("later", 9, 1), START + WAITING_TAKEOVER_TIMEOUT_S)
-    assert takeovers.on_owner_gone("later", START + WAITING_TAKEOVER_TIMEOUT_S) == alive("later", 9, 1)
+    assert takeovers.pop_waiting("later", START + WAITING_TAKEOVER_TIMEOUT_S) == alive("later", 9, 1)
 
 
 @pytest.mark.parametrize("after", [0.0, 3.0, 20.0])

@@ -21,7 +21,7 @@ from tests.unit.swim.single_node import (
 from tests.unit.swim.virtual_network import PORT, START, endpoint
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
-from wesher.swim.prober import MAX_RELAYS
+from wesher.swim.prober import MAX_PROXIED_PINGS
 from wesher.wire.messages import Ack, IndirectPing, Nack, Ping
 
 # --- pings to the node
@@ -181,9 +181,9 @@ def test_a_relay_pings_only_members(changes):
 def test_the_number_of_relayed_pings_is_limited():
     """So a flood of requests cannot fill the memory. After their timeout, the node relays again."""
     node = make_node_with("b", "c")
-    for number in range(MAX_RELAYS + 5):
+    for number in range(MAX_PROXIED_PINGS + 5):
         node.receive_datagram(sealed(make_indirect_ping(seq_no=number)), endpoint(3), START)
-    assert len(take_messages(node, Ping)) == MAX_RELAYS
+    assert len(take_messages(node, Ping)) == MAX_PROXIED_PINGS
     assert node.counters == {"relay refused": 5}
     node.handle_timer(START + LAN.probe_timeout)
     node.drain_actions()
@@ -207,7 +207,7 @@ def test_replayed_pings_use_up_no_broadcasts(answer):
     if answer is Ack:
         node.receive_datagram(sealed(Ack(relayed.seq_no)), endpoint(2), START)
     else:
-        node._prober.expire_relays(START + LAN.probe_timeout)
+        node._prober.expire_proxied_pings(START + LAN.probe_timeout)
     sent += take_packets(node)
     assert {type(message) for _, (message,) in sent} == {Ack, Ping, answer}
     assert len(take_broadcasts(node)) == 1
@@ -218,10 +218,10 @@ def test_a_replayed_request_is_relayed_once_at_a_time():
     """Otherwise a stranger could take all places for relayed pings."""
     node = make_node_with("b", "c")
     packet = sealed(make_indirect_ping())
-    for _ in range(MAX_RELAYS):
+    for _ in range(MAX_PROXIED_PINGS):
         node.receive_datagram(packet, endpoint(3), START)
     assert len(take_messages(node, Ping)) == 1
-    assert node.counters == {"relay refused": MAX_RELAYS - 1}
+    assert node.counters == {"relay refused": MAX_PROXIED_PINGS - 1}
     request_relay(node, make_indirect_ping(seq_no=78))
     node.receive_datagram(packet, STRANGER, START)
     assert len(take_messages(node, Ping)) == 1

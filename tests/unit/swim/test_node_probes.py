@@ -312,7 +312,7 @@ def test_nacks_need_protocol_4_and_stream_pings_need_protocol_3(newest, nacks, s
     assert any(isinstance(action, Connect) for action in actions) is stream_pings
 
 
-def test_a_probe_that_ends_late_asks_no_relays():
+def test_a_probe_that_ends_late_asks_no_intermediaries():
     """Here the machine has slept during the probe. The answers of relays would come after its end."""
     node = make_node_with("b", "c", "d")
     now, _, ping = wait_for_ping(node)

@@ -50,7 +50,7 @@ def test_an_unknown_name_of_a_profile_is_refused(name):
         SwimConfig.profile(name)
 
 
-def test_a_probe_of_the_mesh_profile_has_time_for_relays():
+def test_a_probe_of_the_mesh_profile_has_time_for_intermediaries():
     """A probe can get an ack through a relay, and a nack, even with the longest round trip.
 
     In memberlist's LAN profile, there is only time for a direct ack.

@@ -35,7 +35,7 @@ LETTERS = {
     "R": Decision.REFUTE,
     "C": Decision.CONFLICT,
     "T": Decision.REPLY_DEAD,
-    "V": Decision.PROBE_OWNER,
+    "V": Decision.PROBE_HOLDER,
 }
 """The letters in the tables below. The four letters are for a lower, an equal, a higher and a too high incarnation."""
 
@@ -119,7 +119,7 @@ def test_alive_messages_about_other_members_follow_the_table(state, leaving):
 @pytest.mark.parametrize("state", NodeState)
 def test_a_silent_address_frees_the_name_only_if_the_member_is_gone(state):
     """A live member that misses a probe keeps its name. The name of a gone member needs a higher incarnation."""
-    about = {"is_self": False, "is_leaving": False, "is_owner_gone": True}
+    about = {"is_self": False, "is_leaving": False, "is_holder_gone": True}
     assert decide_alive_messages(state, ELSEWHERE, **about) == {NodeState.LEFT: "TTA.", NodeState.DEAD: "CCA."}.get(
         state, "CCC."
     )
@@ -129,7 +129,7 @@ def test_a_silent_address_frees_the_name_only_if_the_member_is_gone(state):
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_no_other_node_gets_this_nodes_own_name(is_silent):
     """This holds even if this node seems not to answer."""
-    about = {"is_self": True, "is_leaving": False, "is_owner_gone": is_silent}
+    about = {"is_self": True, "is_leaving": False, "is_holder_gone": is_silent}
     assert [decide_alive_messages(state, ELSEWHERE, **about) for state in NodeState] == ["CCC."] * 4
 
 

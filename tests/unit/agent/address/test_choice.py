@@ -169,7 +169,7 @@ def test_a_host_announces_the_address_at_which_members_reach_it(source, reached)
     """The routes do not show this address, because the default route may lead through a VPN."""
     host = make_unreached_host(A)
     host.set_source(source, A)
-    host.identity.record_local_ip(reached)
+    host.identity.record_reached_at(reached)
     assert host.choose() == reached
 
 
@@ -186,7 +186,7 @@ def test_on_one_link_the_kernel_chooses_between_two_addresses(source, reached_at
     host = make_unreached_host(A)
     host.usable += [ip_address(source), ip_address(reached_at)]
     host.set_source(ip_address(source), A)
-    host.identity.record_local_ip(ip_address(reached_at))
+    host.identity.record_reached_at(ip_address(reached_at))
     assert host.choose() == (expected and ip_address(expected))
 
 
@@ -194,7 +194,7 @@ def test_an_unusable_address_is_not_announced_even_if_members_reach_the_host_the
     """For example, all machines of a load balancer have the address of the service."""
     host = make_unreached_host(A)
     host.set_source(OLD, A)
-    host.identity.record_local_ip(OTHER)
+    host.identity.record_reached_at(OTHER)
     assert host.choose() is None
 
 
@@ -240,7 +240,7 @@ def test_an_ipv4_address_at_which_no_member_reached_the_host_is_not_tried_again(
     host.identity.change_address(IPV4.packed)
     host.identity.change_address(IPV6.packed)
     assert host.choose() is None
-    host.identity.record_local_ip(IPV6)
+    host.identity.record_reached_at(IPV6)
     assert host.choose() is None
 
 
@@ -249,7 +249,7 @@ def test_an_ipv4_guess_stays_until_a_member_has_reached_the_host_only_by_ipv6():
     host = make_ipv6_host("2a01:4f8::2")
     host.identity.change_address(IPV4.packed)
     assert host.choose() is None
-    host.identity.record_local_ip(IPV6)
+    host.identity.record_reached_at(IPV6)
     assert host.choose() == IPV6
 
 
