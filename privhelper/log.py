@@ -83,6 +83,7 @@ class StandardError(logging.Handler):
             self.handleError(record)
 
     def _write(self, data: bytes) -> None:
+        """Write as much as fits and drop the rest, noting in `_is_torn` whether a line was left unfinished."""
         with suppress(OSError):  # the pipe is full, or nobody reads it any more
             while data:
                 written = os.write(_STANDARD_ERROR, data)

@@ -133,7 +133,8 @@ class Tunnels:
         return self.hosts.write(self._safe_lines())
 
     def status(self) -> list[PeerStatus]:
-        """Read the status of every peer. One with an all-zero key is left out: its record would denote a network."""
+        """Read the status of every peer, or of none if another program has replaced the device's key. A peer with an
+        all-zero key is left out, because in a STATUS record that key marks an overlap (protocol.py)."""
         readings = self.device.read() or {}
         return [status for status in readings if any(status.public_key)]
 

@@ -75,7 +75,9 @@ _COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, _DEGRADED_URGENCY: Colou
 @click.command()
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option(
-    "--check", is_flag=True, help="Print only problems and their fixes, and exit with status 4 if there are any."
+    "--check",
+    is_flag=True,
+    help="Test the tunnels, print any problems with their fixes, and exit with status 4 if there are any.",
 )
 @click.option("--watch", is_flag=True, help="Refresh every two seconds until you press Ctrl-C.")
 @pass_daemon

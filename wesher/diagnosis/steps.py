@@ -250,7 +250,7 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
     """WireGuard must carry packets in both directions."""
     near, far, local, port = facts.near, facts.far, facts.local, facts.wireguard_port
     if local is None:
-        if facts.is_hidden(far) and not facts.is_hidden(near) and _has_no_session(near):
+        if facts.is_hidden(far) and not facts.is_hidden(near) and _lacks_recent_handshake(near):
             return broken(Fault.HIDDEN_SILENT(name=far.name, other=near.name))
         return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
     through = f" and the relay {facts.relay}" if facts.relay else ""
@@ -273,8 +273,8 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
     return broken(fault(names=far.name, port=port, open_ports=facts.open_ports_command))
 
 
-def _has_no_session(end: End) -> bool:
-    """Return whether `end` reports no recent handshake. A peer behind NAT sends keepalives, so its tunnel is down."""
+def _lacks_recent_handshake(end: End) -> bool:
+    """Return whether `end` has the tunnel but no recent handshake. Behind NAT, keepalives rule out mere idleness."""
     age = None if end.tunnel is None else end.tunnel.last_handshake_s
     return end.tunnel is not None and (age is None or age > SESSION_LIFETIME_S)
 

@@ -92,7 +92,8 @@ def view_mesh(
 
 
 def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes) -> MeshView:
-    """Do the work of `view_mesh` in the unprivileged child, including the probes for `namesake` and `unreached`."""
+    """In the unprivileged child, fetch the members and keys from `contacts`, then probe for a live node with our name
+    and for members that we can't reach."""
     keyring, now = Keyring([key]), seconds_since_2020()
 
     def query(contact: Contact) -> tuple[Address, PushPull] | int:

@@ -152,7 +152,8 @@ class InstalledService:
         return now["ActiveState"] not in ("inactive", "failed")
 
     def _write_state(self, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
-        """Put `members` and any `keys` in the state file. The service must be stopped, or it would overwrite them."""
+        """Put `members` and any `keys` in the state file, creating its directory if need be. The service must be
+        stopped, or it would overwrite them."""
         file = self.state_file
         directory = os.path.dirname(file.path)
         if not os.path.isdir(directory):

@@ -80,8 +80,8 @@ def find_ordered_key(keys: ClusterKeys, order: KeyOrder | None) -> HeldKey | Non
 
 
 def choose_encryption_key(keys: ClusterKeys, holders: KeyHolders, *, is_new: bool) -> bytes:
-    """Return the primary key. If it `is_new`, return the newest key that all members have, unless there is none.
-    `holders` has the keys of the other live members."""
+    """While the primary key `is_new`, prefer the newest key that all other live members (`holders`) have. Otherwise
+    return the primary key."""
     if is_new:
         used = [held for held in keys.held if held.phase is KeyPhase.USED and not held.is_closed]
         for held in sorted(used, key=lambda held: held.rank, reverse=True):

@@ -76,13 +76,13 @@ class OwnerKey:
                 os.chmod(path, 0o644)  # only this user can enter the directory
             if os.geteuid() == 0:
                 os.chown(directory, self.user.uid, self.user.gid)
-            self._run_ssh_keygen(namespace, key_file, paths)
+            self._sign_with_ssh_keygen(namespace, key_file, paths)
             try:
                 return [_read_signature(f"{path}.sig") for path in paths]
             except (OSError, ValueError):
                 return [b""] * len(paths)
 
-    def _run_ssh_keygen(self, namespace: str, key_file: str, paths: Sequence[str]) -> None:
+    def _sign_with_ssh_keygen(self, namespace: str, key_file: str, paths: Sequence[str]) -> None:
         done = _run_as(self.user, "ssh-keygen", "-Y", "sign", "-n", namespace, "-f", key_file, *paths)
         if done.returncode == 0:
             return

@@ -40,7 +40,7 @@ class BroadcastQueue:
     def queue(self, subject: Hashable, data: bytes) -> None:
         """Add a message, replacing any older one with the same subject."""
         self._number += 1
-        self._put(_Broadcast(0, -len(data), -self._number, subject, data))
+        self._put_replacing(_Broadcast(0, -len(data), -self._number, subject, data))
 
     def drop(self, subject: Hashable) -> None:
         item = self._by_subject.pop(subject, None)
@@ -61,10 +61,10 @@ class BroadcastQueue:
             if transmits >= retransmit_limit:
                 self.drop(item.subject)
             elif is_counted:
-                self._put(item._replace(transmits=transmits))
+                self._put_replacing(item._replace(transmits=transmits))
         return [item.data for item in taken]
 
-    def _put(self, item: _Broadcast) -> None:
+    def _put_replacing(self, item: _Broadcast) -> None:
         self.drop(item.subject)
         self._by_subject[item.subject] = item
         insort(self._in_order, item)

@@ -30,8 +30,7 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names
 from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh import cluster_keys as rotation
-from wesher.mesh import ordered_keys
+from wesher.mesh import cluster_keys, ordered_keys
 from wesher.mesh.cluster_keys import (
     MAX_GRACE_S,
     MIN_GRACE_S,
@@ -111,7 +110,7 @@ class KeyRotation:
         if self._ownership.has_owner:
             return
         self._age_keys()
-        self._set_keys(rotation.merge_record(self._local_node.keys, record, seconds_since_2020()))
+        self._set_keys(cluster_keys.merge_record(self._local_node.keys, record, seconds_since_2020()))
 
     def on_order_changed(self) -> None:
         """Wake `run`, which switches to the key that the owner has ordered if this node has it."""
@@ -195,7 +194,7 @@ class KeyRotation:
         key, today = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020()
 
         def with_pending_key(keys: ClusterKeys) -> ClusterKeys:
-            return keys if keys.pending_key is not None else rotation.install_key(keys, key, today, grace)
+            return keys if keys.pending_key is not None else cluster_keys.install_key(keys, key, today, grace)
 
         keys = (
             with_pending_key(self._local_node.keys)
@@ -232,7 +231,7 @@ class KeyRotation:
         ]
         if lacking:
             raise CommandRefused(Fault.KEY_LACKING.encode(encode_names(lacking, _MAX_LISTED_MEMBERS)))
-        await self._save_and_apply(lambda keys: rotation.use_key(keys, key.fingerprint))
+        await self._save_and_apply(lambda keys: cluster_keys.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
     async def order_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -267,8 +266,8 @@ class KeyRotation:
         if len(key) != CLUSTER_KEY_SIZE:
             raise CommandRefused(Fault.BAD_REQUEST.encode())
         today = seconds_since_2020()
-        await self._save_and_apply(lambda keys: rotation.replace_all_keys(keys, key, today))
-        return {"fingerprint": rotation.fingerprint(key).hex()}
+        await self._save_and_apply(lambda keys: cluster_keys.replace_all_keys(keys, key, today))
+        return {"fingerprint": cluster_keys.fingerprint(key).hex()}
 
     def _require_no_owner(self) -> None:
         if self._ownership.has_owner:
@@ -356,7 +355,8 @@ class KeyRotation:
         return left is None or (left <= MIN_GRACE_S and key.fingerprint in self._needed_keys)
 
     def _age_keys(self) -> None:
-        """Deduct the time since the last call, drop expired keys that no missing member needs, and wake `run` if so."""
+        """Deduct the elapsed time from each key, and wake `run` if one expires. With an owner, it is then closed.
+        Otherwise it is dropped, unless a missing member needs it; `_known_nodes` is refreshed to check that."""
         now = monotonic()
         before = self._local_node.keys
         if self._ownership.has_owner:
@@ -370,7 +370,7 @@ class KeyRotation:
             self._observed_at = now
             self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
             self._needed_keys = self._known_nodes.get_needed_keys()
-        self._local_node.keys = rotation.advance_time(before, now - self._advanced_at, self._needed_keys)
+        self._local_node.keys = cluster_keys.advance_time(before, now - self._advanced_at, self._needed_keys)
         self._advanced_at = now
         if len(self._local_node.keys.held) != len(before.held):
             self._changed.set()
