@@ -28,7 +28,7 @@ PURE = (
     "wesher.options",
     "wesher.agent.config",
     "wesher.gateway.rules",
-    "wesher.gateway.ruleset",
+    "wesher.gateway.foreign_rules",
     "wesher.gateway.verdicts",
     "wesher.diagnosis.health",
     "wesher.cli.graph.dot",

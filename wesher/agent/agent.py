@@ -21,7 +21,7 @@ from privhelper.protocol import Event as HelperEvent
 from privhelper.service_manager import ServiceManager
 from wesher.agent.address.addresses import Addresses
 from wesher.agent.address.advertised import AddressGone
-from wesher.agent.api.routes import ControlApi
+from wesher.agent.api.handlers import ControlApi
 from wesher.agent.config import AgentConfig
 from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery

@@ -21,11 +21,12 @@ from wesher.gateway.settings import read_overlays
 from wesher.gateway.system import has_rule_for, is_forwarding
 from wesher.host.addresses import is_of_this_host
 from wesher.host.users import Credentials
-from wesher.launcher.preflight import Preflight, make_no_wireguard_error, predict_kernel_wireguard
+from wesher.launcher.preflight import Preflight
 from wesher.launcher.sockets import check_cluster_port, open_metrics_socket
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import wireguard_go
+from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
 from wesher.options import Route
 from wesher.text import abbreviate_list, escape_name
 

@@ -243,7 +243,10 @@ def guest_list(as_json: bool) -> None:
 @guest.command("remove")
 @click.argument("name", shell_complete=complete_guest)
 def guest_remove(name: str) -> None:
-    """Remove a guest, cutting off its access at once."""
+    """Remove a guest, cutting off its access at once.
+
+    Removing the last one also removes the guests' interface.
+    """
     with guest_link.lock_file() as text:
         names = [one.name for one in _parse_file(read_guests, text)]
         if name not in names:

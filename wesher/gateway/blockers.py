@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
+from wesher.gateway.foreign_rules import Chains, Packet, is_dropped, parse_iptables, parse_nft
 from wesher.gateway.rules import TABLE, get_family
-from wesher.gateway.ruleset import Chains, Packet, is_dropped, parse_iptables, parse_nft
 from wesher.gateway.system import VERSIONS, run_nft
 from wesher.host.programs import run_program
 

@@ -24,12 +24,13 @@ from wesher.launcher import helper_process, sockets, spawn
 from wesher.launcher.directories import open_hosts_file_or_warn
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.keys import NodeKeys, open_node_keys
-from wesher.launcher.preflight import Preflight, make_no_wireguard_error, make_start_error
+from wesher.launcher.preflight import Preflight, make_start_error
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
 )
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
+from wesher.launcher.wireguard.backend import make_no_wireguard_error
 from wesher.messages import fill_standard_descriptors
 from wesher.options import unquote_variables
 

@@ -43,7 +43,7 @@ from wesher.launcher.directories import (
 from wesher.launcher.helper_process import build_main_environment, exec_python_module
 from wesher.launcher.keys import open_node_keys
 from wesher.launcher.log_process import start_log_process
-from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error, try_kernel_wireguard
+from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_error
 from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
@@ -61,6 +61,7 @@ from wesher.launcher.spawn import (
     spawn,
 )
 from wesher.launcher.wireguard import wireguard_go
+from wesher.launcher.wireguard.backend import try_kernel_wireguard
 from wesher.messages import fill_standard_descriptors
 from wesher.options import SANDBOX_OFF
 

@@ -15,8 +15,10 @@ import pytest
 
 from tests.unit.default_options import DEFAULTS
 from wesher.launcher import preflight
-from wesher.launcher.preflight import Preflight, make_no_wireguard_error
+from wesher.launcher.preflight import Preflight
 from wesher.launcher.spawn import LaunchError
+from wesher.launcher.wireguard import backend
+from wesher.launcher.wireguard.backend import make_no_wireguard_error
 
 USE_PORT = "import socket, sys; s = socket.socket(2, 2); s.bind(('', 0)); print(s.getsockname()[1]); sys.stdin.read()"
 
@@ -60,7 +62,7 @@ def test_after_an_upgrade_of_the_kernel_the_remedy_is_a_reboot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, installed: list[str], remedy: str
 ) -> None:
     """The modules of the running kernel are gone. A container often has no modules at all."""
-    monkeypatch.setattr(preflight, "_MODULES", str(tmp_path))
+    monkeypatch.setattr(backend, "_MODULES", str(tmp_path))
     for release in installed:
         (tmp_path / release).mkdir()
     assert remedy in str(make_no_wireguard_error("auto", "wgoverlay"))

@@ -20,7 +20,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import schedule_first_packets
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
-from wesher.agent.tunnels.paths import TunnelPaths
+from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
 from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
@@ -68,7 +68,7 @@ class PeerSync:
         self.failures: tuple[HelperRefused, ...] = ()
         self.hosts_result: HostsResult | None = None
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
-        self.paths = TunnelPaths(node, local_node, helper, gossip, known_nodes, self.request_sync)
+        self.paths = PathMonitor(node, local_node, helper, gossip, known_nodes, self.request_sync)
         self.gateways = gateways
         self._helper = helper
         self._node = node

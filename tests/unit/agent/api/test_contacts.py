@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from wesher.agent.api.routes import MAX_CONTACTS, choose_contacts
+from wesher.agent.api.handlers import MAX_CONTACTS, choose_contacts
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.swim.member import Identity, Member
 from wesher.wire.messages import NodeState

@@ -11,8 +11,8 @@ from privhelper.protocol import PeerStatus
 from tests.unit.mesh.members import POLICY, hide, member, metadata
 from tests.unit.swim.single_node import make_node_with, sealed
 from tests.unit.swim.virtual_network import START, endpoint
-from wesher.agent.tunnels import paths
-from wesher.agent.tunnels.paths import SUSPECT_RELAY_S, TunnelPaths
+from wesher.agent.tunnels import path_monitor
+from wesher.agent.tunnels.path_monitor import SUSPECT_RELAY_S, PathMonitor
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
 from wesher.mesh.paths import HIGHER_KEY_DELAY_S
@@ -52,7 +52,7 @@ class Client:
         )
         known_nodes = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=0)
         gossip = SimpleNamespace(process_output=lambda: None)
-        self.paths = TunnelPaths(self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None)
+        self.paths = PathMonitor(self.node, SimpleNamespace(session=session), helper, gossip, known_nodes, lambda: None)
 
     def suspect(self, name: str) -> None:
         """Let gossip report at START that the member does not answer."""
@@ -83,12 +83,12 @@ def test_both_ends_leave_a_silent_relay_before_gossip_declares_it_dead(
     """So the time does not grow with the mesh, and it does not matter which end has something to send."""
     client = Client(own_key, "r1")
     client.suspect("r1")
-    monkeypatch.setattr(paths, "monotonic", lambda: START + SUSPECT_RELAY_S - 0.1)
+    monkeypatch.setattr(path_monitor, "monotonic", lambda: START + SUSPECT_RELAY_S - 0.1)
     assert client.choose_relay() == "r1"
-    monkeypatch.setattr(paths, "monotonic", lambda: START + SUSPECT_RELAY_S)
+    monkeypatch.setattr(path_monitor, "monotonic", lambda: START + SUSPECT_RELAY_S)
     if own_key != bytes(32):
         assert client.choose_relay() is None, "WireGuard's endpoint is left alone, so that the other end can move first"
-        monkeypatch.setattr(paths, "monotonic", lambda: START + SUSPECT_RELAY_S + HIGHER_KEY_DELAY_S)
+        monkeypatch.setattr(path_monitor, "monotonic", lambda: START + SUSPECT_RELAY_S + HIGHER_KEY_DELAY_S)
     assert client.choose_relay() == "r2"
     client.suspect("r2")
     assert client.choose_relay() is not None, "a suspect relay is better than none"

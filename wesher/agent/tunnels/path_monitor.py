@@ -1,8 +1,9 @@
-"""The task that monitors each tunnel's path (mesh/paths.py), and keeps the paths of a hidden node open.
+"""The task that feeds mesh/paths.py, which chooses each tunnel's path, with counters, addresses and candidate relays.
 
-NAT and firewalls only let a peer's packets in for a while after this node has sent to it. A hidden node therefore sends
-an empty datagram into each direct tunnel as a keepalive: periodically, after a suspicion, and when its address changes.
-Relayed tunnels need none, because the tunnels to the relays are already open."""
+It also keeps a hidden node's paths open. NAT and firewalls only let a peer's packets in for a while after this node has
+sent to it. A hidden node therefore sends an empty datagram into each direct tunnel as a keepalive: periodically, after
+a suspicion, and when its address changes. Relayed tunnels need none, because the tunnels to the relays are already
+open."""
 
 from __future__ import annotations
 
@@ -49,7 +50,7 @@ dead would take longer the larger the mesh is."""
 log = logging.getLogger("agent")
 
 
-class TunnelPaths:
+class PathMonitor:
     """Chooses the peers' endpoints, and tells gossip where else to look for members.
 
     `request_sync` asks the caller to run `choose` again. The caller must hold `lock` from `choose` until `on_applied`,
