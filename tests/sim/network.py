@@ -74,6 +74,7 @@ def make_node(
     clock_ahead: int = 0,
     seniority: Callable[[], Mapping[str, int]] = dict,
     is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
+    is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
 ) -> Node:
     """Return a node without a network."""
     numbers = iter(count() if nonces is None else nonces)
@@ -90,6 +91,7 @@ def make_node(
         seniority=seniority,
         is_admitted=is_admitted,
         is_hidden=lambda _, meta: meta == HIDDEN,
+        is_same_node=is_same_node,
     )
 
 

@@ -100,6 +100,16 @@ SETS: Final = {
             "RateLimit.__init__: 0.0 -> *": "each call of `count` follows one of `is_allowed`, which sets the time",
             "suspicion_timeout: 1.0 -> 2.0": "the logarithm of 2 is below the minimum of 1 too",
             "push_pull_interval: * <= * -> * < *": "at the threshold, the formula gives the same interval",
+            "Member.from_push_pull_entry: 0.0 -> *": "no caller reads the time of such a member",
+            "Membership._has_moved: known.is_live and * -> message.incarnation > known.incarnation": (
+                "a newer announcement of a member that is gone is a takeover, and no conflict"
+            ),
+            "Streams._report_address: * -> isinstance(request, AddressRequest) and (not is_unclear)": (
+                "an address check starts only if its request has a source"
+            ),
+            "Streams._report_address: * -> request.source is not None and (not is_unclear)": (
+                "an address check always has an address request"
+            ),
             "_handle_reply: * is not None and * -> * == *": "a stream ping always has its probe",
         },
     ),

@@ -621,6 +621,14 @@ def test_a_repair_writes_no_names_that_the_agent_has_not_asked_for() -> None:
     assert [] == [step for step in helper.pop_steps() if step[0] == "hosts"]
 
 
+def test_a_repair_writes_no_names_between_a_new_set_and_the_request_for_its_names() -> None:
+    helper = Helper().configured(A)
+    helper.send(WriteHosts())
+    helper.send(SetPeers((A, B)))
+    assert [] == helper.tunnels.check()
+    assert (line(A),) == helper.hosts.lines
+
+
 def test_names_that_another_program_has_removed_are_written_again() -> None:
     """A container engine rewrites the hosts file of a pod for each container that it starts."""
     helper = Helper().configured(A, B)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from ipaddress import ip_address
 from math import inf
+from operator import eq
 from random import Random
 
 import pytest
@@ -391,6 +392,27 @@ def test_a_member_that_missed_the_leave_follows_when_the_old_address_has_failed(
         now = max(now + 0.001, node.get_timer())
         assert now < START + 60
         node.handle_timer(now)
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "key", "has_moved"), [(3, b"b", True), (3, b"other", False), (2, b"b", False), (1, b"b", False)]
+)
+def test_only_a_newer_announcement_with_the_members_own_key_counts_as_a_missed_leave(incarnation, key, has_moved):
+    """Any other one may be a recording, or come from a namesake."""
+    node = make_node("a", HERE, is_same_node=eq)
+    node.receive_datagram(sealed(alive("b", 2, 2, b"b")), STRANGER, START)
+    discard_output(node)
+    node.receive_datagram(sealed(alive("b", 50, incarnation, key)), STRANGER, START)
+    assert [type(event) for event in node.drain_events()] == [MemberGone if has_moved else NameConflictDetected]
+    assert find_member(node, "b").state is (NodeState.LEFT if has_moved else NodeState.ALIVE)
+    assert node.is_takeover_pending("b") is has_moved
+
+
+def test_an_announcement_with_a_nodes_own_key_at_another_address_is_a_name_conflict():
+    """A node cannot have missed its own leave."""
+    node = make_node("a", HERE, meta=b"a", is_same_node=eq)
+    node.receive_datagram(sealed(alive("a", 50, 2, b"a")), STRANGER, START)
+    assert [type(event) for event in node.drain_events()] == [NameConflictDetected]
 
 
 # --- all members change their addresses at once

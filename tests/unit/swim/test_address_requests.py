@@ -44,6 +44,16 @@ def test_the_new_node_learns_whether_it_has_answered_a_ping(is_reached: bool) ->
     assert node.drain_events() == []
 
 
+def test_a_node_that_accepts_the_connection_but_answers_too_late_gets_no_report() -> None:
+    """It may just be slow, and must not conclude that it is hidden."""
+    node = make_node_with("b")
+    (opened,) = ask(node, 1, "84.57.1.10")
+    node.receive_stream(StreamConnected(opened), START)
+    discard_output(node)
+    node.handle_timer(START + 1.2)
+    assert take_stream_actions(node) == [(opened, "close")]
+
+
 def test_the_request_is_a_view_query() -> None:
     """So versions that do not know it send their members."""
     node, request = make_node_with("b"), AddressRequest(HERE.ip, "a")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from operator import eq
+
 import pytest
 
 from tests.unit.swim.single_node import (
@@ -14,7 +16,7 @@ from tests.unit.swim.single_node import (
     take_packets,
 )
 from tests.unit.swim.virtual_network import PORT, START, endpoint, make_node
-from wesher.swim.event import LocalNodeSuspected
+from wesher.swim.event import LocalNodeSuspected, NamesakeRefuted
 from wesher.swim.member import Member
 from wesher.wire.codec import encode
 from wesher.wire.messages import Alive, Dead, NodeState, Suspect
@@ -45,6 +47,13 @@ def test_a_node_refutes_wrong_messages_about_itself(accusation, incarnation):
     sent = take_messages(node, Alive)
     assert (endpoint(2), refutation) in sent
     assert ((STRANGER, refutation) in sent) is isinstance(accusation, Dead)
+
+
+@pytest.mark.parametrize(("key", "events"), [(b"mine", []), (b"other", [NamesakeRefuted()])])
+def test_a_refuted_announcement_is_reported_only_if_it_has_another_nodes_key(key, events):
+    node = make_node("a", HERE, meta=b"mine", is_same_node=eq)
+    node.receive_datagram(sealed(Alive(7, "a", HERE.ip.packed, PORT, key)), STRANGER, START)
+    assert (node.me.incarnation, node.drain_events()) == (8, events)
 
 
 def test_the_sender_of_a_dead_message_gets_the_refutation_at_once():
