@@ -35,6 +35,10 @@ def apply_mutant(mutant: Mutant) -> None:
                     _replace_imported_value(name, former[name], vars(module)[name])
             case ast.FunctionDef(name):
                 _replace_defaults(vars(module)[name], statement, vars(module))
+            case ast.ClassDef(name, body=body):
+                for method in body:
+                    if isinstance(method, ast.FunctionDef) and _get_used_names(method) & changed:
+                        _replace_defaults(vars(vars(module)[name])[method.name], method, vars(module))
 
 
 def find_readers(mutant: Mutant, rules: Rules) -> Sequence[tuple[str, int, int]]:
