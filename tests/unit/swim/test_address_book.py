@@ -8,6 +8,8 @@ from ipaddress import ip_address
 import pytest
 
 from tests.unit.swim.single_node import (
+    HERE,
+    LAN,
     find_member,
     make_node_with,
     sealed,
@@ -17,9 +19,11 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import PORT, START, endpoint
+from wesher.swim.event import AddressesChanged
 from wesher.swim.io import Endpoint, StreamConnected, StreamData
 from wesher.swim.node import Node
-from wesher.wire.messages import Ack, Alive, Ping
+from wesher.wire.extensions import AddressRequest
+from wesher.wire.messages import Ack, Alive, Dead, Ping
 
 LOCAL = ip_address("172.31.16.10")
 
@@ -37,6 +41,81 @@ def test_gossip_uses_the_local_address_of_a_neighbour() -> None:
     make_neighbour(node, "b")
     assert node.locate(find_member(node, "b")) == Endpoint(LOCAL, PORT)
     assert wait_for_ping(node)[1] == Endpoint(LOCAL, PORT)
+
+
+def test_a_new_working_address_is_reported_once() -> None:
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    assert node.working_addresses == {"b": LOCAL}
+    assert node.drain_events() == [AddressesChanged()]
+    assert node.drain_events() == []
+
+
+def test_a_ping_that_takes_a_detour_has_no_source_fields() -> None:
+    """So its ack returns the same way."""
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    _, _, ping = wait_for_ping(node)
+    assert ping == Ping(ping.seq_no, "b")
+
+
+def test_the_probe_for_a_neighbours_name_has_source_fields() -> None:
+    """A member that has moved needs them to recognize a ping for its former address."""
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    moved = Alive(2, "b", endpoint(9).ip.packed, PORT, b"")
+    node.receive_datagram(sealed(Dead(1, "b", "b"), moved), endpoint(9), START)
+    assert wait_for_ping(node)[2].source_node == "a"
+
+
+def test_a_late_ack_from_a_neighbours_local_address_is_no_missed_ping() -> None:
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    now, to, ping = wait_for_ping(node)
+    node.handle_timer(now + LAN.probe_timeout)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), to, now + LAN.probe_timeout)
+    assert node.missed_pings == {}
+
+
+@pytest.mark.parametrize(
+    ("source", "to"),
+    [
+        (endpoint(2), endpoint(2)),
+        (Endpoint(LOCAL, 40000), Endpoint(LOCAL, 40000)),  # NAT has changed the port
+        (endpoint(9), Endpoint(LOCAL, PORT)),
+    ],
+)
+def test_an_ack_takes_the_detour_only_if_the_ping_came_from_an_unknown_address(source, to) -> None:
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    node.receive_datagram(sealed(Ping(7, "a", endpoint(2).ip.packed, PORT, "b")), source, START)
+    assert take_messages(node, Ack) == [(to, Ack(7))]
+
+
+def test_a_view_query_takes_the_detour_but_an_address_request_does_not() -> None:
+    """The answer to an address request depends on the path that it takes."""
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    node.start_view_query(endpoint(2), START)
+    node.start_view_query(endpoint(2), START, AddressRequest(HERE.ip, "a"))
+    assert [to for _, to in take_stream_actions(node)] == [Endpoint(LOCAL, PORT), endpoint(2)]
+
+
+def test_a_missed_ping_tries_the_other_addresses_at_once() -> None:
+    node = make_node_with("b")
+    node.set_addresses({"b": [endpoint(2).ip, LOCAL]})
+    node.drain_actions()
+    now, _, _ = wait_for_ping(node)
+    node._prober.advance(now + LAN.probe_interval)
+    assert Endpoint(LOCAL, PORT) in [to for to, _ in take_messages(node, Ping)]
+
+
+def test_a_forgotten_member_has_no_working_address() -> None:
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    node.receive_datagram(sealed(Dead(1, "b", "b")), endpoint(2), START)
+    node.forget("b", START)
+    assert node.working_addresses == {}
 
 
 def test_each_probe_also_tries_the_local_address_again() -> None:

@@ -29,7 +29,14 @@ from tests.unit.swim.single_node import (
 from tests.unit.swim.virtual_network import PORT, START, TODAY, VirtualNetwork, endpoint, make_node
 from wesher.swim.address_change import LEAVE_PROPAGATION_S, RESEND_INTERVAL_S, AddressChange
 from wesher.swim.config import PROFILES, SwimConfig
-from wesher.swim.event import LeaveFinished, MemberGone, MemberJoined, NameConflictDetected
+from wesher.swim.event import (
+    AddressesChanged,
+    LeaveFinished,
+    LocalNodeUpdated,
+    MemberGone,
+    MemberJoined,
+    NameConflictDetected,
+)
 from wesher.swim.io import ALL_ON_LINK, Connect, Endpoint, StreamAccepted, StreamData
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
@@ -256,6 +263,47 @@ def test_a_node_whose_new_address_a_cloud_translates_leaves_its_local_one_for_tw
     assert is_answered("84.57.1.10", 19.9)
     assert not is_answered("10.0.0.2", 19.9)
     assert is_answered("10.0.0.2", 20)
+
+
+@pytest.mark.parametrize(
+    ("state", "ping", "at", "is_former"),
+    [
+        ({"is_hidden": True, "local_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, True),
+        ({"is_hidden": True, "local_ip": HERE.ip}, Ping(7, "a"), HERE.ip, False),  # it took a detour
+        ({"is_hidden": True, "local_ip": HERE.ip}, Ping(7, "", source_node="b"), HERE.ip, False),
+        ({"is_hidden": True, "local_ip": HERE.ip}, Ping(7, "a", source_node="b"), THERE.ip, False),
+        ({"is_hidden": True}, Ping(7, "a", source_node="b"), None, False),
+        ({"is_moving": True, "local_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, False),
+        ({"alternate_ip": HERE.ip}, Ping(7, "a"), HERE.ip, False),
+        ({"alternate_ip": HERE.ip}, Ping(7, "a", source_node="b"), HERE.ip, True),
+    ],
+)
+def test_only_a_ping_for_the_advertised_address_can_be_for_a_former_one(state, ping, at, is_former):
+    """A node still answers detours at its local address and at its address in the other IP version."""
+    me = Identity("a", THERE.ip.packed, PORT, former_endpoints={HERE}, **state)
+    assert me.is_for_former_address(ping, None, at) is is_former
+
+
+def test_a_node_whose_address_is_translated_is_reached_at_its_local_one():
+    me = Identity("a", THERE.ip.packed, PORT, local_ip=HERE.ip)
+    me.record_reached_at(HERE.ip)
+    assert (me.own_ip, me.is_reached) == (HERE.ip, True)
+
+
+def test_the_agent_learns_of_new_metadata_and_of_a_new_address():
+    node = make_node_with("b")
+    node.update_meta(b"new")
+    assert node.drain_events() == [LocalNodeUpdated()]
+    node.change_address(THERE.ip.packed, START)
+    assert node.drain_events() == [LocalNodeUpdated(), AddressesChanged()]
+    assert (node.identity.is_hidden, node.identity.is_moving) == (False, False)
+
+
+def test_a_node_without_other_members_announces_its_new_address_at_once():
+    """Nobody knows the old one."""
+    node = make_node_with()
+    node.change_address(THERE.ip.packed, START)
+    assert take_broadcasts(node) == [encode(alive("a", 50, 2))]
 
 
 def test_a_change_of_address_begins_only_once():

@@ -6,23 +6,29 @@ from dataclasses import replace
 
 import pytest
 
+from tests.sim.network import HIDDEN
 from tests.sim.underlay import nothing_is_cut
 from tests.unit.swim.single_node import (
     LAN,
     STRANGER,
     alive,
     discard_output,
+    entry,
     find_member,
     make_node_with,
     sealed,
+    stream,
+    take_messages,
     take_packets,
+    take_stream_actions,
 )
 from tests.unit.swim.virtual_network import START, VirtualNetwork, endpoint
 from wesher.swim.ended_incarnations import EndedIncarnations
 from wesher.swim.event import MemberJoined
+from wesher.swim.io import StreamConnected, StreamData
 from wesher.swim.membership import DEAD_REPLY_INTERVAL_S
 from wesher.swim.node import Node
-from wesher.wire.messages import Dead, NodeState
+from wesher.wire.messages import Dead, NodeState, PushPull, Suspect
 
 LATER = START + 10 * LAN.gossip_to_the_dead
 
@@ -109,3 +115,29 @@ def test_only_as_many_ended_incarnations_are_returned_as_there_may_be_members():
         node.forget(f"n{number}", START)
     node.receive_datagram(sealed(Dead(1, "c", "x")), STRANGER, START)
     assert [name for name, _ in node.get_ended_incarnations()] == ["n3", "n4", "c"]
+
+
+@pytest.mark.parametrize(("incarnation", "is_told"), [(4, True), (5, True), (6, False)])
+def test_a_forgotten_member_that_answers_a_join_learns_of_its_death_at_the_dialled_address(incarnation, is_told):
+    """The address that it advertises may be out of reach."""
+    node = make_node_that_forgot_b("c")
+    node.join([endpoint(9)], LATER)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), LATER)
+    node.receive_stream(StreamData(number, stream(PushPull(True, (entry("b", 2, incarnation),)))), LATER)
+    told = [message for to, message in take_messages(node, Suspect) if to == endpoint(9)]
+    assert told == ([Suspect(5, "b", "a")] if is_told else [])
+
+
+@pytest.mark.parametrize(("incarnation", "told"), [(5, 1), (4, 0)])
+def test_one_public_member_gets_a_suspicion_of_a_forgotten_members_last_incarnation(incarnation, told):
+    """Others think that member alive, and pass the suspicion on even if this node has no path to it."""
+    node = make_node_that_forgot_b("c")
+    hidden = [alive(f"h{number}", number, meta=HIDDEN) for number in range(20, 24)]
+    public = [alive(name, number) for name, number in (("d", 4), ("e", 5), ("left", 6))]
+    node.receive_datagram(sealed(*hidden, *public, Dead(1, "left", "left"), Dead(1, "c", "c")), STRANGER, LATER)
+    for second in range(10):
+        node.receive_datagram(sealed(alive("b", 2, incarnation)), STRANGER, LATER + second)
+        sent = take_messages(node, Suspect)
+        assert len(sent) == told
+        assert set(sent) <= {(endpoint(4), Suspect(5, "b", "a")), (endpoint(5), Suspect(5, "b", "a"))}

@@ -9,10 +9,13 @@ from math import inf
 
 import pytest
 
+from tests.sim.network import HIDDEN
 from tests.unit.swim.single_node import (
     LAN,
     STRANGER,
     alive,
+    discard_output,
+    entry,
     make_node_with,
     sealed,
     stream,
@@ -22,9 +25,143 @@ from tests.unit.swim.single_node import (
 )
 from tests.unit.swim.virtual_network import START, endpoint
 from wesher.swim.io import Endpoint, StreamConnected, StreamData
-from wesher.wire.messages import Ack, Alive, Ping, PushPull
+from wesher.swim.node import Node
+from wesher.wire.messages import Ack, Alive, Dead, Ping, PushPull, Suspect
 
 HOME = Endpoint(ip_address("84.57.1.10"), 40000)
+
+
+def take_dialled(node: Node) -> list[Endpoint]:
+    """Return the endpoints that the node dials."""
+    return [to for _, to in take_stream_actions(node) if isinstance(to, Endpoint)]
+
+
+def test_a_hidden_nodes_ping_has_no_source_address() -> None:
+    """The ack must follow the ping's path back through the NAT."""
+    node = make_node_with("b")
+    node.change_address(endpoint(50).ip.packed, START, is_hidden=True)
+    _, _, ping = wait_for_ping(node)
+    assert ping == Ping(ping.seq_no, "b", b"", 0, "a")
+
+
+@pytest.mark.parametrize(
+    ("is_hidden", "is_awaited", "news", "is_dialled"),
+    [
+        (True, True, alive("b", 2, 2), True),
+        (False, True, alive("b", 2, 2), False),
+        (True, False, alive("b", 2, 2), False),
+        (True, True, alive("c", 3), False),  # it has left
+        (True, True, alive("x", 9, 0), False),  # it does not become a member
+        (True, True, Suspect(1, "b", "c"), False),
+    ],
+)
+def test_a_hidden_node_rejoins_only_a_live_member_announced_with_an_awaited_ack(
+    is_hidden, is_awaited, news, is_dialled
+) -> None:
+    node = make_node_with("b", "c")
+    node.identity.is_hidden = is_hidden
+    node.receive_datagram(sealed(Dead(1, "c", "c")), STRANGER, START)
+    now, to, ping = wait_for_ping(node)
+    node.receive_datagram(sealed(Ack(ping.seq_no if is_awaited else ping.seq_no ^ 1), news), to, now)
+    assert take_dialled(node) == ([endpoint(2)] if is_dialled else [])
+
+
+def test_a_hidden_node_rejoins_restarted_members_at_most_once_a_second() -> None:
+    node = make_node_with("b", config=replace(LAN, probe_interval=0.25, probe_timeout=0.125))
+    node.identity.is_hidden = True
+    rejoined = []
+    for now in (START + quarter / 4 for quarter in range(1, 10)):
+        node.handle_timer(now)
+        ((to, ping),) = take_messages(node, Ping)
+        node.receive_datagram(sealed(Ack(ping.seq_no), alive("b", 2)), to, now)
+        rejoined += [now - START for _ in take_dialled(node)]
+    assert rejoined == [0.25, 1.25, 2.25]
+
+
+@pytest.mark.parametrize(
+    ("is_hidden", "is_listed", "incarnation"), [(True, False, 2), (True, True, 1), (False, False, 1)]
+)
+def test_a_hidden_node_that_an_answer_omits_announces_a_higher_incarnation(is_hidden, is_listed, incarnation) -> None:
+    """The member may have declared it dead, and cannot say so without a tunnel."""
+    node = make_node_with("b")
+    node.identity.is_hidden = is_hidden
+    node.join([endpoint(2)], START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    entries = (entry("b", 2), entry("a", 1)) if is_listed else (entry("b", 2),)
+    node.receive_stream(StreamData(number, stream(PushPull(True, entries))), START)
+    assert node.me.incarnation == incarnation
+
+
+@pytest.mark.parametrize("is_hidden", [True, False])
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_a_failed_probe_hastens_only_a_hidden_nodes_push_pull(is_hidden, is_answered) -> None:
+    """Its relay may have restarted with a new key."""
+    node = make_node_with("b")
+    node.identity.is_hidden = is_hidden
+    now, to, ping = wait_for_ping(node)
+    if is_answered:
+        node.receive_datagram(sealed(Ack(ping.seq_no)), to, now)
+    node.handle_timer(now + LAN.probe_interval)
+    assert (node._push_pull_at < START + LAN.push_pull_interval) is (is_hidden and not is_answered)
+
+
+def test_a_hidden_node_asks_a_live_public_member_and_prefers_one_that_answers() -> None:
+    """A suspect member may just have restarted, and a silent one may use an IP version that this node lacks."""
+    node = make_node_with("b", "c", "left", meta=HIDDEN)
+    node.identity.is_hidden = True
+    news = alive("hidden", 9, meta=HIDDEN), Suspect(1, "b", "c"), Dead(1, "left", "left")
+    node.receive_datagram(sealed(*news), STRANGER, START)
+    node._address_book.on_probe_answered("hidden")
+
+    def find_partners() -> set[Endpoint]:
+        for _ in range(12):
+            node._start_push_pull(START)
+        dialled = take_dialled(node)
+        assert len(dialled) == 12
+        return set(dialled)
+
+    assert find_partners() == {endpoint(2), endpoint(3)}
+    node._address_book.on_probe_answered("c")
+    assert find_partners() == {endpoint(3)}
+
+
+@pytest.mark.parametrize(
+    ("before", "news"),
+    [
+        ((), [alive("a", 1)]),
+        ((alive("b", 2),), []),
+        ((alive("b", 2), Suspect(1, "b", "c")), [Suspect(1, "b", "a")]),
+        ((alive("b", 2), Dead(1, "b", "c")), [Dead(1, "b", "a")]),
+        ((alive("b", 2), Dead(1, "b", "b")), [Dead(1, "b", "b")]),
+    ],
+    ids=["unknown", "alive", "suspect", "dead", "left"],
+)
+def test_the_ack_for_a_hidden_member_tells_it_why_it_does_not_count_as_alive(before, news) -> None:
+    """Nothing else reaches it while its tunnels are down. Gossip reaches a member whose ping has a source address."""
+    node = make_node_with()
+    for message in before:
+        node.receive_datagram(sealed(message), STRANGER, START)
+    discard_output(node)
+    public = Ping(6, "a", STRANGER.ip.packed, STRANGER.port, "b")
+    node.receive_datagram(sealed(public, Ping(7, "a")), STRANGER, START)
+    assert take_messages(node, Alive, Suspect, Dead) == []
+    node.receive_datagram(sealed(Ping(8, "a", source_node="b")), HOME, START)
+    assert take_messages(node, Alive, Suspect, Dead) == [(HOME, message) for message in news]
+
+
+def test_a_node_that_has_left_does_not_announce_itself_to_a_hidden_member() -> None:
+    node = make_node_with()
+    node.leave(START)
+    node.receive_datagram(sealed(Ping(7, "a", source_node="hidden")), HOME, START)
+    assert take_messages(node, Ack, Alive) == [(HOME, Ack(7))]
+
+
+def test_at_most_four_addresses_get_the_longer_answer_for_one_hidden_member() -> None:
+    node = make_node_with()
+    for number in range(10, 20):
+        node.receive_datagram(sealed(Ping(7, "a", source_node="hidden")), endpoint(number), START)
+    assert [to for to, _ in take_messages(node, Alive)] == [endpoint(number) for number in range(10, 14)]
 
 
 def test_a_repeated_answer_causes_no_further_push_pull() -> None:

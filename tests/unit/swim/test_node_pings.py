@@ -234,3 +234,10 @@ def test_a_node_can_ask_a_member_for_a_ping_to_any_address():
     ((to, request),) = take_messages(node, IndirectPing)
     assert to == endpoint(2)
     assert (request.target, request.port, request.nack) == (STRANGER.ip.packed, STRANGER.port, False)
+
+
+def test_only_a_packet_with_the_cluster_key_counts_as_hearing_from_a_member():
+    node = make_node_with("b")
+    node.receive_datagram(sealed(Ping(7, "a")), endpoint(2), START + 1)
+    node.receive_datagram(b"no packet", endpoint(2), START + 2)
+    assert node.heard_at == START + 1

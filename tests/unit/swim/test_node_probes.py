@@ -24,7 +24,7 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import KEY, PORT, START, endpoint, make_node
-from wesher.swim.event import MemberSuspected, PingsMissed
+from wesher.swim.event import MemberSuspected, PingMissed, PingsMissed
 from wesher.swim.io import CloseStream, Connect, Endpoint, SendDatagram, SendStream, StreamConnected, StreamData
 from wesher.swim.node import Node
 from wesher.wire.messages import Ack, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
@@ -99,6 +99,24 @@ def test_missed_pings_of_a_live_member_are_counted_until_one_is_acked():
     now, _, ping = wait_for_ping(node)
     node.receive_datagram(sealed(Ack(ping.seq_no)), STRANGER, now + 0.25)
     assert node.missed_pings == {}
+
+
+def test_only_the_first_missed_ping_in_a_row_is_reported_with_the_members_name():
+    node = make_node_with("b")
+    reports = []
+    for source in (2, 9, 9, 9):
+        count_missed_pings(node, 1, ack_from(endpoint(source)))
+        reports.append(PingMissed("b") in node.drain_events())
+    assert reports == [False, True, False, False]
+
+
+def test_a_failed_probe_is_not_reported_as_a_missed_ping():
+    """The reports are for members that others still reach."""
+    for missed in (1, 2):
+        node = make_node_with("b")
+        node.missed_pings["b"] = missed
+        count_missed_pings(node, 1, lambda node, ping, now: None)
+        assert [type(event) for event in node.drain_events()] == [MemberSuspected]
 
 
 def test_the_second_missed_ping_in_a_row_is_reported():

@@ -36,6 +36,7 @@ from wesher.wire.keyring import Keyring
 from wesher.wire.limits import VSN
 from wesher.wire.messages import (
     Ack,
+    Dead,
     ErrorReply,
     MessageType,
     NodeState,
@@ -73,6 +74,25 @@ def test_a_deferred_answer_also_closes_its_stream():
     (_, answer), end = take_stream_actions(node)
     assert isinstance(answer, PushPull)
     assert end == (1, "close")
+
+
+def test_a_deferred_answer_is_sent_after_a_twentieth_of_a_second_at_the_latest():
+    node = make_node_with("b")
+    node.set_reply_deferred(is_deferred=True)
+    serve(node, stream(PushPull(True, (entry("c", 3),))))
+    node.set_reply_deferred(is_deferred=True)
+    node.handle_timer(START + 0.049)
+    assert take_stream_actions(node) == []
+    node.handle_timer(START + 0.05)
+    (_, answer), end = take_stream_actions(node)
+    assert ([one.name for one in answer.nodes], end) == (["a", "b", "c"], (1, "close"))
+
+
+@pytest.mark.parametrize("request_", [PushPull(False, ()), Ping(7, "a")])
+def test_a_request_with_nothing_to_merge_is_never_deferred(request_):
+    node = make_node_with("b")
+    node.set_reply_deferred(is_deferred=True)
+    assert serve(node, stream(request_))[1:] == [(1, "close")]
 
 
 def test_a_dead_entry_of_a_push_pull_only_makes_the_member_suspect():
@@ -139,6 +159,23 @@ def test_a_live_member_that_accepts_no_stream_learns_that():
     node.handle_timer(now + LAN.stream_timeout)
     assert take_messages(node, Suspect) == [(endpoint(2), Suspect(1, "b", "a"))]
     assert find_member(node, "b").state is NodeState.ALIVE
+
+
+def test_a_member_that_accepts_a_stream_but_answers_too_late_is_not_warned():
+    """Its port is open."""
+    node, number, now = start_periodic_push_pull()
+    node.receive_stream(StreamConnected(number), now)
+    node.handle_timer(now + LAN.stream_timeout)
+    assert take_messages(node, Suspect) == []
+
+
+@pytest.mark.parametrize("to", [endpoint(2), endpoint(9)], ids=["left", "no member"])
+def test_only_the_live_member_at_the_dialled_address_is_warned(to):
+    node = make_node_with("b", "c", config=replace(LAN, probe_interval=1e6))
+    node.receive_datagram(sealed(Dead(1, "b", "b")), endpoint(2), START)
+    node.join([to], START)
+    node.handle_timer(START + LAN.stream_timeout)
+    assert take_messages(node, Suspect) == []
 
 
 def test_a_member_whose_host_refuses_a_stream_is_not_warned():
@@ -324,6 +361,37 @@ def start_join() -> tuple[Node, int]:
     assert to == endpoint(9)
     assert number % 2 == 0
     return node, number
+
+
+def finish_join(node: Node, to: Endpoint, *entries: PushNodeState) -> None:
+    """Let the node join `to`, which answers with these entries."""
+    node.join([to], START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, stream(PushPull(True, entries))), START)
+
+
+@pytest.mark.parametrize(
+    ("entries", "responder"),
+    [((entry("y", 8), entry("z", 9)), "z"), ((entry("x", 7), entry("y", 8)), "x"), ((), "")],
+)
+def test_the_responder_to_a_join_is_the_member_at_the_dialled_address_or_else_the_first(entries, responder):
+    """A wesher node lists itself first."""
+    node = make_node_with()
+    finish_join(node, endpoint(9), *entries)
+    assert node.drain_events()[-1].responder == responder
+
+
+@pytest.mark.parametrize(
+    ("before", "dialled", "at"),
+    [(Dead(1, "b", "c"), 2, 9), (Dead(1, "b", "b"), 2, 9), (Dead(1, "b", "c"), 7, 2), (Suspect(1, "b", "c"), 2, 2)],
+)
+def test_a_gone_member_that_answers_a_join_at_its_old_address_gets_its_new_one_at_once(before, dialled, at):
+    """A server keeps its private address when it learns its public one, so a probe would never find that silent."""
+    node = make_node_with("b", "c")
+    node.receive_datagram(sealed(before), endpoint(3), START)
+    finish_join(node, endpoint(dialled), entry("b", 9, 2), entry("c", 3))
+    assert find_member(node, "b").endpoint == endpoint(at)
 
 
 def test_a_join_sends_all_members_and_merges_the_answer():
