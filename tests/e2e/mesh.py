@@ -139,7 +139,7 @@ def status(node: Node, interface: str = INTERFACE) -> dict[str, Any]:
 
 def complaints(text: str) -> list[str]:
     """Return the lines of a log, except those about members that come or go, and about how they reach this node."""
-    return [line for line in text.splitlines() if not re.search(" INFO agent: (member|tunnel to)", line)]
+    return [line for line in text.splitlines() if not re.search(" INFO agent: (node |tunnel to)", line)]
 
 
 def states(node: Node) -> dict[str, str]:

@@ -64,7 +64,7 @@ def test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear(lab:
     assert find_gateway(first, office) is None  # else its own question would be answered there
 
     office.unplug(second)
-    until(lambda: "does not answer" in other.stderr_text(), 6, "the second gateway is silent too")
+    until(lambda: f"health check to {office.host} failed" in other.stderr_text(), 6, "the second gateway is silent too")
     office.plug_in(first)
     office.plug_in(second)
     until(lambda: member.ping(office.host), 2, "a silent gateway is used if there is no other")

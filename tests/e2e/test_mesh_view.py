@@ -84,7 +84,7 @@ def test_a_machine_that_reaches_only_the_second_network_of_one_member_is_elsewhe
     first, second, new = lab.nodes
     first.inside.ip("address add 172.20.7.1/24 dev eth0")
     new.inside.ip("address flush dev eth0 scope global", "address add 172.20.7.3/24 dev eth0")
-    start(first)
+    start(first, "--advertise-addr", first.address)  # or it may move to the address at which `new` reached it
     until(lambda: status(first), 10, "up")
     assert view(new, ["172.20.7.1"], new.name)["unreached"] is None
     start(second, "--join", first.address)
