@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, managed_names, start
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names
 from tests.lab import Daemon, Lab, Node, until
 from tests.tools.bench.helper import read_proportional_memory, seconds
 from tests.tools.bench.table import Result
@@ -23,26 +23,31 @@ MAX_VICTIMS = 3  # nodes that are killed in a mesh
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """The path of a `wesher`: ours, or another one."""
+    """The path of a `wesher`: ours, which is under test, or another one, which is the Go program or another version."""
 
     path: str
     is_ours: bool
 
+    @property
+    def is_go(self) -> bool:
+        return not Path(self.path).with_name("wesher-privhelper").exists()
+
     def prepare(self, node: Node) -> None:
         """Give the node what the Go wesher needs: a default route, and wireguard-go if the kernel has no WireGuard."""
         node.run("ip", "route", "replace", "default", "via", "192.168.77.254")
-        if not self.is_ours and node.run("ip", "link", "add", INTERFACE, "type", "wireguard", check=False).returncode:
+        if self.is_go and node.run("ip", "link", "add", INTERFACE, "type", "wireguard", check=False).returncode:
             node.run("wireguard-go", INTERFACE, check=False)
 
     def start(self, node: Node, *arguments: str) -> Daemon:
         """Start the daemon."""
-        if self.is_ours:
-            return start(node, *arguments)
-        return node.start_program(self.path, "--cluster-key", CLUSTER_KEY_TEXT, *arguments)
+        if self.is_go:
+            return node.start_program(self.path, "--cluster-key", CLUSTER_KEY_TEXT, *arguments)
+        node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
+        return node.start_program(self.path, "--user", USERS, "--cluster-key-file", KEY_FILE, *arguments)
 
     def notices_failure(self, node: Node, name: str) -> bool:
         """Return whether the daemon of `node` considers a member failed. Ours keeps the member's name for a while."""
-        if self.is_ours:
+        if not self.is_go:
             return f" {name!a} failed" in node.daemons[-1].stderr_text()
         return name not in managed_names(node)
 
@@ -57,8 +62,8 @@ def measure_node(program: Program) -> Iterator[Result]:
         time.sleep(SETTLE_S)
         for command in ("--version", "--help"):
             yield Result(f"wesher {command}, s", seconds(partial(member.run, program.path, command, check=False)))
-        if program.is_ours:  # the Go wesher would start a daemon
-            yield Result("wesher status, s", seconds(partial(member.wesher, "status")), aim=0.15)
+        if not program.is_go:  # which would start a daemon
+            yield Result("wesher status, s", seconds(partial(member.run, program.path, "status")), aim=0.15)
 
         yield Result("a new node starts and pings a member by name, s", join(program, node, member), aim=0.4)
         yield Result("processor time of the new node until then, s", processor_seconds(node), aim=0.6)
@@ -70,7 +75,7 @@ def measure_node(program: Program) -> Iterator[Result]:
         memory = read_memory(node)
         total = sum(memory.values()) - memory.get("wireguard-go", 0)
         yield Result("memory of an idle node without wireguard-go, MB", total, aim=55)
-        for role, size in memory.items() if program.is_ours else ():
+        for role, size in () if program.is_go else memory.items():
             yield Result(f"  {role}, MB", size)
 
 
