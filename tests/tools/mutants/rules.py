@@ -104,6 +104,17 @@ SETS: Final = {
             "Membership._has_moved: known.is_live and * -> message.incarnation > known.incarnation": (
                 "a newer announcement of a member that is gone is a takeover, and no conflict"
             ),
+            "Membership._on_alive: * -> not is_self and self._has_moved(known, message)": (
+                "an unknown name has no conflict"
+            ),
+            "Prober._take_news_for_hidden: known is None or me is None -> known is None": "this node is always known",
+            "Prober._take_news_for_hidden: me is not None and * -> me.is_live": "this node is always known",
+            "Identity.is_former_ip: ip is not None and * -> Endpoint(ip, self.port) in *": "each one has an address",
+            "Identity.is_for_former_address: * -> local_ip == self.alternate_ip and (not ping.source_node)": (
+                "a ping that arrives at an unknown address is never for a former one"
+            ),
+            "Node.__init__: 1.0 -> 2.0": "the fraction is capped at 1 before its first use",
+            "Node._maybe_join_link_sender: * < self.config.gossip_nodes -> * <= *": "at the threshold, both are right",
             "Streams._report_address: * -> isinstance(request, AddressRequest) and (not is_unclear)": (
                 "an address check starts only if its request has a source"
             ),

@@ -118,6 +118,17 @@ def test_no_set_of_peers_opens_an_address_that_had_a_tunnel(wanted: tuple[Peer, 
     assert A.overlay_addr in closed(helper)
 
 
+def test_a_reset_does_not_make_a_used_address_look_unused() -> None:
+    """It clears the peer's counters, so an attacker who controls the agent could then have the address opened."""
+    helper = Helper(replace(PINNED, max_peers=2)).configured(A)
+    helper.device.received[A.public_key] = 1
+    helper.send(SetPeers((replace(A, is_reset=True),)))
+    helper.device.received.clear()
+    for number in range(9):
+        helper.send(SetPeers((peer(f"made-up-{number}", 9 + number), peer(f"invented-{number}", 99 + number))))
+    assert A.overlay_addr in closed(helper)
+
+
 def test_an_address_opens_three_days_after_its_tunnel_has_ended() -> None:
     """The helper checks this by its own clock. An address with a tunnel stays closed behind it."""
     times = [100.0]

@@ -223,6 +223,12 @@ def test_each_peer_verdict_has_its_reason(verdict: PeerVerdict, policy: Policy, 
     assert [verdict] == [v for v, _ in judge(policy, [wanted], {}, frozenset())]
 
 
+def test_no_further_address_is_blocked_if_there_are_too_many_already() -> None:
+    """The previous helper may have left them."""
+    policy, wanted = replace(POLICY, blocked=range(65_537)), [peer("node-a", 1), peer("node-b", 2)]
+    assert [PeerVerdict.TOO_MANY] * 2 == [verdict for verdict, _ in judge(policy, wanted, {}, frozenset())]
+
+
 def test_the_numbers_of_the_verdicts_never_change() -> None:
     """An agent of another version has the same reasons for them. A new verdict gets the next number."""
     assert [verdict.name for verdict in PeerVerdict] == (
@@ -610,6 +616,11 @@ def test_a_member_whose_own_name_has_the_suffix_keeps_its_line() -> None:
     for wanted in ([label, whole], [whole, label]):
         assert expected == dict(zip([p.name for p in wanted], hosts_verdicts(SUFFIXED, wanted), strict=True))
     assert [HostsVerdict.ACCEPTED] * 2 == hosts_verdicts(changed(POLICY, node_name="b.mesh.example"), [label, whole])
+
+
+def test_a_name_that_has_the_suffix_does_not_get_it_again() -> None:
+    wanted = [peer("node-a.mesh.example", 1), peer("node-a.mesh.example.mesh.example", 2)]
+    assert [HostsVerdict.ACCEPTED] * 2 == hosts_verdicts(SUFFIXED, wanted)
 
 
 def test_a_refused_peer_gets_no_verdict_on_a_double_name() -> None:

@@ -165,3 +165,19 @@ def test_an_address_stays_closed_while_wireguard_sends_packets_there() -> None:
     helper.link.around = Surroundings((ip_network(B.overlay_addr),))
     helper.tunnels.check()
     assert B.overlay_addr not in helper.link.blocked_in_kernel
+
+
+def test_a_reset_is_not_remembered_with_the_peer() -> None:
+    """The next agent begins with the active peers, and would drop the session again."""
+    helper = Helper().configured(replace(A, is_reset=True), B)
+    assert [A, B] == helper.tunnels.active_peers
+
+
+def test_a_relayed_peer_may_roam_to_any_of_its_former_endpoints() -> None:
+    """That path evidently works."""
+    helper = Helper().configured(A, B)
+    for wanted in (replace(A, endpoint=ROAMED), behind(B)):
+        helper.send(SetPeers((wanted, B)))
+    helper.device.peers[A.public_key] = A.endpoint
+    helper.tunnels.check()
+    assert way_of(helper)[0] == A.endpoint

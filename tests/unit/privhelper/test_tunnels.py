@@ -11,9 +11,9 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
+from privhelper.policy import HostsVerdict, PeerVerdict, Policy, Surroundings
 from privhelper.protocol import MAX_PART, HostsResult, Op, Peer
-from privhelper.tunnels import TunnelsLost
+from privhelper.tunnels import Tunnels, TunnelsLost
 from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
@@ -60,6 +60,21 @@ def test_an_agent_that_sends_the_same_set_again_changes_nothing() -> None:
     helper.next_agent().addressed()
     assert Verdicts((OK, OK)) == helper.send(SetPeers((A, B)))
     assert [] == helper.pop_steps()
+
+
+def test_the_same_set_is_neither_judged_nor_applied_a_second_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either takes long in a large mesh, and an agent can repeat its set at will."""
+    helper = Helper().configured(A, B)
+    helper.send(SetPeers((A, B)))  # the first set has blocked their addresses, which changes the policy
+    monkeypatch.delattr(Policy, "peer_verdict")
+    monkeypatch.delattr(Tunnels, "_apply")
+    assert Verdicts((OK, OK)) == helper.send(SetPeers((A, B)))
+
+
+def test_no_peer_is_active_after_the_tunnels_are_taken_down() -> None:
+    helper = Helper().configured(A, B)
+    helper.tunnels.take_down()
+    assert [] == helper.tunnels.active_peers
 
 
 def test_the_first_parts_of_a_set_are_forgotten_with_their_agent() -> None:

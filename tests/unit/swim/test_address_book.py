@@ -43,6 +43,13 @@ def test_gossip_uses_the_local_address_of_a_neighbour() -> None:
     assert wait_for_ping(node)[1] == Endpoint(LOCAL, PORT)
 
 
+def test_the_advertised_address_works_once_a_probe_is_answered_there() -> None:
+    node = make_node_with("b")
+    now, to, ping = wait_for_ping(node)
+    node.receive_datagram(sealed(Ack(ping.seq_no)), to, now)
+    assert node.working_addresses == {"b": endpoint(2).ip}
+
+
 def test_a_new_working_address_is_reported_once() -> None:
     node = make_node_with("b")
     make_neighbour(node, "b")

@@ -263,6 +263,7 @@ def test_a_node_whose_new_address_a_cloud_translates_leaves_its_local_one_for_tw
     assert is_answered("84.57.1.10", 19.9)
     assert not is_answered("10.0.0.2", 19.9)
     assert is_answered("10.0.0.2", 20)
+    assert node.get_timer() > START + 20
 
 
 @pytest.mark.parametrize(
@@ -297,6 +298,14 @@ def test_the_agent_learns_of_new_metadata_and_of_a_new_address():
     node.change_address(THERE.ip.packed, START)
     assert node.drain_events() == [LocalNodeUpdated(), AddressesChanged()]
     assert (node.identity.is_hidden, node.identity.is_moving) == (False, False)
+
+
+def test_a_node_whose_last_member_is_forgotten_during_a_change_still_waits_for_its_leave_to_spread():
+    node = make_moving_node()
+    node.receive_datagram(sealed(Dead(1, "b", "b")), STRANGER, START)
+    node.forget("b", START)
+    node.change_address(endpoint(51).ip.packed, START)
+    assert node.me.state is NodeState.LEFT
 
 
 def test_a_node_without_other_members_announces_its_new_address_at_once():

@@ -96,6 +96,8 @@ def test_a_packet_with_many_unsigned_nodes_costs_only_a_hundred_checks():
     node, _ = make_owned_node()
     node.receive_datagram(sealed(*(alive(f"x{i}", 7, meta=b"U") for i in range(MAX_COMPOUND_PARTS))), STRANGER, START)
     assert node.counters["not signed"] == MAX_UNSIGNED_NODES
+    node.receive_datagram(sealed(alive("b", 2, meta=b"S")), STRANGER, START)
+    assert find_member(node, "b") is not None
 
 
 @pytest.mark.parametrize("end", [Dead(1, "b", "b"), Dead(1, "b", "a")])

@@ -42,6 +42,15 @@ def test_nodes_that_start_together_do_not_act_at_the_same_time(ticker, first, la
     assert last - tenth < max(begins) / 10 <= last
 
 
+@pytest.mark.parametrize("others", [(), ("b",)])
+@pytest.mark.parametrize("has_news", [True, False])
+def test_a_node_wakes_up_for_gossip_only_with_news_and_a_member_to_tell(others, has_news):
+    node = make_node_with(*others, config=replace(QUIET, gossip_interval=1.0))
+    if has_news:
+        node.update_meta(b"new")
+    assert (node.get_timer() <= START + 1) is (has_news and bool(others))
+
+
 def test_each_of_two_suspicions_ends_on_time():
     """Both take forty seconds. Probes are ten seconds apart, so they do not hide a missing deadline."""
     node = make_node_with("b", "c", config=replace(QUIET, probe_interval=10.0))

@@ -22,7 +22,7 @@ from tests.unit.swim.single_node import (
     take_packets,
     take_stream_actions,
 )
-from tests.unit.swim.virtual_network import START, VirtualNetwork, endpoint
+from tests.unit.swim.virtual_network import START, TODAY, VirtualNetwork, endpoint
 from wesher.swim.ended_incarnations import EndedIncarnations
 from wesher.swim.event import MemberJoined
 from wesher.swim.io import StreamConnected, StreamData
@@ -129,6 +129,19 @@ def test_a_forgotten_member_that_answers_a_join_learns_of_its_death_at_the_diall
     assert told == ([Suspect(5, "b", "a")] if is_told else [])
 
 
+@pytest.mark.parametrize("first", [entry("b", 2, 5), entry("x", 9)], ids=["back", "not admitted"])
+def test_a_member_that_is_back_and_a_stranger_learn_of_no_death_when_they_answer_a_join(first):
+    node = make_node_with(is_admitted=lambda name, _: name != "x")
+    node.receive_datagram(sealed(alive("b", 2, 5), Dead(5, "b", "b")), STRANGER, START)
+    node.forget("b", START)
+    node.receive_datagram(sealed(alive("b", 2, TODAY + 60)), STRANGER, START)
+    node.join([endpoint(9)], START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, stream(PushPull(True, (first,)))), START)
+    assert take_messages(node, Suspect) == []
+
+
 @pytest.mark.parametrize(("incarnation", "told"), [(5, 1), (4, 0)])
 def test_one_public_member_gets_a_suspicion_of_a_forgotten_members_last_incarnation(incarnation, told):
     """Others think that member alive, and pass the suspicion on even if this node has no path to it."""
@@ -141,3 +154,10 @@ def test_one_public_member_gets_a_suspicion_of_a_forgotten_members_last_incarnat
         sent = take_messages(node, Suspect)
         assert len(sent) == told
         assert set(sent) <= {(endpoint(4), Suspect(5, "b", "a")), (endpoint(5), Suspect(5, "b", "a"))}
+
+
+def test_no_suspicion_is_sent_for_a_dead_member_that_is_still_in_the_table():
+    """The others have heard of its death too."""
+    node = make_node_with("b", "c")
+    node.receive_datagram(sealed(Dead(1, "b", "c"), alive("b", 2, 1, b"restarted")), STRANGER, START)
+    assert take_messages(node, Dead, Suspect) == [(endpoint(2), Dead(1, "b", "a"))]

@@ -387,10 +387,10 @@ def test_an_attacker_gets_no_name_with_a_forged_death():
 
 def test_a_bad_health_score_stretches_the_probe_for_a_takeover_at_most_threefold():
     """A member's move often cuts this node off, which ruins its score."""
-    node = make_node_with("b")
+    node = make_node_with("b", config=replace(LAN, probe_interval=2.0))
     node._prober.awareness.apply(LAN.awareness_max_multiplier)
     node.receive_datagram(sealed(Dead(1, "b", "b"), CLAIM), STRANGER, START)
-    pass_time(node, START + 3 * LAN.probe_interval - 0.001)
+    pass_time(node, START + 6.0 - 0.001)
     assert find_member(node, "b").endpoint == endpoint(2)
-    pass_time(node, START + 3 * LAN.probe_interval)
+    pass_time(node, START + 6.0)
     assert find_member(node, "b").endpoint == endpoint(9)

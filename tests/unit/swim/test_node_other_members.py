@@ -269,3 +269,9 @@ def test_a_node_with_another_protocol_version_does_not_become_a_member(vsn):
     node.receive_datagram(sealed(alive("b", 2, vsn=vsn)), STRANGER, START)
     assert find_member(node, "b") is None
     assert node.counters == {"protocol version": 1}
+
+
+def test_the_live_others_are_the_alive_and_the_suspect_members():
+    node = make_node_with("b", "c", "d")
+    node.receive_datagram(sealed(Suspect(1, "c", "b"), Dead(1, "d", "b")), STRANGER, START)
+    assert [member.name for member in node.get_live_others()] == ["b", "c"]

@@ -241,3 +241,10 @@ def test_only_a_packet_with_the_cluster_key_counts_as_hearing_from_a_member():
     node.receive_datagram(sealed(Ping(7, "a")), endpoint(2), START + 1)
     node.receive_datagram(b"no packet", endpoint(2), START + 2)
     assert node.heard_at == START + 1
+
+
+def test_a_node_answers_a_ping_from_its_own_endpoint():
+    """Only its own packets for the link are ignored."""
+    node = make_node_with()
+    node.receive_datagram(sealed(Ping(7, "a")), endpoint(1), START)
+    assert take_messages(node, Ack) == [(endpoint(1), Ack(7))]

@@ -19,7 +19,7 @@ from tests.unit.swim.single_node import (
     take_stream_actions,
 )
 from tests.unit.swim.virtual_network import KEY, PORT, START, endpoint
-from wesher.swim.event import KeyRecordReceived, MemberJoined, PushPullFinished
+from wesher.swim.event import KeyRecordReceived, MemberJoined, NameConflictDetected, PushPullFinished
 from wesher.swim.io import (
     Endpoint,
     SendStream,
@@ -392,6 +392,7 @@ def test_a_gone_member_that_answers_a_join_at_its_old_address_gets_its_new_one_a
     node.receive_datagram(sealed(before), endpoint(3), START)
     finish_join(node, endpoint(dialled), entry("b", 9, 2), entry("c", 3))
     assert find_member(node, "b").endpoint == endpoint(at)
+    assert sum(isinstance(event, NameConflictDetected) for event in node.drain_events()) <= 1
 
 
 def test_a_join_sends_all_members_and_merges_the_answer():
