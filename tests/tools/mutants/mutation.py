@@ -174,7 +174,7 @@ def _functions(tree: ast.Module) -> Iterator[tuple[str, ast.FunctionDef]]:
 def _tables(tree: ast.Module) -> Iterator[tuple[str, ast.Assign | ast.AnnAssign]]:
     for statement in tree.body:
         match statement:
-            case ast.Assign([ast.Name()], ast.BinOp(op=ast.BitOr())):
+            case ast.Assign([ast.Name()], ast.BinOp(op=ast.BitOr())) | ast.AnnAssign(_, ast.Name("TypeAlias")):
                 pass  # a type alias
             case ast.Assign([ast.Name(name)]) | ast.AnnAssign(ast.Name(name), value=ast.expr()):
                 yield name, statement
