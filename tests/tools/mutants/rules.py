@@ -115,6 +115,7 @@ SETS: Final = {
             ),
             "Node.__init__: 1.0 -> 2.0": "the fraction is capped at 1 before its first use",
             "Node._maybe_join_link_sender: * < self.config.gossip_nodes -> * <= *": "at the threshold, both are right",
+            "Node._merge: len(entries) > * -> len(entries) >= *": "at the threshold, both are right",
             "Streams._report_address: * -> isinstance(request, AddressRequest) and (not is_unclear)": (
                 "an address check starts only if its request has a source"
             ),

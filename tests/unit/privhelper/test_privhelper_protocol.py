@@ -369,3 +369,7 @@ def test_a_violation_quotes_nothing_of_the_message(key: bytes) -> None:
     with pytest.raises(Violation) as raised:
         decode_request(in_record(encode_request(1, SetPeers((PEER,))), 0, key[:31] + b"\xee")[:-1])
     assert "length" == str(raised.value)
+
+
+def test_a_text_may_have_the_first_and_the_last_printable_character() -> None:
+    assert (1, Hello("!~")) == decode_request(encode_request(1, Hello("!~")))

@@ -10,6 +10,7 @@ import pytest
 from tests.unit.swim.single_node import (
     HERE,
     LAN,
+    entry,
     find_member,
     make_node_with,
     sealed,
@@ -23,7 +24,7 @@ from wesher.swim.event import AddressesChanged
 from wesher.swim.io import Endpoint, StreamConnected, StreamData
 from wesher.swim.node import Node
 from wesher.wire.extensions import AddressRequest
-from wesher.wire.messages import Ack, Alive, Dead, Ping
+from wesher.wire.messages import Ack, Alive, Dead, Ping, PushPull
 
 LOCAL = ip_address("172.31.16.10")
 
@@ -106,6 +107,17 @@ def test_a_view_query_takes_the_detour_but_an_address_request_does_not() -> None
     node.start_view_query(endpoint(2), START)
     node.start_view_query(endpoint(2), START, AddressRequest(HERE.ip, "a"))
     assert [to for _, to in take_stream_actions(node)] == [Endpoint(LOCAL, PORT), endpoint(2)]
+
+
+def test_an_answer_over_a_detour_does_not_show_that_a_member_is_at_its_old_address() -> None:
+    node = make_node_with("b")
+    make_neighbour(node, "b")
+    node.receive_datagram(sealed(Dead(1, "b", "b")), endpoint(2), START)
+    node.join([endpoint(2)], START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, stream(PushPull(True, (entry("b", 9, 2),)))), START)
+    assert find_member(node, "b").endpoint == endpoint(2)
 
 
 def test_a_missed_ping_tries_the_other_addresses_at_once() -> None:

@@ -25,6 +25,7 @@ from wesher.swim.event import (
     MemberJoined,
     NameConflictDetected,
     PushPullFinished,
+    StatementsReceived,
     UnsignedNodeIgnored,
 )
 from wesher.swim.io import Connect, StreamAccepted, StreamConnected, StreamData
@@ -134,6 +135,14 @@ def test_an_evicted_member_leaves_the_table_at_once_and_learns_why():
     node.handle_timer(START + 60)
     assert find_member(node, "b") is None
     assert node.get_timer() > START + 60
+
+
+def test_a_received_statement_is_reported_and_not_passed_on():
+    """The agent checks its signature first."""
+    node, _ = make_owned_node(b=2)
+    node.receive_datagram(sealed(UserMessage(encode_extensions([StatementList((REVOCATION,))]))), STRANGER, START)
+    assert node.drain_events() == [StatementsReceived((REVOCATION,))]
+    assert take_broadcasts(node) == []
 
 
 def test_a_revocation_that_evicts_many_members_still_reaches_the_others():

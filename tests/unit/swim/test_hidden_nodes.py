@@ -24,7 +24,7 @@ from tests.unit.swim.single_node import (
     wait_for_ping,
 )
 from tests.unit.swim.virtual_network import START, endpoint
-from wesher.swim.io import Endpoint, StreamConnected, StreamData
+from wesher.swim.io import Endpoint, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.wire.messages import Ack, Alive, Dead, Ping, PushPull, Suspect
 
@@ -106,6 +106,33 @@ def test_a_failed_probe_hastens_only_a_hidden_nodes_push_pull(is_hidden, is_answ
     assert (node._push_pull_at < START + LAN.push_pull_interval) is (is_hidden and not is_answered)
 
 
+def test_a_failed_join_does_not_hasten_a_hidden_nodes_push_pull() -> None:
+    node = make_node_with("b")
+    node.identity.is_hidden = True
+    node.join([endpoint(2)], START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamEnded(number, "Connection refused"), START)
+    assert node._push_pull_at >= START + LAN.push_pull_interval
+
+
+def test_a_regular_push_pull_does_not_hasten_a_hidden_nodes_next_one() -> None:
+    node = make_node_with("b", meta=HIDDEN)
+    node.identity.is_hidden = True
+    node._start_push_pull(START)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, stream(PushPull(False, ()))), START)
+    assert node._push_pull_at >= START + LAN.push_pull_interval
+
+
+def test_a_public_node_asks_only_other_members_that_are_alive() -> None:
+    node = make_node_with("b", "c", "d")
+    node.receive_datagram(sealed(Suspect(1, "c", "b"), Dead(1, "d", "b")), STRANGER, START)
+    for _ in range(12):
+        node._start_push_pull(START)
+    assert take_dialled(node) == [endpoint(2)] * 12
+
+
 def test_a_hidden_node_asks_a_live_public_member_and_prefers_one_that_answers() -> None:
     """A suspect member may just have restarted, and a silent one may use an IP version that this node lacks."""
     node = make_node_with("b", "c", "left", meta=HIDDEN)
@@ -124,6 +151,8 @@ def test_a_hidden_node_asks_a_live_public_member_and_prefers_one_that_answers() 
     assert find_partners() == {endpoint(2), endpoint(3)}
     node._address_book.on_probe_answered("c")
     assert find_partners() == {endpoint(3)}
+    node._address_book.on_probe_answered("b")
+    assert find_partners() == {endpoint(2), endpoint(3)}
 
 
 @pytest.mark.parametrize(
