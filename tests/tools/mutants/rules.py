@@ -80,7 +80,11 @@ SETS: Final = {
             "wesher.agent.relay.forwarding": ALL,
         },
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),
-        tests=("tests/unit/swim", "tests/unit/agent/relay/test_forwarding.py"),
+        tests=(
+            "tests/unit/swim",
+            "tests/unit/agent/relay/test_forwarding.py",
+            "tests/unit/agent/relay/test_index_file.py",
+        ),
         excuses={
             "Members.sample: * > tries -> * >= tries": "at the threshold, both ways are right",
             "Members.sample: 0 -> *": "a random try is right in a small mesh, too",
@@ -116,6 +120,14 @@ SETS: Final = {
             "Node.__init__: 1.0 -> 2.0": "the fraction is capped at 1 before its first use",
             "Node._maybe_join_link_sender: * < self.config.gossip_nodes -> * <= *": "at the threshold, both are right",
             "Node._merge: len(entries) > * -> len(entries) >= *": "at the threshold, both are right",
+            "Streams._on_connected: isinstance(* -> exchange.purpose is StreamPurpose.ADDRESS_CHECK": (
+                "an address check always has an address request"
+            ),
+            "Streams._on_data: is_served and * -> isinstance(message, PushPull)": "only a served request is used",
+            "Streams._on_data: * -> not isinstance(request, KeyRequest | AddressRequest)": (
+                "only a push/pull carries a request"
+            ),
+            "_find_responder: 0 -> *1": "the port is not compared",
             "Streams._report_address: * -> isinstance(request, AddressRequest) and (not is_unclear)": (
                 "an address check starts only if its request has a source"
             ),
@@ -183,6 +195,7 @@ SETS: Final = {
         ),  # without test_against_a_model.py, because each rule should have a test that explains it
         tables=True,
         excuses={
+            "Monitor._encode_part: Flag.NONE -> Flag.REPLY": "every reply has this flag",
             "is_edge: 2 -> 3": "the size of a network is a power of two",
             "Tunnels._converge: True -> False": "`strict` of zip: one list is made from the other",
             "Tunnels._apply: self._on_device or {} -> self._on_device": "the device has been read if it was None",

@@ -219,8 +219,10 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
     ("verdict", "policy", "wanted"), [(v, *case) for v, cases in REFUSED.items() for case in cases]
 )
 def test_each_peer_verdict_has_its_reason(verdict: PeerVerdict, policy: Policy, wanted: Peer) -> None:
-    """Each example has at most one fault."""
-    assert [verdict] == [v for v, _ in judge(policy, [wanted], {}, frozenset())]
+    """Each example has at most one fault. A refused peer gets no hosts line."""
+    ((found, name),) = judge(policy, [wanted], {}, frozenset())
+    assert verdict == found
+    assert found is PeerVerdict.ACCEPTED or name is HostsVerdict.NO_PEER
 
 
 def test_no_further_address_is_blocked_if_there_are_too_many_already() -> None:

@@ -373,3 +373,12 @@ def test_a_violation_quotes_nothing_of_the_message(key: bytes) -> None:
 
 def test_a_text_may_have_the_first_and_the_last_printable_character() -> None:
     assert (1, Hello("!~")) == decode_request(encode_request(1, Hello("!~")))
+
+
+def test_an_unknown_flag_is_refused_in_any_message() -> None:
+    with pytest.raises(Violation):
+        protocol.decode_message(with_header(encode_event(Event.REPAIRED), flags=8))
+
+
+def test_a_status_without_an_endpoint_has_zeros_in_its_place() -> None:
+    assert not any(protocol.pack_status(PeerStatus(bytes(32), None, 0, 0, 0)))

@@ -170,7 +170,7 @@ def test_an_address_stays_closed_while_wireguard_sends_packets_there() -> None:
 def test_a_reset_is_not_remembered_with_the_peer() -> None:
     """The next agent begins with the active peers, and would drop the session again."""
     helper = Helper().configured(replace(A, is_reset=True), B)
-    assert [A, B] == helper.tunnels.active_peers
+    assert [False, False] == [one.is_reset for one in helper.tunnels.active_peers]
 
 
 def test_a_relayed_peer_may_roam_to_any_of_its_former_endpoints() -> None:
@@ -181,3 +181,12 @@ def test_a_relayed_peer_may_roam_to_any_of_its_former_endpoints() -> None:
     helper.device.peers[A.public_key] = A.endpoint
     helper.tunnels.check()
     assert way_of(helper)[0] == A.endpoint
+
+
+def test_a_former_endpoint_is_still_undone_after_a_loop_was_broken() -> None:
+    helper = Helper().configured(A)
+    helper.send(SetPeers((replace(A, endpoint=ROAMED),)))
+    for roamed_to in (A.overlay_addr, A.endpoint):
+        helper.device.peers[A.public_key] = roamed_to
+        helper.tunnels.check()
+        assert way_of(helper)[0] == ROAMED

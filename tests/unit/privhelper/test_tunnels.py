@@ -71,6 +71,12 @@ def test_the_same_set_is_neither_judged_nor_applied_a_second_time(monkeypatch: p
     assert Verdicts((OK, OK)) == helper.send(SetPeers((A, B)))
 
 
+def test_the_peers_of_the_previous_helper_are_inherited_until_the_first_set() -> None:
+    helper = Helper().configured(A).restarted()
+    assert helper.tunnels.has_inherited_peers
+    assert not helper.configured(A).tunnels.has_inherited_peers
+
+
 def test_no_peer_is_active_after_the_tunnels_are_taken_down() -> None:
     helper = Helper().configured(A, B)
     helper.tunnels.take_down()

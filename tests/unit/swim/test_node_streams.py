@@ -363,6 +363,24 @@ def start_join() -> tuple[Node, int]:
     return node, number
 
 
+def test_the_answer_to_a_join_may_come_under_another_key_of_the_ring():
+    """A Go node always answers with its primary key."""
+    node, other = make_node_with(), b"\x99" * 32
+    node.set_keys((KEY, other), ())
+    node.join([endpoint(9)], START, other)
+    ((number, _),) = take_stream_actions(node)
+    node.receive_stream(StreamConnected(number), START)
+    node.receive_stream(StreamData(number, stream(PushPull(True, (entry("z", 9),)))), START)
+    assert find_member(node, "z") is not None
+
+
+def test_a_periodic_push_pull_names_no_responder():
+    node, number, now = start_periodic_push_pull()
+    node.receive_stream(StreamConnected(number), now)
+    node.receive_stream(StreamData(number, stream(PushPull(False, (entry("b", 2),)))), now)
+    assert node.drain_events()[-1].responder == ""
+
+
 def finish_join(node: Node, to: Endpoint, *entries: PushNodeState) -> None:
     """Let the node join `to`, which answers with these entries."""
     node.join([to], START)

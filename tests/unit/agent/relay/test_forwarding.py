@@ -129,6 +129,23 @@ def test_of_two_initiations_that_cross_only_the_first_is_forwarded() -> None:
     assert not mesh.initiate(b, c)[1]
 
 
+def test_an_unanswered_initiation_outlives_a_new_list_of_clients() -> None:
+    mesh = Fixture()
+    a, b, *_ = mesh.members
+    mesh.initiate(a, b)
+    mesh.relay.set_clients(mesh.keys)
+    assert not mesh.initiate(b, a)[1]
+
+
+def test_old_unanswered_initiations_take_no_memory() -> None:
+    mesh = Fixture()
+    a, b, c, _ = mesh.members
+    mesh.initiate(a, b)
+    mesh.now += 1
+    mesh.initiate(c, b)
+    assert [*mesh.relay._by_address[b.ip].called_at] == [mesh.keys[c.ip]]
+
+
 def test_an_end_that_has_answered_can_start_a_new_handshake_at_once() -> None:
     """It does so if it moves to the relay just after the other end."""
     mesh = Fixture()
