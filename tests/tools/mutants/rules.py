@@ -92,7 +92,6 @@ SETS: Final = {
             "Suspicion.__init__: 0 -> -1": "if no confirmation is expected, -1 is the same as 0",
             "BroadcastQueue.__init__: 0 -> *": "only the order of the numbers counts",
             "BroadcastQueue.queue: 1 -> 2": "only the order of the numbers counts",
-            "StreamTable.dial: * += 2 -> * -= 2": "any even numbers are right",
             "Prober.__post_init__: 32 -> 33": "the modulus leaves 32 bits",
             "_SharedLimit.__init__: 0.0 -> *": "the first call of `take` sets the time",
             "_SharedLimit.take: 2 -> 3": "it is enough that much of a burst remains for others",

@@ -92,6 +92,15 @@ def test_a_flood_of_unsigned_nodes_costs_only_a_hundred_checks():
     assert find_member(node, "b") is not None
 
 
+def test_earlier_unsigned_nodes_do_not_count_against_a_push_pull():
+    node, _ = make_owned_node()
+    node.counters["not signed"] = MAX_UNSIGNED_NODES
+    signed = PushNodeState("b", endpoint(2).ip.packed, 7946, b"S", 1, NodeState.ALIVE)
+    node.receive_stream(StreamAccepted(1), START)
+    node.receive_stream(StreamData(1, stream(PushPull(False, (signed,)))), START)
+    assert find_member(node, "b") is not None
+
+
 def test_a_packet_with_many_unsigned_nodes_costs_only_a_hundred_checks():
     """A compressed packet has room for hundreds of them, and nothing limits the number of packets."""
     node, _ = make_owned_node()

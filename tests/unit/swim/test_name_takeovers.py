@@ -18,7 +18,7 @@ from tests.unit.swim.single_node import (
     take_messages,
     take_packets,
 )
-from tests.unit.swim.virtual_network import PORT, START, VirtualNetwork, endpoint
+from tests.unit.swim.virtual_network import KEY, PORT, START, VirtualNetwork, endpoint
 from wesher.swim.config import PROFILES, SwimConfig, suspicion_timeout
 from wesher.swim.event import LeaveFinished, MemberGone, MemberJoined, NameConflictDetected
 from wesher.swim.io import Endpoint
@@ -394,3 +394,10 @@ def test_a_bad_health_score_stretches_the_probe_for_a_takeover_at_most_threefold
     assert find_member(node, "b").endpoint == endpoint(2)
     pass_time(node, START + 6.0)
     assert find_member(node, "b").endpoint == endpoint(9)
+
+
+def test_a_holder_that_answers_over_a_stream_shows_that_it_has_the_key():
+    node, ping = make_node_with_takeover_after_leave()
+    node._prober._probes[ping.seq_no].has_stream_ack = True
+    pass_time(node, START + LAN.probe_interval)
+    assert node.get_answered_keys() == {"b": KEY}
