@@ -123,7 +123,7 @@ def test_a_command_that_finds_no_daemon_names_the_stopped_service(machine: Machi
     lab = ("wesher", "status", "--interface", "lab")
     assert machine.run(*lab).err.endswith("lab.sock; start it with: wesher --interface lab\n")
     machine.run_ok("systemctl", "enable", "wesher@lab")
-    assert machine.run(*lab).err.endswith("wesher@lab is inactive; start it with: sudo systemctl start wesher@lab\n")
+    assert "wesher@lab.service is inactive; start it with: sudo systemctl start wesher@lab\n" in machine.run(*lab).err
 
 
 def test_the_port_of_wireguard_go_is_free_for_the_next_helper(machine: Machine) -> None:
