@@ -37,7 +37,8 @@ WITHOUT_TRIAL = {
 
 def find_tried_faults() -> set[str]:
     """Return the codes in the markers of all tests."""
-    trees = [ast.parse(path.read_text()) for path in ROOT.rglob("test_*.py")]
+    sources = [path.read_text() for path in ROOT.rglob("test_*.py")]
+    trees = [ast.parse(source) for source in sources if "mark.cures" in source]
     marks = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Call)]
     return {
         str(ast.literal_eval(code))

@@ -58,6 +58,7 @@ def find_explained_lines() -> list[str]:
     return re.findall(r"^\| `([^`]+)` \|", PAGE, re.MULTILINE)
 
 
+@cache
 def get_first_words(line: str) -> list[str]:
     """Return the first words of a line. A value before them does not count."""
     return re.findall(r"…|[\w/=-]+", line.lstrip("… :"))[:SEARCHED_WORDS]
