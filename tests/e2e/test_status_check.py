@@ -102,10 +102,8 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         60,
         f"{MIN_MISSED_PINGS} pings are missed",
     )
-    (here,) = findings(third)
-    assert re.match(
-        "no packets arrive through the tunnel from node1, node2; .* open UDP port 51820 on this host: ", here
-    )
+    here = "no packets arrive through the tunnel from node1, node2; .* open UDP port 51820 on this host: .*"
+    until(lambda: re.fullmatch(here, "\n".join(findings(third))), 30, "the third node reports only its port")
     assert "open UDP port 51820 on this host: " in why(third, "node1").remedy
 
     rules(first, "")

@@ -72,7 +72,7 @@ def test_a_hosts_line_without_an_active_peer_is_a_fault(monkeypatch):
             self._process_verdicts(peers, await self._helper.set_peers(peers))
 
     monkeypatch.setattr(runtime_peers.PeerSync, "_apply", forgetful)
-    monkeypatch.setattr("privhelper.tunnels.Tunnels._check_names", lambda self: [])
+    monkeypatch.setattr("privhelper.tunnels.Tunnels._repair_names", lambda self: [])
     monkeypatch.setattr("tests.contract.fakes.FakeHosts.keep_only", lambda self, lines: None)
     with virtual_system():
         cluster = Cluster(1)
