@@ -23,6 +23,7 @@ def _as_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join.os, "geteuid", lambda: 0)
 
 
+@pytest.mark.root
 def test_a_token_as_the_argument_is_not_taken_for_a_host(ask_daemon: Run, tmp_path: Path) -> None:
     code, _, err = ask_daemon("join", "--files", str(tmp_path), TOKEN)
     assert (code, err.startswith("wesher: warning: other users")) == (0, True), err

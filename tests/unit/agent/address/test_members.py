@@ -35,7 +35,10 @@ def is_tried(local: str, own: str, *accepted: str) -> bool:
         ("192.168.1.10", "fd00::1", False),
     ],
 )
-def test_a_neighbour_has_a_private_address_or_is_on_this_link(own: str, local: str, expected: bool) -> None:
+def test_a_neighbour_has_a_private_address_or_is_on_this_link(
+    own: str, local: str, expected: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("wesher.agent.address.members.find_source_address", lambda _: None)  # no IPv6 route
     assert is_tried(local, own) is expected
 
 
