@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, Literal
 
 import click
+from click.core import ParameterSource
 
 from wesher.bounded_json import to_json
 from wesher.cli.options import OptionType, pass_daemon
@@ -163,8 +164,7 @@ def key_rotate(
     Needs root or the agent's group.
     """
     if key_file is not None:
-        if dry_run or without:
-            raise click.UsageError("--key-file cannot be used with --dry-run or --without; pass only one of them")
+        _refuse_rotation_options()
         text = base64.b64encode(read_key_file(key_file)).decode("ascii")
         name = str(daemon.post(ReplacedKey, {"cluster_key": text}).fingerprint)
         click.echo(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
@@ -192,6 +192,14 @@ def key_rotate(
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
     click.echo(f"done: the old key stays valid for {format_duration(rotation.grace)}")
+
+
+def _refuse_rotation_options() -> None:
+    """Raise UsageError if --key-file comes with an option that it would ignore."""
+    context = click.get_current_context()
+    for name in ("grace", "dry_run", "without", "wait", "owner_key"):
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--key-file cannot be used with --{name.replace('_', '-')}; pass only one of them")
 
 
 def _rotate_with_owner(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_run: bool) -> None:

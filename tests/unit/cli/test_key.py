@@ -236,14 +236,16 @@ def test_a_key_from_a_file_is_sent_only_to_the_daemon_of_this_node(run: Run, dae
     assert daemon.requests == [("/key/replace", {"cluster_key": KEY_TEXT})]
 
 
-@pytest.mark.parametrize("arguments", [["--dry-run"], ["--without", "n2"]])
+@pytest.mark.parametrize(
+    "arguments", [["--dry-run"], ["--without", "n2"], ["--grace", "1h"], ["--wait", "5"], ["--owner-key", "owner"]]
+)
 def test_a_key_file_cannot_be_combined_with_the_options_of_a_rotation(
     run: Run, daemon: Daemon, arguments: list[str]
 ) -> None:
     """They would have no effect."""
     code, _, err = run("key", "rotate", "--key-file", "/nonexistent", *arguments)
     assert code == 2
-    assert "--key-file cannot be used with --dry-run or --without" in err
+    assert f"--key-file cannot be used with {arguments[0]};" in err
     assert not daemon.requests
 
 
