@@ -101,7 +101,7 @@ while True:
                     continue
                 print("taken", kind, address, flush=True)
                 time.sleep(1000)
-    time.sleep(0.002)
+    time.sleep(0.05)  # a restart takes seconds in the guest, and a tighter loop would starve it
 """
 """A user without privileges that waits for the port of the gossip."""
 
