@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from privhelper import protocol
 from security.fuzz.targets import TARGETS
 
 CORPUS = Path(__file__).parents[2] / "security" / "fuzz" / "corpus"
@@ -25,3 +26,10 @@ def test_each_input_of_the_corpus_passes_the_check_of_its_target(target):
         except Exception as error:
             error.add_note(f"replay: python -m security.fuzz {target} {path}")
             raise
+
+
+@pytest.mark.smoke
+def test_the_helper_corpus_has_the_current_protocol_version():
+    """After a version change, each old input would be refused at its first byte, and would test nothing else."""
+    first_bytes = [path.read_bytes()[:1] for path in (CORPUS / "helper_protocol").iterdir()]
+    assert first_bytes.count(bytes([protocol.VERSION])) > len(first_bytes) / 2

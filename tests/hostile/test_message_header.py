@@ -55,7 +55,7 @@ def wait_for_second_reply(agent: HostileAgent) -> Reply:
         V.LENGTH,
     ),
     Case("the longest packet of a socket", At.ADDRESSED, Forged(Op.SET_PEERS, bytes(LARGEST), 512), V.LENGTH),
-    Case("the longest packet as the first message", At.NEW, b"\2\1" + bytes(LARGEST), V.LENGTH),
+    Case("the longest packet as the first message", At.NEW, bytes([VERSION, Op.HELLO]) + bytes(LARGEST), V.LENGTH),
     Case("BYE with a byte", At.GREETED, Forged(Op.BYE, b"\0"), V.LENGTH),
     Case("WRITE_HOSTS with a path", At.CONFIGURED, Forged(Op.WRITE_HOSTS, b"/etc/shadow"), V.LENGTH),
     Case("the empty packet ends the connection", At.CONFIGURED, b"", Ending.CLOSED),
@@ -68,10 +68,13 @@ def test_a_message_must_have_its_exact_length(machine: HelperMachine, case: Case
 
 @pytest.mark.guards("T-01")
 @table(
-    *(Case(f"version {n}", At.GREETED, Forged(Op.BYE, version=n), V.VERSION) for n in (0, 1, 3, 127, 255)),
+    *(
+        Case(f"version {n}", At.GREETED, Forged(Op.BYE, version=n), V.VERSION)
+        for n in (0, VERSION - 1, VERSION + 1, 127, 255)
+    ),
     *(
         Case(f"version {n} in the first message gets an answer", At.NEW, make_hello(n), OperationFailure)
-        for n in (0, 1, 3, 255)
+        for n in (0, VERSION - 1, VERSION + 1, 255)
     ),
     Case("after that answer the connection ends", At.NEW, wait_for_second_reply, Ending.CLOSED),
 )

@@ -107,8 +107,8 @@ def test_the_owners_messages_have_the_documented_layout() -> None:
     certificate = SIGNED_A.certificate
     plain, whole = (encode_request(7, SetPeers((one,))) for one in (A, SIGNED_A))
     assert whole == plain + certificate
-    assert encode_request(7, OpenBox(BOX)) == bytes.fromhex("02 08 0000 0001 00000007") + BOX
-    assert encode_request(7, Revoke(KEY, certificate)) == bytes.fromhex("02 09 0000 0001 00000007") + KEY + certificate
+    assert encode_request(7, OpenBox(BOX)) == bytes.fromhex("03 08 0000 0001 00000007") + BOX
+    assert encode_request(7, Revoke(KEY, certificate)) == bytes.fromhex("03 09 0000 0001 00000007") + KEY + certificate
 
 
 @pytest.mark.parametrize("request_", [OpenBox(BOX), revoke(A)], ids=["OPEN_BOX", "REVOKE"])

@@ -120,7 +120,7 @@ def test_decoding_undoes_the_encoding_of_every_event(event: Event) -> None:
 def test_a_request_has_the_documented_layout() -> None:
     """The layout must not change, because an agent can be upgraded while the helper runs."""
     data = encode_request(7, SetPeers((PEER,), True))
-    assert bytes.fromhex("02 04 0001 0001 00000007") == data[:HEADER]
+    assert bytes.fromhex("03 04 0001 0001 00000007") == data[:HEADER]
     record = KEY + b"\4\xc0\0\2\7" + bytes(12) + b"\4\x0a\1\2\3" + bytes(12) + b"\6node-a" + bytes(58) + bytes(5)
     assert record == data[HEADER:]
 
@@ -146,7 +146,7 @@ def test_the_numbers_in_the_messages_never_change() -> None:
         Backend: {"KERNEL": 1, "USERSPACE": 2},
         HostsResult: {"WRITTEN": 0, "DISABLED": 1, "REPLACED": 2},
     }
-    assert (2, 64, 15, 512, 4000, 255) == (
+    assert (3, 64, 15, 512, 4000, 255) == (
         protocol.VERSION,
         MAX_NAME,
         protocol.MAX_INTERFACE,
@@ -205,7 +205,7 @@ def test_a_set_whose_count_does_not_match_its_length_is_refused(count: int) -> N
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-@pytest.mark.parametrize("version", [0, 1, 3, 255])
+@pytest.mark.parametrize("version", [0, protocol.VERSION - 1, protocol.VERSION + 1, 255])
 def test_a_request_of_another_version_is_refused(name: str, version: int) -> None:
     """The helper looks at nothing else in such a request."""
     assert "version" == request_code(with_header(REQUESTS[name], version=version, op=99))
