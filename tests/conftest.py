@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Generator
 from typing import Any
@@ -29,6 +30,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if "PYTEST_XDIST_WORKER" in os.environ:
         for item in items:
             item.add_marker(pytest.mark.xdist_group(choose_group(item)))
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector from walking through ten thousand collected tests again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 def choose_group(item: pytest.Item) -> str:
