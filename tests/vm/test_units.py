@@ -368,6 +368,12 @@ def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) 
     assert public_key() != left
 
 
+def stop_and_start() -> None:
+    """Switch to another hosts file as docs/services.md says. Only a stop removes the names from the old one."""
+    run("systemctl", "stop", HELPER)
+    run("systemctl", "start", AGENT)
+
+
 @pytest.mark.nightly
 def test_the_mesh_works_with_each_drop_in(peer: Node) -> None:
     """The drop-ins change ports, the path of the key, the state directory and the hosts file."""
@@ -388,22 +394,22 @@ def test_the_mesh_works_with_each_drop_in(peer: Node) -> None:
 
     services.configure(join=peer.address, bind_addr=services.ADDRESS, hosts_file=hosts)
     services.install_drop_in(HELPER, "other-hosts-file.conf")
-    run("systemctl", "restart", HELPER)
+    stop_and_start()
     until(lambda: peer.name in hosts.read_text(), 30, "the other hosts file has the name")
 
     services.configure(join=peer.address, bind_addr=services.ADDRESS)
     (services.UNITS / f"{HELPER}.d" / "other-hosts-file.conf").unlink()
     services.install_drop_in(HELPER, "no-hosts-file.conf")
-    run("systemctl", "restart", HELPER)
+    stop_and_start()
     until(lambda: services.status()["cluster"]["alive"] == 2, 30, "in the mesh without a hosts file")
     assert services.status()["problems"] == []
     assert operators == Path("/etc/hosts").read_bytes().split(b"\n")[:2]
-    assert b"managed automatically" not in Path("/etc/hosts").read_bytes()
+    assert "managed automatically" not in Path("/etc/hosts").read_text() + hosts.read_text()
 
     for unit in (AGENT, HELPER):
         run("rm", "-r", str(services.UNITS / f"{unit}.d"))
     run("systemctl", "daemon-reload")
-    run("systemctl", "restart", HELPER)
+    stop_and_start()
 
 
 @pytest.mark.nightly
