@@ -86,7 +86,7 @@ build_venv() {
   rm -rf "$venv/complete" "$work"
   mkdir -p "$work/source/.git" "$work/tmp" # because of .git, the build ignores the .gitignore of parent directories
   local -x TMPDIR=$work/tmp
-  local pip=("$venv/bin/python" -I -m pip -qq --no-cache-dir --disable-pip-version-check) wheel
+  local pip=("$venv/bin/python" -I -m pip -qq --no-cache-dir --disable-pip-version-check) wheel constraints=()
   if [[ $kept ]]; then
     say "updating $venv"
   else
@@ -103,10 +103,13 @@ build_venv() {
   case $variant in
     dev) wheel+='[dev]' ;;
     bench) wheel+='[dev,figures]' ;;
-    lowest) wheel+='[dev]' && list_lowest_versions >"$work/lowest" ;;
+    lowest)
+      wheel+='[dev]'
+      list_lowest_versions >"$work/lowest"
+      constraints=(--constraint "$work/lowest")
+      ;;
   esac
-  [[ ! -e $work/lowest ]] || pip+=(--constraint "$work/lowest")
-  "${pip[@]}" install ${kept:+--no-deps --force-reinstall} "$wheel"
+  "${pip[@]}" install "${constraints[@]}" ${kept:+--no-deps --force-reinstall} "$wheel"
   chmod -R a+rX,go-w "$venv"
   rm -rf "$work"
   echo "$wanted" >"$venv/complete.new"
