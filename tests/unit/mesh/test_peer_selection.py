@@ -285,18 +285,36 @@ def test_an_active_member_gets_a_new_key_before_a_new_member():
     assert [p.name for p in select_peers(both, POLICY, {"b": peer("b")}).peers] == ["b"]
 
 
+def select_repeatedly(members: list[Member], active_peers: dict[str, Peer], handshakes: set[bytes]) -> list[set[Peer]]:
+    """Return a series of selections, each of which starts with the one before it active."""
+    selections = []
+    for _ in range(len(members) + 3):
+        active_peers = {p.name: p for p in select_peers(members, TINY_POLICY, active_peers, (), handshakes).peers}
+        selections.append(set(active_peers.values()))
+    return selections
+
+
+def test_a_name_that_an_active_peer_loses_with_its_address_is_free_in_the_next_selection():
+    """So the first selection isn't always the last: the namesake may have the best claim to that address."""
+    members = [member(name, net=TINY, address=IPv4Address("10.9.8.7")) for name in ("a", "A", "B")]
+    selections = select_repeatedly(members, accepted([member("a", net=TINY)]), set())
+    assert [p.name for (p,) in selections[:3]] == ["B", "A", "A"]
+
+
 @settings(deadline=None)
 @given(rivals, rivals)
-def test_an_active_peer_with_a_working_tunnel_stays_and_the_result_is_stable(before, members):
-    """The claims of others do not matter. If the result becomes active, a second selection gives the same peers."""
+def test_an_active_peer_with_a_working_tunnel_stays_and_the_selection_settles(before, members):
+    """The claims of others do not matter. Unless an active peer is refused, the first selection is already final."""
     active_peers = accepted(before)
     proven = {p.public_key for p in active_peers.values()}
     claimed = [p for m in members for p in select_peers([m], TINY_POLICY, {}).peers]
     found = select_peers(members, TINY_POLICY, active_peers, (), proven)
     assert {p for p in claimed if active_peers.get(p.name) == p} <= set(found.peers)
     for handshakes in (proven, set()):
-        found = select_peers(members, TINY_POLICY, active_peers, (), handshakes)
-        assert select_peers(members, TINY_POLICY, {p.name: p for p in found.peers}, (), handshakes).peers == found.peers
+        first, *_, last_but_one, last = select_repeatedly(members, active_peers, handshakes)
+        assert last == last_but_one
+        if active_peers.keys() & {m.name for m in members} <= {p.name for p in first}:
+            assert last == first
 
 
 @settings(deadline=None)
