@@ -36,8 +36,8 @@ def wait_for_second_reply(agent: HostileAgent) -> Reply:
 @pytest.mark.guards("T-01")
 @table(
     Case("one byte", At.GREETED, b"\1", V.LENGTH),
-    Case("nine bytes, one less than a header", At.GREETED, b"\2\7" + b"\0" * 7, V.LENGTH),
-    Case("nine bytes as the first message", At.NEW, b"\2\1" + b"\0" * 7, V.LENGTH),
+    Case("nine bytes, one less than a header", At.GREETED, bytes([VERSION, Op.BYE]) + bytes(7), V.LENGTH),
+    Case("nine bytes as the first message", At.NEW, bytes([VERSION, Op.HELLO]) + bytes(7), V.LENGTH),
     Case("zeros", At.NEW, bytes(10), OperationFailure),
     Case("ones", At.GREETED, b"\xff" * 10, V.VERSION),
     Case("a header without its record", At.NEW, Forged(Op.HELLO, count=1), V.LENGTH),
