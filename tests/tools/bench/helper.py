@@ -34,12 +34,12 @@ def measure_speed(rounds: int) -> Iterator[Result]:
     first, by_wg_and_ip, unchanged, changed = [], [], [], []
     wanted = members(PEERS, "bench", NET)
     other = [replace(wanted[0], endpoint=type(wanted[0].endpoint)(ELSEWHERE)), *wanted[1:]]
-    with HelperMachine() as machine:
-        machine.ensure_helper("--overlay-net", NET, "--max-peers", str(PEERS))
-        start_wireguard(machine.node, OTHER)
-        files = prepare(machine.node, wanted)
-        with closing(machine.connect(At.ADDRESSED)) as agent:
-            for _ in range(rounds):
+    for _ in range(rounds):
+        with HelperMachine() as machine:  # a new one each time, because the helper keeps its blocking routes
+            machine.ensure_helper("--overlay-net", NET, "--max-peers", str(PEERS))
+            start_wireguard(machine.node, OTHER)
+            files = prepare(machine.node, wanted)
+            with closing(machine.connect(At.ADDRESSED)) as agent:
                 time.sleep(2)  # both begin on an idle machine
                 by_wg_and_ip.append(measure_wg_and_ip(machine.node, *files))
                 time.sleep(2)  # within a second, the helper checks what other programs have changed
@@ -47,7 +47,6 @@ def measure_speed(rounds: int) -> Iterator[Result]:
                 time.sleep(0.5)  # the helper reads thousands of notifications about its own changes
                 unchanged.append(seconds(lambda: agent.set(wanted)))
                 changed += [seconds(lambda: agent.set(other)), seconds(lambda: agent.set(wanted))]
-                agent.set([])
     against = median(first) / median(by_wg_and_ip)
     yield Result(f"first set of {PEERS} peers, against wg and ip, times", against, limit=1.3)
     yield Result("the same set again, ms", 1000 * median(unchanged), limit=20)
