@@ -10,7 +10,7 @@ from itertools import permutations
 from typing import Final, TypeVar
 
 from tests.deploy.machine import MachineFactory
-from tests.lab import Lab, Node, Router
+from tests.lab import Lab, Node, Router, until
 from tests.matrix.capture import Capture
 from tests.matrix.computer import Bench, Computer
 from tests.matrix.image import SUITE, Image
@@ -85,8 +85,14 @@ class World:
             status = json.loads(computer.machine.run_ok("wesher", "status", "--json"))
             self.overlay_addresses[name] = status["node"]["overlay_addr"]
         for source, target in permutations(self.computers, 2):
+            self._await_name(self.computers[source], target)
             self.traffic.flows.append(Flow(source, target, self.overlay_addresses[target]))
             self.capture.protect(source, self.computers[source].port, self.overlay_addresses[target])
+
+    def _await_name(self, computer: Computer, name: str) -> None:
+        """Wait until the computer has heard of a new node. It cannot block an address that it doesn't know yet."""
+        address = self.overlay_addresses[name]
+        until(lambda: address in computer.machine.run_ok("cat", "/etc/hosts").split(), 30, f"{name} is known")
 
     def expect_subnet(self, source: Computer, subnet: str, address: str, *gateways: Computer) -> None:
         """Put a host with `address` next to the gateways. From now on, `source` must reach it through one of them."""
