@@ -127,3 +127,12 @@ def test_each_drop_in_names_the_directory_of_an_existing_unit(analyze: None) -> 
         unit = re.search(r"Into /etc/systemd/system/(\S+)\.d/$", path.read_text(), re.MULTILINE)
         assert unit is not None, path.name
         assert unit[1] in UNITS
+
+
+@pytest.mark.parametrize("name", ["wesher.service", "wesher@.service"])
+def test_the_key_file_is_optional_in_a_way_that_systemd_247_understands(name: str) -> None:
+    """Before version 251, systemd doesn't search /etc/credstore, and 247 fails on a credential without a path."""
+    unit = (SHIPPED / name).read_text()
+    assert "\nLoadCredential=cluster-key:/etc/credstore/" in unit
+    assert "\nSetCredential=cluster-key:none\n" in unit
+    assert "\nSetCredential=\n" in (SHIPPED / "drop-ins/key-file.conf").read_text(), "this file must not be optional"

@@ -223,8 +223,19 @@ def find_key_file(options: StartOptions) -> str | None:
         return options.cluster_key_file
     directory = os.environ.get("CREDENTIALS_DIRECTORY", "")
     credential = f"{directory}/cluster-key"
-    has_credential = directory.startswith("/") and os.path.exists(credential)
-    return credential if has_credential and options.cluster_key is None else None
+    return credential if options.cluster_key is None and directory.startswith("/") and _is_given(credential) else None
+
+
+def _is_given(credential: str) -> bool:
+    """Return whether a credential exists and is not the units' fallback for a missing file.
+
+    The fallback is a word, so that a key file left empty by mistake is an error and doesn't found a new mesh.
+    """
+    try:
+        with open(credential, "rb") as file:
+            return file.read(5) != b"none"
+    except OSError:
+        return os.path.exists(credential)  # reading the key will report the error
 
 
 def choose_users(options: StartOptions) -> tuple[Credentials, Credentials]:

@@ -371,6 +371,15 @@ def test_a_credential_of_the_service_manager_is_the_cluster_key(run, plans, tmp_
     assert [found.agent_config.cluster_key for found in plans] == [KEY, None]
 
 
+def test_the_units_fallback_is_no_key_but_an_empty_credential_is_an_error(run, plans, tmp_path):
+    credential, environment = tmp_path / "cluster-key", {"CREDENTIALS_DIRECTORY": str(tmp_path)}
+    credential.touch(0o600)
+    assert run(*USERS, env=environment)[0] == 1
+    credential.write_text("none")
+    assert run(*USERS, env=environment) == (0, "", "")
+    assert [found.agent_config.cluster_key for found in plans] == [None]
+
+
 def test_quotes_around_the_value_of_a_variable_are_removed(run, plans):
     """`docker run --env-file` passes them on. With them, the name of an interface or a host would be wrong."""
     env = {"WESHER_INTERFACE": '"wg1"', "WESHER_JOIN": "'a,b'", "WESHER_USER": '"61001:61002"', "WESHER_INIT": '"0"'}
