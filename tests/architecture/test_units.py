@@ -136,3 +136,9 @@ def test_the_key_file_is_optional_in_a_way_that_systemd_247_understands(name: st
     assert "\nLoadCredential=cluster-key:/etc/credstore/" in unit
     assert "\nSetCredential=cluster-key:none\n" in unit
     assert "\nSetCredential=\n" in (SHIPPED / "drop-ins/key-file.conf").read_text(), "this file must not be optional"
+
+
+@pytest.mark.parametrize("name", [name for name in UNITS if name.endswith(".service")])
+def test_a_filtered_system_call_looks_like_one_that_the_kernel_lacks(name: str) -> None:
+    """An old systemd filters calls that are newer than itself, such as clone3. Only ENOSYS makes glibc fall back."""
+    assert "\nSystemCallErrorNumber=ENOSYS\n" in (SHIPPED / name).read_text()
