@@ -4,15 +4,13 @@ They were built for another glibc, so a release sticks to the built-in sources, 
 that runs on the host's C library, glibc or musl, is left alone. The helper looks up no names.
 """
 
-import os
-import sys
+from wesher.host.release import find_release
 
 _BUILT_IN_SOURCES = {b"hosts": b"files dns", b"passwd": b"files", b"group": b"files"}
 
 
 def restrict_bundled_glibc() -> None:
-    # Some distributions keep their own glibc in /usr/lib.
-    if sys.base_prefix != "/usr" and os.path.exists(f"{sys.base_prefix}/lib/libc.so.6"):
+    if find_release():
         import ctypes  # noqa: PLC0415 - other installations don't need to load it
 
         configure = ctypes.CDLL(None)["__nss_configure_lookup"]

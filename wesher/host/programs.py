@@ -22,6 +22,12 @@ PROGRAM_TIMEOUT_S: Final = 150.0
 ProgramResult = subprocess.CompletedProcess[str]
 
 
+def find_program(name: str) -> str | None:
+    """Return the path of the program that `run_program` would run, or None if it is not installed."""
+    paths = (os.path.join(directory, name) for directory in BASE_ENVIRONMENT["PATH"].split(":"))
+    return next((path for path in paths if os.access(path, os.X_OK)), None)
+
+
 def run_program(
     *command: str,
     given: str = "",

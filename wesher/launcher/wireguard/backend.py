@@ -16,11 +16,17 @@ _MODULES: Final = "/lib/modules"
 def make_no_wireguard_error(wireguard_mode: str, interface: str = "") -> LaunchError:
     """Return the error for a kernel without WireGuard. `interface` is that of a separate helper, which cannot start
     wireguard-go itself."""
-    with suppress(OSError):
-        if os.listdir(_MODULES) and not os.path.exists(f"{_MODULES}/{os.uname().release}"):
-            return LaunchError(str(Fault.MODULES_REMOVED()))
+    if are_modules_removed():
+        return LaunchError(str(Fault.MODULES_REMOVED()))
     fault = Fault.NO_KERNEL_WIREGUARD if wireguard_mode == "kernel" else Fault.NO_WIREGUARD
     return LaunchError(str(fault(interface=interface)))
+
+
+def are_modules_removed() -> bool:
+    """Return whether an upgrade has deleted the running kernel's modules, so that it can't load WireGuard or TUN."""
+    with suppress(OSError):
+        return bool(os.listdir(_MODULES)) and not os.path.exists(f"{_MODULES}/{os.uname().release}")
+    return False
 
 
 def try_kernel_wireguard(wireguard_mode: str) -> bool:

@@ -25,6 +25,7 @@ from wesher.faults import Fault
 from wesher.host.files import umask
 from wesher.host.processes import list_processes
 from wesher.host.programs import BASE_ENVIRONMENT, run_program
+from wesher.host.release import find_release
 from wesher.host.users import Credentials, set_no_new_privs, set_parent_death_signal, set_resource_limits
 from wesher.launcher.sandbox import seccomp
 from wesher.launcher.sandbox.landlock import Grants
@@ -113,7 +114,8 @@ def _confine(program: str, user: Credentials, mode: str, *, with_parent: int | N
     if not is_filtered:
         set_no_new_privs()
         return
-    prepared = prepare_sandbox(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *_LIBRARIES)))
+    libraries = (f"{release}/lib",) if (release := find_release()) else _LIBRARIES
+    prepared = prepare_sandbox(mode, WIREGUARD_GO_PROFILE, Grants(read=_READ_AT_START, execute=(program, *libraries)))
     drop_privileges()
     set_resource_limits(_MAX_OPEN_FDS, allow_threads=True)
     enter_sandbox(prepared)
@@ -153,6 +155,8 @@ def read_version(program: str) -> str:
 
 
 def _locate_program() -> str:
+    if release := find_release():
+        return f"{release}/bin/wireguard-go"
     program = shutil.which("wireguard-go", path=BASE_ENVIRONMENT["PATH"])
     if program is None:
         raise LaunchError(str(Fault.NO_WIREGUARD_INSTALLED()))
