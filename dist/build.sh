@@ -1,137 +1,372 @@
 #!/usr/bin/env bash
-# dist/build.sh [--output DIR]: make a wheel, a source archive with install.sh, and a Debian package for the release and
-# architecture of this machine. Default for DIR: dist/out. It needs no root, but install.sh's Debian packages.
+# dist/build.sh [OPTION]... [amd64] [arm64] [run] [deb] [rpm] [sources] [inputs]
 #
-# The same sources give the same bytes on each machine. All files have the time $SOURCE_DATE_EPOCH. Default: the time of
-# the last commit or, in a release, that of its archive. The package has the same files as install.sh makes.
+# Build the release files, by default for both architectures and in every format. They all hold the same directory,
+# which contains Debian's Python, C library and loader, and so needs nothing from a host but its kernel. Building needs
+# no root, compiler or emulator, and the same sources and inputs give the same bytes. The word `inputs` only
+# downloads those.
+#
+#   --output DIR    where the files go (dist/out)
+#   --inputs DIR    use the Debian packages and wheels in DIR, and download them only if it has none (the newest)
+#   --number N      the build number (one more than the commits since the version last changed)
+#   --mirror URL    a Debian mirror (the one that this host's apt uses)
 set -euo pipefail
-# shellcheck source=dist/tree.sh
-source "$(dirname "${BASH_SOURCE[0]}")/tree.sh"
+umask 022
+unset CDPATH
 export LC_ALL=C.UTF-8
+checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
+# shellcheck source=dist/debian.sh
+source "$checkout/dist/debian.sh"
 
-output=$checkout/dist/out
-maintainer="wesher's authors <wesher@wesher.invalid>"
+suite=trixie python=python3.13
+debs=(
+  "$python-minimal" "lib$python-minimal" "lib$python-stdlib" python3-prctl wireguard-go
+  libc6 libgcc-s1 gcc-14-base libcap2 libexpat1 libffi8 libseccomp2 zlib1g
+  libssl3t64 libzstd1 libsqlite3-0 # only because pyroute2 imports ssl and sqlite3
+)
+libraries=(
+  libc.so.6 libm.so.6 libdl.so.2 libpthread.so.0 librt.so.1 libgcc_s.so.1 libcap.so.2 libexpat.so.1 libffi.so.8
+  libseccomp.so.2 libz.so.1 libssl.so.3 libcrypto.so.3 libzstd.so.1 libsqlite3.so.0
+)
+# Without _hashlib, Python uses its own hash functions, and the agent never loads Debian's OpenSSL.
+unused_modules=(
+  test pydoc_data pydoc.py _pyrepl dbm curses venv wsgiref xmlrpc doctest.py pdb.py turtle.py sitecustomize.py
+  EXTERNALLY-MANAGED 'lib-dynload/'{'_*test*','xx*','_codecs_*','_interp*','_hashlib*'}
+)
+declare -A machines=([amd64]=x86_64 [arm64]=aarch64)
+summary="Encrypted WireGuard mesh without a central server"
+
+fail() {
+  echo "build.sh: $*" >&2
+  exit 1
+}
+git() { command git -c safe.directory="$checkout" -C "$checkout" "$@"; }
+is_clone() { [[ -e $checkout/.git ]] && git rev-parse --quiet --verify HEAD >/dev/null 2>&1; }
+wants() { [[ " ${formats[*]} " == *" $1 "* ]]; }
 
 read_arguments() {
-  local missing
-  case ${1-} in
-    '') ;;
-    --output=*) output=${1#*=} ;;
-    --output) output=${2-} ;;
-    *) fail "usage: $0 [--output DIR]" ;;
-  esac
-  mkdir -p "$output" 2>/dev/null || fail "cannot make '$output'; give another --output"
-  output=$(cd "$output" && pwd)
-  missing=$(missing_packages "${build_packages[@]}" "${run_packages[@]}" | paste -sd ' ')
-  [[ -z $missing ]] || fail "these Debian packages are missing: sudo apt-get install $missing"
+  output=$checkout/dist/out inputs=$work/inputs number='' mirror='' architectures=() formats=()
+  while (($#)); do
+    case $1 in
+      --output | --inputs | --number | --mirror) printf -v "${1#--}" %s "${2-}" && shift ;;
+      amd64 | arm64) architectures+=("$1") ;;
+      run | deb | rpm | sources | inputs) formats+=("$1") ;;
+      -h | --help) sed -n '2,12s/^# \?//p' "$0" && exit ;;
+      *) fail "unknown argument $1; see $0 --help" ;;
+    esac
+    shift || fail "the last option needs a value; see $0 --help"
+  done
+  ((${#architectures[@]})) || architectures=(amd64 arm64)
+  ((${#formats[@]})) || formats=(run deb rpm sources)
+  [[ $number =~ ^([1-9][0-9]*)?$ ]] || fail "--number must be a positive integer"
+  mkdir -p "$output" "$inputs" 2>/dev/null || fail "cannot create $output or $inputs"
+  output=$(realpath "$output") inputs=$(realpath "$inputs")
 }
 
-# Copy the files that git knows. If this is no clone, copy all files.
-copy_sources() {
-  mkdir -p "$work/sources/.git" # because of this, the build ignores the .gitignore of parent directories
-  (
-    cd "$checkout"
-    if is_clone; then
-      git_here ls-files -z
+check_host() {
+  local needed=(patchelf python3-venv ca-certificates debian-archive-keyring) missing
+  command -v apt-get >/dev/null || fail "this needs Debian or Ubuntu; docs/install.md has a command for a container"
+  ! wants rpm || needed+=(rpm)
+  missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
+  [[ -z $missing ]] || fail "some packages are missing; run: sudo apt-get install $missing"
+  host_architecture=$(dpkg --print-architecture)
+  [[ ${machines[$host_architecture]-} ]] || fail "this needs an amd64 or arm64 host"
+}
+
+name_release() {
+  version=$(sed -n 's/^VERSION = "\(.*\)"$/\1/p' "$checkout/wesher/version.py")
+  if is_clone; then
+    : "${number:=$(($(git rev-list --count "$(git log -1 --format=%H -G'^VERSION =' -- wesher/version.py)..") + 1))}"
+    : "${SOURCE_DATE_EPOCH:=$(git log -1 --format=%ct)}"
+  fi
+  : "${number:=1}" "${SOURCE_DATE_EPOCH:=$(stat -c %Y "$checkout/pyproject.toml")}"
+  export SOURCE_DATE_EPOCH
+  release=$version-$number home=/opt/wesher/$version-$number
+}
+
+# --- inputs
+
+# apt_for ARCH ARGUMENTS: run apt-get on package lists of our own. It checks Debian's signatures.
+apt_for() {
+  local state=$work/apt-$1 options
+  options=(
+    -qq -o Dir::State::Lists="$state" -o Dir::State::Status=/dev/null -o Dir::Cache="$state"
+    -o Dir::Etc::SourceList="$state.list" -o Dir::Etc::SourceParts=- -o Dir::Etc::PreferencesParts="$state/partial"
+    -o Dir::Etc::Trusted=/usr/share/keyrings/debian-archive-keyring.gpg -o APT::Sandbox::User=root
+    -o APT::Architecture="$1" -o APT::Architectures="$1" -o Acquire::Languages=none
+  )
+  if [[ ! -d $state ]]; then
+    mkdir -p "$state/partial"
+    if [[ $mirror ]]; then
+      printf 'deb %s main\n' "$mirror $suite" "${mirror%/}-security $suite-security"
     else
-      find . -type f -not -path './.git' -not -path './.git/*' -not -path '*/__pycache__/*' -not -path './dist/out/*' \
-        -not -name PKG-INFO -printf '%P\0'
-    fi | tar -c --null --files-from -
-  ) | tar -x -C "$work/sources"
+      debian_sources "$suite" || fail "apt knows no Debian mirror; run sudo apt-get update, or on Ubuntu pass --mirror URL"
+    fi | sed 'p; s/^deb /deb-src /' >"$state.list"
+    apt-get "${options[@]}" --error-on=any update
+  fi
+  apt-get "${options[@]}" "${@:2}" >/dev/null
 }
 
-make_archives() {
-  (cd "$work/sources" && "$work/tools/bin/python" -I -m hatchling build -t wheel -t sdist -d "$work/archives") \
-    >"$work/hatchling.log" 2>&1 || fail "cannot build wesher: $(tail -n 1 "$work/hatchling.log")"
-  cp "$work"/archives/*.{whl,tar.gz} "$output"
+# Print SOURCE=VERSION for each Go package that is linked into wireguard-go.
+list_go_sources() { dpkg-deb --field "$1"/wireguard-go_*.deb Built-Using | sed 's/ (= /=/g; s/[),]//g; s/ /\n/g'; }
+
+download() {
+  local new=$inputs/$1.new platforms=(--platform "manylinux2014_${machines[$1]}") minor source
+  [[ ! -d $inputs/$1 ]] || return 0
+  rm -rf "$new" && mkdir "$new" && cd "$new"
+  apt_for "$1" download "${debs[@]}"
+  for source in $(list_go_sources .); do
+    apt_for "$1" source --only-source --diff-only "$source"
+    tar -xOf ./*.debian.tar.* debian/copyright >"${source%=*}.copyright" && rm ./*.debian.tar.*
+  done
+  for minor in {17..36}; do platforms+=(--platform "manylinux_2_${minor}_${machines[$1]}"); done
+  [[ -d $work/venv ]] || /usr/bin/python3 -I -m venv "$work/venv"
+  "$work/venv/bin/pip" -qq --disable-pip-version-check download --require-hashes --no-deps --only-binary :all: \
+    "${platforms[@]}" --python-version "${python#python}" -r "$checkout/dist/requirements.txt"
+  cd "$work" && mv "$new" "$inputs/$1"
 }
 
-make_deb() {
-  local version home root=$work/root debian suffix package
-  version=$(version_of_sources)
-  home=/usr/lib/wesher/$version
-  debian=$root/DEBIAN
-  # With the time, apt also upgrades between two commits of one version.
-  suffix=$(date --utc --date "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S)+$(. /etc/os-release && echo "${ID}${VERSION_ID:-}" | sed 's/^debian/deb/')
-  mkdir -p "$root/usr/lib/wesher" "$root/usr/bin" "$root/etc/default" "$root/usr/share/doc/wesher" "$debian"
-  make_tree "$work/tree" "$home" /usr
-  mv "$work/tree" "$root$home"
-  rm "$root$home"/{complete,uninstall.sh,services.sh}
-  cp -rp "$root$home"/outside/{lib,share} "$root/usr"
-  mv "$root$home/outside/default" "$root/etc/default/wesher"
-  rm -r "$root$home/outside"
-  ln -s "$version" "$root/usr/lib/wesher/current"
-  ln -s ../lib/wesher/current/bin/wesher ../lib/wesher/current/bin/wesher-privhelper "$root/usr/bin"
-  cp "$checkout/dist/deb/copyright" "$root/usr/share/doc/wesher"
-  gzip -9nc "$checkout/CHANGELOG.md" >"$root/usr/share/doc/wesher/CHANGELOG.md.gz"
-  changelog "$version+$suffix" | gzip -9n >"$root/usr/share/doc/wesher/changelog.gz"
-  install -D -m 644 "$checkout/dist/deb/lintian-overrides" "$root/usr/share/lintian/overrides/wesher"
-  echo /etc/default/wesher >"$debian/conffiles"
-  control "$version+$suffix" "$root" >"$debian/control"
-  for package in preinst postinst prerm postrm; do script "$package" >"$debian/$package"; done
-  chmod 755 "$debian"/p*
-  (cd "$root" && find usr etc -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum) >"$debian/md5sums"
-  find "$root" -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
-  package=wesher_$version+${suffix}_$(dpkg --print-architecture).deb
-  # with several threads, the result would depend on their number
-  dpkg-deb --root-owner-group --threads-max=1 -Zxz --build "$root" "$work/$package" >/dev/null
-  cp "$work/$package" "$output"
+# --- the directory of a release, which is $work/ARCH until it is packed
+
+add_runtime() {
+  local tree=$work/$1 debian=$work/$1.debian loader file name
+  mkdir -p "$tree"/{bin,lib/packages}
+  for file in "$inputs/$1"/*.deb; do dpkg-deb --extract "$file" "$debian"; done
+  loader=$(basename "$(patchelf --print-interpreter "$debian/usr/bin/$python")")
+  for name in "$loader" "${libraries[@]}"; do cp "$debian/usr/lib/${machines[$1]}-linux-gnu/$name" "$tree/lib"; done
+  chmod 755 "$tree/lib/$loader"
+  cp "$debian/usr/bin/$python" "$tree/bin/python"
+  cp "$debian/usr/bin/wireguard-go" "$tree/bin"
+  # Unlike a RUNPATH, an RPATH also applies to the modules that Python loads. $ORIGIN would need readlink(2), which
+  # wireguard-go's sandbox forbids.
+  for file in "$tree"/bin/*; do
+    patchelf --set-interpreter "$home/lib/$loader" "$file"
+    patchelf --force-rpath --set-rpath "$home/lib" "$file"
+  done
+  cp -r "$debian/usr/lib/$python" "$tree/lib"
+  # shellcheck disable=SC2048,SC2086 # patterns
+  (cd "$tree/lib/$python" && rm -rf ${unused_modules[*]})
+  for file in "$tree/lib/$python"/lib-dynload/*.so; do
+    [[ -z $(list_missing_libraries "$tree" "$file") ]] || rm "$file"
+  done
+  for file in "$inputs/$1"/*.whl; do /usr/bin/python3 -I -m zipfile --extract "$file" "$tree/lib/packages"; done
+  cp -r "$debian"/usr/lib/python3/dist-packages/*prctl* "$tree/lib/packages"
+  (cd "$checkout" && find wesher privhelper -name '*.py' -exec cp --parents -t "$tree/lib/packages" {} +)
+  printf '%s\n' "../lib/$python" "../lib/$python/lib-dynload" ../lib/packages >"$tree/bin/python._pth" # all of sys.path
 }
 
-changelog() {
-  cat <<TEXT
-wesher ($1) stable; urgency=medium
-
-  * What has changed is in CHANGELOG.md.gz.
-
- -- $maintainer  $(date --utc --rfc-email --date "@$SOURCE_DATE_EPOCH")
-TEXT
+# list_missing_libraries TREE FILE: print the libraries that FILE would load from the host.
+list_missing_libraries() {
+  local name
+  for name in $(patchelf --print-needed "$2"); do [[ -e $1/lib/$name ]] || echo "$name"; done
 }
 
-# The package needs the same minor version of Python, and at least the C library of this machine.
-control() {
-  local interpreter libc
-  interpreter=$(basename "$(readlink -f "$python")")
-  libc=$(dpkg-query -W -f='${source:Upstream-Version}' libc6)
-  cat <<TEXT
+# Each line of PACKAGES is NAME VERSION SOURCE SOURCE-VERSION, and the license is in licenses/SOURCE.
+add_licenses() {
+  local licenses=$work/$1/licenses file name version source source_version
+  mkdir "$licenses"
+  cp "$checkout/dist/release/copyright" "$licenses/README"
+  cp "$checkout/LICENSE" "$licenses/wesher"
+  cp /usr/share/common-licenses/{Apache-2.0,GPL-2,GPL-3,LGPL-2.1} "$licenses"
+  {
+    for file in "$inputs/$1"/*.deb; do
+      # shellcheck disable=SC2016 # dpkg's variables
+      dpkg-deb --show --showformat '${Package} ${Version} ${source:Package} ${source:Version}\n' "$file"
+    done | while read -r name version source source_version; do
+      file=$work/$1.debian/usr/share/doc/$name/copyright
+      [[ ! -e $file ]] || cp "$file" "$licenses/$source"
+      echo "$name $version $source $source_version"
+    done
+    list_go_sources "$inputs/$1" | while IFS='=' read -r source version; do
+      cp "$inputs/$1/$source.copyright" "$licenses/$source"
+      echo "$source $version $source $version"
+    done
+    for file in "$work/$1"/lib/packages/*.dist-info; do
+      IFS=- read -r name version < <(basename "$file" .dist-info)
+      find "$file" -type f -iname 'LICEN[CS]E*' -print0 | sort -z | xargs -0r cat >"$licenses/$name"
+      echo "$name $version $name $version"
+    done
+  } >"$licenses/PACKAGES"
+}
+
+# Run the bundled Python of this host's architecture, which isn't at its final path yet.
+run_python() {
+  local tree=$work/$host_architecture
+  "$(echo "$tree"/lib/ld-linux*)" --inhibit-rpath '' --library-path "$tree/lib" "$tree/bin/python" -IB "$@"
+}
+
+# The directory `system` has the files that the installer copies to the same path below /.
+add_wesher() {
+  local tree=$work/$1 usr=$work/$1/system/usr row
+  for row in wesher:wesher.cli.main wesher-privhelper:wesher.launcher.helper_service; do
+    printf '#!%s/bin/python -IB\nfrom %s import main\n\nmain()\n' "$home" "${row#*:}" |
+      install /dev/stdin "$tree/bin/${row%:*}"
+  done
+  { sed "s/@RELEASE@/$release/; s/@MACHINE@/${machines[$1]}/" "$checkout/dist/release/header.sh" &&
+    printf '#%079d\n' {1..200} && echo '#archive'; } >"$tree/header.sh"
+  install -m 755 "$checkout/dist/release/take-over.sh" "$tree"
+  install -m 644 "$checkout"/dist/{release/purge.sh,systemd/default} "$tree"
+  for row in sysusers tmpfiles modules-load; do
+    install -Dm 644 "$checkout/dist/systemd/$row.conf" "$usr/lib/$row.d/wesher.conf"
+  done
+  install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{service,socket}
+  install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
+  install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
+  mkdir -p "$usr/share/man/man1"
+  run_python "$checkout/dist/manpages.py" "$usr/share/man/man1"
+  gzip -9n "$usr"/share/man/man1/*
+  for row in bash:bash-completion/completions/wesher fish:fish/vendor_completions.d/wesher.fish \
+    zsh:zsh/site-functions/_wesher zsh:zsh/vendor-completions/_wesher; do # Debian's zsh looks in the second
+    _WESHER_COMPLETE=${row%:*}_source run_python "$tree/bin/wesher" | install -Dm 644 /dev/stdin "$usr/share/${row#*:}"
+  done
+}
+
+finish_tree() {
+  local tree=$work/$1 file missing id
+  run_python -m compileall -q --invalidation-mode unchecked-hash -s "$tree" -p "$home" "$tree/lib"
+  while read -r file; do
+    missing=$(list_missing_libraries "$tree" "$file")
+    [[ -z $missing ]] || fail "${file#"$tree"/} needs $missing, which is not bundled; add it to this script's tables"
+  done < <(find "$tree"/bin/{python,wireguard-go} && find "$tree/lib" -name '*.so' -o -name '*.so.*')
+  id=$(cd "$tree" && find . -type f -print0 | sort -z | xargs -0 sha256sum | sha256sum)
+  echo "${id%% *}" >"$tree/build-id"
+  chmod -R a+rX,u+w,go-w,a-s "$tree"
+}
+
+check_imports() {
+  run_python - <<'PYTHON'
+import importlib, pkgutil
+for package in map(importlib.import_module, ("privhelper", "wesher")):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        if not module.name.endswith("__main__"):
+            importlib.import_module(module.name)
+PYTHON
+}
+
+# --- the files
+
+archive() { tar --create --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner "$@"; }
+
+pack_run() {
+  { cat "$work/$1/header.sh" && archive -C "$work/$1" . | gzip -n; } | install /dev/stdin "$2"
+}
+
+# lay_out_package ARCH FORMAT: fill $work/root. A package owns the link `current` and the units too, so that they
+# change along with the directory, even if the machine reboots before the package is configured.
+lay_out_package() {
+  rm -rf "$work/root" && mkdir -p "$work"/root/{usr/bin,opt/wesher} && cd "$work/root"
+  cp -a "$work/$1" ".$home"
+  cp -a "$work/$1/system/." .
+  ln -s "$release" opt/wesher/current
+  ln -s /opt/wesher/current/bin/wesher{,-privhelper} usr/bin
+  echo "$2" >opt/wesher/package
+  find . -exec touch --no-dereference --date "@$SOURCE_DATE_EPOCH" {} +
+}
+
+pack_deb() {
+  lay_out_package "$1" deb
+  mkdir DEBIAN
+  cat >DEBIAN/control <<TEXT
 Package: wesher
-Version: $1
-Architecture: $(dpkg --print-architecture)
-Maintainer: $maintainer
-Installed-Size: $(find "$2" -type f -printf '%s\n' | awk '{ kib += int(($1 + 1023) / 1024) } END { print kib }')
-Depends: $interpreter, libc6 (>= $libc), libseccomp2, python3-prctl, passwd, systemd, dbus
-Recommends: iputils-ping, nftables, openssh-client, wireguard-tools
-Suggests: wireguard-go
+Version: $release
+Architecture: $1
+Maintainer: wesher's authors <wesher@wesher.invalid>
+Installed-Size: $(find . -type f -printf '%s\n' | awk '{ kib += int(($1 + 1023) / 1024) } END { print kib }')
+Recommends: libseccomp2, iputils-ping, nftables, openssh-client, wireguard-tools
 Section: net
 Priority: optional
-Description: encrypted full-mesh overlay: WireGuard on every node, membership by gossip
- wesher joins machines into a mesh. One command starts it, one more joins it,
- and nobody maintains anything after: it looks after keys, addresses, peers and
- names.
- .
- The process that faces the network has no privilege; what needs CAP_NET_ADMIN
- is done by a small helper that accepts seven checked requests.
+Description: $summary
+ This package is distributed under the GPL 3; see its copyright file.
 TEXT
+  script() { printf '#!/bin/sh\nset -e\n%s\n' "$2" | install /dev/stdin "DEBIAN/$1"; }
+  script preinst "$(<"$checkout/dist/release/preinst.sh")"
+  script postinst "[ \$1 != configure ] || $home/bin/wesher service install --package"
+  script prerm "[ \$1 != remove ] || $home/bin/wesher service remove"
+  # No package owns /opt, so dpkg deletes it along with the last file there.
+  script postrm "mkdir -p /opt
+[ ! -d /run/systemd/system ] || systemctl daemon-reload
+[ \$1 = purge ] || exit 0
+$(<"$checkout/dist/release/purge.sh")"
+  dpkg-deb --root-owner-group -Zgzip -z6 --build . "$2" >/dev/null
 }
 
-# Print a maintainer script: the functions of services.sh, if it needs them, and then its own commands from dist/deb.
-script() {
-  echo '#!/bin/bash'
-  grep -v '^#' "$checkout/dist/deb/$1" | grep -q . || return 0
-  echo 'set -e'
-  grep -q '[a-z]_[a-z]' "$checkout/dist/deb/$1" && sed '1{/shellcheck/d}' "$checkout/dist/services.sh"
-  sed '1,/^set -e/d' "$checkout/dist/deb/$1"
+pack_rpm() {
+  lay_out_package "$1" rpm
+  cat >"$work/spec" <<TEXT
+Name: wesher
+Version: $version
+Release: $number
+Summary: $summary
+License: GPL-3.0-or-later
+AutoReqProv: no
+Recommends: iputils, nftables, wireguard-tools
+%description
+$(<"$checkout/dist/release/copyright")
+%install
+cp -a $work/root/. %{buildroot}
+%pre
+$(<"$checkout/dist/release/preinst.sh")
+%post
+$home/bin/wesher service install --package
+%preun
+[ \$1 != 0 ] || $home/bin/wesher service remove
+%postun
+[ ! -d /run/systemd/system ] || systemctl daemon-reload
+%files
+/opt/wesher
+%dir /usr/share/doc/wesher
+%dir /usr/share/doc/wesher/examples
+$(find usr ! -type d -printf '/%p\n' | sort)
+TEXT
+  rpmbuild --quiet -bb --target "${machines[$1]}-linux" -D "_topdir $work/rpm" -D "_dbpath $work/rpm" \
+    -D "_rpmdir ${2%/*}" -D "_rpmfilename ${2##*/}" -D '__os_install_post %{nil}' -D '_build_id_links none' \
+    -D '_binary_payload w6.gzdio' -D '_buildhost wesher' -D 'use_source_date_epoch_as_buildtime 1' \
+    -D 'clamp_mtime_to_source_date_epoch 1' "$work/spec" &>"$work/log" || fail "rpmbuild failed: $(<"$work/log")"
+}
+
+# The GPL and LGPL oblige us to offer sources. The inputs are included because Debian deletes superseded packages.
+pack_sources() {
+  local top=$work/wesher-$release-sources architecture
+  mkdir -p "$top"/{wesher,inputs,debian} && cd "$checkout"
+  if is_clone; then git ls-files -z; else find . -type f ! -path './dist/out/*' ! -name '*.pyc' -print0; fi |
+    xargs -0 cp --parents -t "$top/wesher"
+  cd "$top/debian"
+  for architecture in "${architectures[@]}"; do
+    cp -r "$inputs/$architecture" "$top/inputs"
+    # shellcheck disable=SC2016,SC2046 # dpkg's variables; one word for each package
+    apt_for "$host_architecture" source --only-source --download-only $(list_go_sources "$inputs/$architecture") \
+      $(printf '%s\0' "$inputs/$architecture"/*.deb | xargs -0n 1 dpkg-deb --show --showformat '${source:Package}=${source:Version}\n')
+  done
+  echo "To reproduce this release, run: wesher/dist/build.sh --inputs inputs --number $number" \
+    "${architectures[*]} run deb rpm" >"$top/README"
+  archive --mode=a+rX,go-w -C "$work" "${top##*/}" >"$1"
 }
 
 main() {
-  read_arguments "$@"
+  local architecture format
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
-  SOURCE_DATE_EPOCH=$(epoch_of_sources)
-  export SOURCE_DATE_EPOCH
-  copy_sources
-  make_deb
-  make_archives
-  ls "$output"
+  read_arguments "$@"
+  check_host
+  name_release
+  mkdir "$work/out"
+  for architecture in $(printf '%s\n' "$host_architecture" "${architectures[@]}" | sort -u); do
+    download "$architecture"
+    wants inputs || add_runtime "$architecture"
+  done
+  ! wants inputs || exit 0
+  for architecture in "${architectures[@]}"; do
+    add_licenses "$architecture"
+    add_wesher "$architecture"
+    finish_tree "$architecture"
+    for format in run deb rpm; do
+      ! wants $format || "pack_$format" "$architecture" "$work/out/wesher-$release-$architecture.$format"
+    done
+  done
+  check_imports
+  ! wants sources || pack_sources "$work/out/wesher-$release-sources.tar"
+  cd "$work/out"
+  sha256sum -- * | tee SHA256SUMS
+  mv -- * "$output"
 }
 main "$@"

@@ -1,4 +1,4 @@
-"""`manpages.py DIRECTORY` writes the manual pages wesher(1) and wesher-privhelper(1). dist/tree.sh runs it.
+"""`manpages.py DIRECTORY` writes the manual pages wesher(1) and wesher-privhelper(1). dist/build.sh runs it.
 
 The texts of options and commands come from the program. This file has the other sections, such as the examples.
 The pages have the date of $SOURCE_DATE_EPOCH.

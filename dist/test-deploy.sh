@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# sudo dist/test-deploy.sh [pytest arguments]: run tests/deploy, which installs wesher as an operator does: by script,
-# as a Debian package, and in containers. Debian 12 and 13 run in systemd-nspawn, with their own systemd and network,
-# and with wireguard-go. Their files and the wheels stay in /var/cache/wesher/deploy. Without arguments, it runs all
+# sudo dist/test-deploy.sh [pytest arguments]: run tests/deploy, which installs wesher as an operator does: from each
+# release file, and in containers. Debian 11, 12 and 13 run in systemd-nspawn, with their own systemd and network,
+# and with wireguard-go. Their files and the releases stay in /var/cache/wesher/deploy. Without arguments, it runs all
 # tests, one file at a time on each processor.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
@@ -13,6 +13,7 @@ if ((EUID != 0)); then
 fi
 
 packages+=(systemd-container mmdebstrap debian-archive-keyring) # for the Debian systems
+packages+=(patchelf rpm)                                        # for dist/build.sh
 packages+=(podman runc crun catatonit netavark)                 # for the containers
 packages+=(iptables conntrack openssl)                          # for Kubernetes
 install_packages

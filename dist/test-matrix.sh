@@ -11,7 +11,7 @@ if ((EUID != 0)); then
   exit 1
 fi
 
-packages+=(nftables systemd-container mmdebstrap debian-archive-keyring)
+packages+=(nftables systemd-container mmdebstrap debian-archive-keyring patchelf)
 install_packages
 make_venv dev
 cd "$checkout"

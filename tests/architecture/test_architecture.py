@@ -17,7 +17,7 @@ LAYERS = tuple(  # each may import only those before it
     for name in """
     version text faults bounded_json messages
     wire swim mesh options
-    host control gateway agent launcher owner diagnosis check joining cli __main__
+    host control gateway agent launcher owner diagnosis check joining installer cli __main__
     """.split()
 )
 CORE_WITHOUT_HELPER = ("wesher.wire", "wesher.swim")  # these packages need no module of privhelper
@@ -83,7 +83,7 @@ HOMES = {  # a library, and the only modules that may import it
     "segno": {"wesher.cli.guest"},
     "pwd": {"wesher.host.users"},
     "subprocess": {"wesher.host.programs"},
-    "shutil": {"wesher.launcher.wireguard.wireguard_go"},
+    "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.installer"},
 }
 HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`
     "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard_userspace"},

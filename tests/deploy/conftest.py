@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import NOW, SCRIPT, WAYS, Layers, Way, make_releases
+from tests.deploy.releases import DEB, NOW, SCRIPT, Layers, Way, make_releases
 from tests.lab.ci import skip_but_in_ci
 
 
@@ -44,10 +44,11 @@ def fresh(factory: MachineFactory, releases: Path) -> Iterator[Machine]:
         yield machine
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=[SCRIPT, DEB], ids=lambda way: way.suffix)
 def way(request: pytest.FixtureRequest) -> Way:
-    """Return each way to install wesher in turn."""
-    return WAYS[request.param]
+    """Return the .run file and the .deb in turn."""
+    way: Way = request.param
+    return way
 
 
 @pytest.fixture(scope="session")
@@ -69,7 +70,7 @@ def layers(factory: MachineFactory, releases: Path) -> Callable[[Way], Layers]:
 
 @pytest.fixture
 def machine(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Machine]:
-    """Return a machine on which the script has installed this version, for tests to which the way doesn't matter."""
+    """Return a machine on which the .run file has installed this version, for tests to which the way doesn't matter."""
     with factory.machine(releases, layers(SCRIPT)) as machine:
         yield machine
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
-import json
 import os
 import shutil
 import signal
+import stat
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ HERE: Final = Path(__file__).parent
 TOOLS: Final = {"systemd-nspawn": "systemd-container", "mmdebstrap": "mmdebstrap", "nsenter": "util-linux"}
 """Each program with its Debian package."""
 
-SUITES: Final = ("bookworm", "trixie")
+SUITES: Final = ("bookworm", "bullseye", "trixie")
 
 # The namespaces of mounts and processes end with the machine. $1 is the directory of the machine, $2 has the layers, $3
 # becomes /srv, $4 is its cgroup, and the rest are options. An older systemd-nspawn does not know landlock's system
@@ -52,29 +52,10 @@ exec systemd-nspawn --quiet --register=no --keep-unit --private-network --capabi
   "${@:5}" --directory "$1/merged" --boot
 """
 
-# Print each path with its properties. The output is JSON, because a name can have any bytes.
-_SNAPSHOT: Final = """
-import hashlib, json, os, stat, sys
-found = {}
-left_out = set(sys.argv[1:])
-for directory, names, files in os.walk("/"):
-    names[:] = [name for name in names if os.path.join(directory, name) not in left_out]
-    for path in (os.path.join(directory, name) for name in (*names, *files)):
-        if path in left_out:
-            continue
-        info = os.lstat(path)
-        what = [stat.filemode(info.st_mode), info.st_uid, info.st_gid]
-        if stat.S_ISLNK(info.st_mode):
-            what.append(os.readlink(path))
-        elif stat.S_ISREG(info.st_mode):
-            what.append(hashlib.sha256(open(path, "rb").read()).hexdigest())
-        found[path] = what
-print(json.dumps(found))
-"""
 LEFT_OUT: Final = (
     *("/proc", "/sys", "/dev", "/run", "/tmp", "/srv"),  # not on the disk, or made by the test
     *("/var/log", "/var/cache", "/var/tmp", "/var/lib/systemd", "/var/lib/apt"),  # changes on every machine
-    "/var/lib/dpkg",  # the list of installed packages
+    *("/var/lib/dpkg", "/var/lib/rpm", "/root/.rpmdb"),  # the list of installed packages
     *(f"/etc/{name}-" for name in ("passwd", "group", "shadow", "gshadow", "subuid", "subgid")),  # backups of the files
     "/etc/.pwd.lock",
 )
@@ -191,9 +172,19 @@ class Machine:
     def snapshot(self, *left_out: str) -> Snapshot:
         """Return the properties of every file on the disk: type and mode, owner and group, and a hash or the target of
         a link."""
-        found = self.run_ok("python3", "-I", "-", *LEFT_OUT, *left_out, stdin=_SNAPSHOT)
-        parsed: Snapshot = json.loads(found)
-        return parsed
+        root, found, pending = f"/proc/{self._first}/root", {}, [""]
+        for directory in pending:
+            for path in {f"{directory}/{name}" for name in os.listdir(root + directory)} - {*LEFT_OUT, *left_out}:
+                file = Path(root + path)
+                info = file.lstat()
+                found[path] = what = list[object]((stat.filemode(info.st_mode), info.st_uid, info.st_gid))
+                if stat.S_ISDIR(info.st_mode):
+                    pending.append(path)
+                elif stat.S_ISLNK(info.st_mode):
+                    what.append(os.readlink(file))
+                elif stat.S_ISREG(info.st_mode):
+                    what.append(hashlib.sha256(file.read_bytes()).hexdigest())
+        return found
 
     def shut_down(self) -> None:
         """Power the machine off in an orderly way, and wait until it is off."""
@@ -268,8 +259,8 @@ def _find_first_process(outer: int) -> int:
 class MachineFactory:
     """Make machines with one release of Debian: `with MachineFactory("bookworm") as factory:`.
 
-    It has the root directory and the wheels for this release, which are made again if their inputs have changed. This
-    takes a minute. At the end, all machines disappear.
+    It has the root directory for this release, which is made again if its inputs have changed. This takes a minute.
+    At the end, all machines disappear.
     """
 
     def __init__(self, suite: str) -> None:
@@ -279,8 +270,8 @@ class MachineFactory:
 
     def __enter__(self) -> MachineFactory:
         CACHE.mkdir(parents=True, exist_ok=True)
-        inputs = [HERE / "root.sh", CHECKOUT / "dist/debian.sh", *sorted((CHECKOUT / "dist").glob("requirements*.txt"))]
-        self._base = self._use_cache(self.suite, b"\0".join(path.read_bytes() for path in inputs), self._make_base)
+        inputs = [HERE / "root.sh", CHECKOUT / "dist/debian.sh"]
+        self._base = self.use_cache(self.suite, b"\0".join(path.read_bytes() for path in inputs), self._make_base)
         with open_lock("deploy-runs") as runs:
             fcntl.flock(runs, fcntl.LOCK_EX)  # so no other run removes this directory before it is locked
             _remove_killed_runs()
@@ -293,7 +284,7 @@ class MachineFactory:
         os.close(self._mine)
         self._in_use.close()
 
-    def _use_cache(self, name: str, inputs: bytes, make: Callable[[Path], None]) -> Path:
+    def use_cache(self, name: str, inputs: bytes, make: Callable[[Path], None]) -> Path:
         """Return the directory for these inputs, and keep other processes from removing it while the factory lives.
 
         A process waits for another one that is building, but never for one that merely uses a directory: the workers of
@@ -324,18 +315,13 @@ class MachineFactory:
             )
 
     @property
-    def wheels(self) -> Path:
-        """The directory with all packages for pip."""
-        return self._base / "wheels"
-
-    @property
     def root(self) -> Path:
         """The root directory of a new machine, which is the last layer of every machine."""
         return self._base / "root"
 
     def get_cached_directory(self, name: str, inputs: bytes, make: Callable[[Path], None]) -> Path:
         """Return a directory that `make` has filled. It stays for later runs until `inputs` change."""
-        return self._use_cache(f"{name}-of-{self.suite}", self._base.name.encode() + inputs, make)
+        return self.use_cache(f"{name}-of-{self.suite}", self._base.name.encode() + inputs, make)
 
     def directory(self, name: str) -> Path:
         """Make a directory on the host, which disappears with the factory."""

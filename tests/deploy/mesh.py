@@ -24,13 +24,11 @@ ip link add docker0 type bridge
 ip addr add 172.17.0.1/16 dev docker0
 ip link set docker0 up
 """
-# The second node has its own copy of the installation, so only the services run from the original.
-_COPY = 'cp -a "$(dirname "$(readlink -f "$(command -v wesher)")")/.." /var/tmp/peer'
 _PEER = """
 mkdir -p /run/wireguard-of-peer /run/wireguard
 mount --bind /run/wireguard-of-peer /run/wireguard
 hostname peer
-exec /var/tmp/peer/bin/python -I -m wesher --state-dir /var/tmp/peer-state --runtime-dir /run/peer --no-etc-hosts \
+exec wesher --state-dir /var/tmp/peer-state --runtime-dir /run/peer --no-etc-hosts \
   --interface wgpeer --join 192.168.77.1 --cluster-key-file /run/peer-key
 """
 
@@ -49,7 +47,6 @@ def start_pair(machine: Machine) -> None:
 
 def start_peer(machine: Machine) -> None:
     """Start a second node, which joins the node of the services. Return when it is alive there."""
-    machine.run_ok("sh", "-ec", _COPY)
     machine.write("/run/peer-key", machine.run_ok("wesher", "key", "show"), "600")
     machine.run_ok("systemd-run", "--unit=peer", "ip", "netns", "exec", "peer",
                  "unshare", "--uts", "--mount", "sh", "-ec", _PEER)  # fmt: skip

@@ -8,7 +8,7 @@ from typing import Final
 
 from tests.deploy.machine import Machine, Result
 from tests.deploy.mesh import status
-from tests.deploy.releases import NOW, WHEELS
+from tests.deploy.releases import NOW
 
 README: Final = Path(__file__).parent.parent.parent / "README.md"
 NETWORKS: Final = """
@@ -42,8 +42,8 @@ def pings(machine: Machine, name: str) -> bool:
 
 
 def run(machine: Machine, commands: str, typed: str = "") -> str:
-    """Run a block in the directory of the sources, and return its output."""
-    return machine.run_ok("sh", "-ec", f"cd /srv/{NOW}\n{commands}", stdin=typed, environment=WHEELS)
+    """Run a block in the directory of the release files, and return its output."""
+    return machine.run_ok("sh", "-ec", f"cd /srv/{NOW}\n{commands}", stdin=typed)
 
 
 def join(machine: Machine, token: str, *words: str) -> Result:

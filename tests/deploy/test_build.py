@@ -1,36 +1,70 @@
-"""dist/build.sh gives the same bytes for the same sources. Its source archive can be built again."""
+"""dist/build.sh is reproducible, and accounts for everything that it ships."""
 
 from __future__ import annotations
 
+import io
+import shlex
+import subprocess
+import tarfile
+import tempfile
+import zipfile
+from pathlib import Path
+
 import pytest
 
-from tests.deploy.machine import Machine
-from tests.deploy.releases import NOW, WHEELS
+from tests.deploy.machine import CHECKOUT, MachineFactory
+from tests.deploy.releases import ARCHITECTURE, NOW, SCRIPT, get_inputs
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-
-def test_a_later_build_in_another_directory_gives_the_same_bytes(fresh: Machine) -> None:
-    """The second build uses the source archive of the first. Another user makes it, with the date from the archive."""
-    environment = {name: value for name, value in WHEELS.items() if name != "SOURCE_DATE_EPOCH"}
-    again = "/var/tmp/again"
-    fresh.run_ok("mkdir", again)
-    fresh.run_ok("tar", "-x", "-f", f"/srv/packages/wesher-{NOW}.tar.gz", "-C", again)
-    fresh.run_ok("chown", "-R", "nobody:", again)
-    other_user = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups")
-    build = f"{again}/wesher-{NOW}/dist/build.sh"
-    fresh.run_ok(*other_user, build, "--output", f"{again}/out", environment=environment)
-    built = sorted((fresh.written_files / again[1:] / "out").iterdir())
-    assert 3 == len(built)
-    for path in built:
-        assert (fresh.srv / "packages" / path.name).read_bytes() == path.read_bytes(), path.name
+OWN_FILES = ("./lib/packages/wesher/", "./lib/packages/privhelper/", "./bin/wesher", "./system/", "./licenses/")
 
 
-def test_the_package_has_no_trace_of_the_build_directory(fresh: Machine) -> None:
-    """It has no path of the build, and its compiled modules have no time."""
-    fresh.run_ok("sh", "-c", f"dpkg-deb -x /srv/packages/wesher_{NOW}+*.deb /run/unpacked")
-    assert fresh.run("grep", "-rlE", "/tmp/(tmp|pip-)", "/run/unpacked").out == ""
-    # PEP 552: if Python checks a module neither by its time nor by its hash, the second word is 1
-    compiled = "find /run/unpacked -type f -name '*.pyc'"
-    headers = fresh.run_ok("sh", "-c", f"{compiled} -exec od -An -tx4 -j4 -N4 {{}} \\; | sort -u")
-    assert "00000001" == headers.strip()
+def test_another_user_gets_the_same_bytes_from_the_archive_of_sources(factory: MachineFactory) -> None:
+    """The second build follows the archive's README, in another directory and without a network."""
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
+        first = Path(work, "first")
+        subprocess.run([CHECKOUT / "dist/build.sh", "--output", first, ARCHITECTURE], check=True)
+        subprocess.run(["sha256sum", "--check", "--strict", "SHA256SUMS"], cwd=first, check=True)
+        subprocess.run(["tar", "-xf", *first.glob("*-sources.tar"), "-C", work], check=True)
+        (top,) = Path(work).glob("*-sources")
+        assert {"glibc", "python-prctl", "libseccomp"} <= {
+            path.name.split("_")[0] for path in top.glob("debian/*.orig*")
+        }
+        subprocess.run(["chown", "-R", "nobody:", work], check=True)
+        command = shlex.split((top / "README").read_text().partition("run: ")[2])
+        offline = ["unshare", "--net", "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i"]
+        subprocess.run([*offline, "PATH=/usr/bin", *command], cwd=top, check=True)
+        again = set((top / "wesher/dist/out/SHA256SUMS").read_text().splitlines())
+        assert len(again) == 3
+        assert again < set((first / "SHA256SUMS").read_text().splitlines())
+
+
+def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: MachineFactory, releases: Path) -> None:
+    script = (releases / SCRIPT.locate(NOW).removeprefix("/srv/")).read_bytes()
+    with tarfile.open(fileobj=io.BytesIO(script.partition(b"\n#archive\n")[2])) as archive:
+        files = {one.name: file.read() for one in archive if (file := archive.extractfile(one))}
+    packages = {line.split()[0]: line.split()[2] for line in files["./licenses/PACKAGES"].decode().splitlines()}
+    for source in packages.values():
+        assert len(files[f"./licenses/{source}"]) > 500, source
+    assert any(name.startswith("golang-") for name in packages)
+
+    known = {
+        content
+        for path in (get_inputs(factory) / ARCHITECTURE).iterdir()
+        if path.name.split("_" if path.suffix == ".deb" else "-")[0] in packages
+        for content in read_contents(path)
+    }
+    foreign = {name for name in files if name.count("/") > 1 and not name.startswith(OWN_FILES)}
+    unknown = {name for name in foreign if files[name] not in known and not name.endswith(".pyc")}
+    assert unknown == {"./bin/python", "./bin/wireguard-go", "./bin/python._pth"}  # patchelf changes the programs
+    assert not [name for name, content in files.items() if b"/tmp/tmp." in content]
+
+
+def read_contents(package: Path) -> list[bytes]:
+    if package.suffix == ".whl":
+        with zipfile.ZipFile(package) as wheel:
+            return [wheel.read(name) for name in wheel.namelist()]
+    content = subprocess.check_output(["dpkg-deb", "--fsys-tarfile", package])
+    with tarfile.open(fileobj=io.BytesIO(content)) as deb:
+        return [file.read() for one in deb if one.isfile() and (file := deb.extractfile(one))]

@@ -16,7 +16,7 @@ import pytest
 
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
 from tests.deploy.quick_start import NETWORKS, has_members, pings
-from tests.deploy.releases import LATER, NOW, SCRIPT, WHEELS
+from tests.deploy.releases import LATER, NOW, SCRIPT
 from tests.lab import Lab, until
 from tests.lab.ci import skip_but_in_ci
 
@@ -98,7 +98,7 @@ def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machin
     (user_data,) = (block for block in read_blocks() if block.startswith("#cloud-config"))
     token = fleet["db1"].run_ok("wesher", "invite").split()[-1]
     for command in re.findall(r"^  - (.*)$", user_data.replace("TOKEN", token), re.MULTILINE):
-        fleet["web2"].run_ok("sh", "-c", command, environment=WHEELS)
+        fleet["web2"].run_ok("sh", "-c", command)
     assert_mesh(fleet)
 
 

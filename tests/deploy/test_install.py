@@ -1,12 +1,14 @@
-"""Installation, upgrade and removal on a real systemd. The same tests run for the script and for the package."""
+"""Installation, upgrade and removal on a real systemd. The same tests run for the .run file and the packages."""
 
 from __future__ import annotations
 
+import itertools
+import re
 import subprocess
 
 import pytest
 
-from tests.deploy.machine import Machine, differences
+from tests.deploy.machine import SUITES, Machine, MachineFactory, differences
 from tests.deploy.mesh import (
     AGENT,
     HELPER,
@@ -20,7 +22,7 @@ from tests.deploy.mesh import (
     start_peer,
     status,
 )
-from tests.deploy.releases import LATER, NOW, PACKAGE, Way, on_each_debian
+from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, SCRIPT, Way, on_each_debian
 from tests.lab import until
 from tests.lab.owner import Owner
 
@@ -29,6 +31,12 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 KEPT = ("/var/lib/wesher", "/etc/default/wesher", "/etc/credstore", "/etc/wesher")
 """Paths that stay after wesher is removed, in addition to the users."""
 USERS = ("/etc/passwd", "/etc/group", "/etc/shadow", "/etc/gshadow")
+
+in_each_way = pytest.mark.parametrize(
+    ("factory", "way"),
+    [pytest.param(suite, way, id=f"{suite}-{way.suffix}") for suite in SUITES for way in (SCRIPT, DEB, RPM)],
+    indirect=True,
+)
 
 
 def test_an_installation_starts_no_service_and_names_the_next_commands(fresh: Machine, way: Way) -> None:
@@ -45,8 +53,7 @@ def test_an_installation_starts_no_service_and_names_the_next_commands(fresh: Ma
 def test_only_root_can_change_the_installed_files(installed: Machine, way: Way) -> None:
     """Root, the agent and the helper run these files. Python does not write there either, because all modules are
     compiled."""
-    home = f"{way.prefix}/lib/wesher"
-    assert "" == installed.run_ok("find", home, "-not", "-user", "root", "-o", "-not", "-group", "root", "-o",
+    assert "" == installed.run_ok("find", ROOT, "-not", "-user", "root", "-o", "-not", "-group", "root", "-o",
                                 "-perm", "/022", "-not", "-type", "l")  # fmt: skip
     before = installed.snapshot()
     for command in ("wesher", "wesher-privhelper"):
@@ -54,44 +61,50 @@ def test_only_root_can_change_the_installed_files(installed: Machine, way: Way) 
     assert {} == differences(before, installed.snapshot())
 
 
-def test_a_machine_without_a_compiler_is_enough(installed: Machine, way: Way) -> None:
-    """PyPI has only the source of python-prctl. wesher uses Debian's files, and has no copy of them."""
-    assert "" == installed.run("sh", "-c", "command -v cc gcc").out
-    names = installed.run_ok("find", f"{way.prefix}/lib/wesher", "-name", "*prctl*", "-printf", "%y %l\\n").splitlines()
-    assert 4 == len([name for name in names if name.startswith("l /usr/lib/python3/dist-packages/")]) == len(names)
+@on_each_debian
+def test_the_services_load_no_library_of_the_host(machine: Machine) -> None:
+    """The host has no Python, and Debian 11's C library is older than the bundled Python needs."""
+    assert machine.run("sh", "-c", "command -v python3 || command -v wireguard-go").out == ""
+    start_pair(machine)
+    start_peer(machine)
+    for unit in (*PAIR, "wesher-wireguard-go"):
+        maps = machine.run_ok("cat", f"/proc/{main_pid(machine, unit)}/maps")
+        code = set(re.findall(r"(?m)^\S+ r-xp .* (/\S+)$", maps))
+        assert any("libc.so" in path for path in code)
+        assert {path for path in code if not path.startswith(f"{ROOT}/{NOW}-1/")} == set(), unit
 
 
 @on_each_debian
 def test_systemd_accepts_the_installed_units(installed: Machine, way: Way) -> None:
     """They name the programs in the directory of this installation."""
-    units = installed.run_ok("sh", "-c", f"cd {way.prefix}/lib/systemd/system && ls -d $PWD/wesher*").split()
+    units = installed.run_ok("sh", "-c", "cd /usr/lib/systemd/system && ls -d $PWD/wesher*").split()
     assert len(units) > 4
     done = installed.run("systemd-analyze", "verify", "--man=no", *(unit for unit in units if "@" not in unit))
     assert (done.status, done.err) == (0, "")
     for unit in ("wesher", "wesher-privhelper"):
         program = installed.run_ok("systemctl", "show", "--property", "ExecStart", "--value", unit)
-        assert f"path={way.prefix}/bin/wesher" in program
+        assert "path=/usr/bin/wesher" in program
 
 
 def test_manual_pages_and_completions_are_in_the_right_directories(installed: Machine, way: Way) -> None:
     """Each shell has its own directory for completions."""
     for name in ("man/man1/wesher.1.gz", "man/man1/wesher-privhelper.1.gz", "bash-completion/completions/wesher",
                  "fish/vendor_completions.d/wesher.fish"):  # fmt: skip
-        installed.run_ok("test", "-s", f"{way.prefix}/share/{name}")
+        installed.run_ok("test", "-s", f"/usr/share/{name}")
 
 
 def test_a_second_installation_changes_nothing(installed: Machine, way: Way) -> None:
-    """The script does not restart the services either. The package does, as Debian's packages do."""
+    """A package replaces every file with an equal one, so it also restarts the services."""
     start_pair(installed)
     pids = [main_pid(installed, unit) for unit in PAIR]
     before = installed.snapshot("/var/lib/wesher")
     done = way.install(installed, NOW)
     assert done.status == 0, done
     assert {} == differences(before, installed.snapshot("/var/lib/wesher"))
-    assert way is PACKAGE or pids == [main_pid(installed, unit) for unit in PAIR]
+    assert way is not SCRIPT or pids == [main_pid(installed, unit) for unit in PAIR]
 
 
-@on_each_debian
+@in_each_way
 def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way) -> None:
     """Agent and helper start again. The next helper takes over the tunnels with their key."""
     start_pair(installed)
@@ -108,42 +121,15 @@ def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way)
         installed.run_ok("pkill", "-INT", "-x", "ping")
         output = ping.communicate(timeout=10)[0]
         assert done.status == 0, done
-        assert "own tunnels stay up; any traffic that it relays for others pauses" in done.err
+        assert "own tunnels stay up; any traffic that it relays for others pauses" in done.out
         assert 0 == count_lost_packets(output)
         assert key == public_key(installed)
         assert not {agent, helper} & {main_pid(installed, unit) for unit in PAIR}
         assert version == status(installed)["version"]
+        installed.run_ok("wesher", "ping", "peer")
 
 
-def test_a_command_that_finds_no_daemon_names_the_stopped_service(machine: Machine) -> None:
-    """An instance is named after somebody has enabled it, because systemd would start `wesher@typo` too."""
-    done = machine.run("wesher", "status")
-    assert (done.status, done.out) == (3, "")
-    assert "wgoverlay.sock: wesher.service is inactive; to join a mesh, run: sudo wesher join; " in done.err
-    lab = ("wesher", "status", "--interface", "lab")
-    assert machine.run(*lab).err.endswith("lab.sock; start it with: wesher --interface lab\n")
-    machine.run_ok("systemctl", "enable", "wesher@lab")
-    assert "wesher@lab.service is inactive; start it with: sudo systemctl start wesher@lab\n" in machine.run(*lab).err
-
-
-def test_the_port_of_wireguard_go_is_free_for_the_next_helper(machine: Machine) -> None:
-    """wireguard-go keeps the port after a helper has ended, for example after `wesher leave`."""
-    start_pair(machine)
-    machine.run_ok("systemctl", "stop", "wesher", "wesher-privhelper.socket", "wesher-privhelper")
-    assert "in use, probably by the helper" in machine.run_ok("wesher", "check", "--unit", "wesher")
-
-
-def test_the_service_announces_the_address_at_which_others_reach_it(machine: Machine) -> None:
-    """The host also has docker's bridge. `check --unit` names the same address before the start."""
-    connect(machine)
-    machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
-    assert "192.168.77.1 is advertised" in machine.run_ok("wesher", "check", "--unit", "wesher")
-    machine.run_ok("systemctl", "enable", "--now", "wesher")
-    start_peer(machine)
-    assert "192.168.77.1:7946" == status(machine)["node"]["gossip_addr"]
-
-
-@on_each_debian
+@in_each_way
 def test_a_removal_keeps_only_state_and_settings_and_a_purge_keeps_nothing(fresh: Machine, way: Way) -> None:
     """The test compares all files of the machine. wesher runs when it is removed. The mesh has an owner, so a node key
     belongs to the state."""
@@ -163,8 +149,11 @@ def test_a_removal_keeps_only_state_and_settings_and_a_purge_keeps_nothing(fresh
     assert all(line.split()[1:4] == ["not-found", "inactive", "dead"] for line in listed)
     for state in ("/var/lib/wesher/wgoverlay.json", "/var/lib/wesher-priv/wgoverlay.key"):
         assert fresh.run("test", "-e", state).status == 0
-    done = way.purge(fresh)
-    assert done.status == 0, done
+    if way is DEB:
+        fresh.run_ok("dpkg", "--purge", "wesher")
+    else:
+        assert way.install(fresh).status == 0
+        fresh.run_ok("wesher", "uninstall", "--purge")
     assert {} == differences(before, fresh.snapshot())
 
 
@@ -174,6 +163,29 @@ def test_a_purge_of_a_running_wesher_leaves_only_a_user_that_existed_before(fres
     before = fresh.snapshot()
     assert way.install(fresh, NOW).status == 0
     start_pair(fresh)
-    done = way.purge(fresh)
-    assert done.status == 0, done
+    fresh.run_ok("wesher", "uninstall", "--purge")
     assert {} == differences(before, fresh.snapshot())
+
+
+@pytest.mark.parametrize("package", [DEB, RPM], ids=lambda way: way.suffix)
+def test_the_run_file_and_a_package_refuse_to_replace_each_other(fresh: Machine, package: Way) -> None:
+    """Each names the command that makes room, and that command works."""
+    for first, second in itertools.permutations((SCRIPT, package)):
+        assert first.install(fresh).status == 0
+        before = fresh.snapshot()
+        for version in (NOW, LATER):
+            done = second.install(fresh, version)
+            assert done.status != 0
+            assert "sudo wesher uninstall\n" in done.err
+            assert {} == differences(before, fresh.snapshot())
+        fresh.run_ok("wesher", "uninstall")
+
+
+def test_a_package_that_is_only_unpacked_starts_after_a_reboot(factory: MachineFactory, fresh: Machine) -> None:
+    """apt configures it minutes later, and dpkg has already deleted the previous version."""
+    assert DEB.install(fresh).status == 0
+    start_pair(fresh)
+    fresh.run_ok("dpkg", "--unpack", DEB.locate(LATER))
+    with factory.machine(fresh.srv, fresh.layer()) as rebooted:
+        connect(rebooted)
+        until(lambda: status(rebooted)["version"] == LATER, 30, "the new version runs")

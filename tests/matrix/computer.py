@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final
 
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.releases import WHEELS
 from tests.lab import Lab
 from tests.matrix.image import Image
 from tests.matrix.resolver import RESOLVER_ADDRESS
@@ -136,7 +135,7 @@ class Computer:
         return self._run(commands, ("script", "--quiet", "--return", "--command", commands, "/dev/null"), typed)
 
     def _run(self, commands: str, words: tuple[str, ...], stdin: str) -> str:
-        result = self.machine.run(*words, stdin=stdin, environment=WHEELS)
+        result = self.machine.run(*words, stdin=stdin)
         print(f"{self.name}$ {commands.strip()}\n{result.out}{result.err}")
         assert result.status == 0, f"on {self.name}, {commands.strip()!r} exited with {result.status}"
         return result.out

@@ -44,7 +44,7 @@ def boot_with_late_link(world: World, computer: Computer, checks: Checks) -> flo
 
 
 def upgrade(world: World, computer: Computer, checks: Checks) -> float:
-    computer.run(f"cd /srv/{LATER}\n{find_commands('docs/install.md', 'sudo dist/install.sh')}")
+    computer.run(f"cd /srv/{LATER}\n{find_commands('docs/install.md', 'sudo sh wesher-')}")
     ended_at = time.monotonic()
     assert LATER in computer.run("wesher --version")
     return ended_at

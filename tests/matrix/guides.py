@@ -31,7 +31,8 @@ class Guide:
 def follow_quick_start(world: World) -> None:
     first, *others = world.computers.values()
     first.run(find_commands(README, "echo WESHER_OVERLAY_NET="))
-    token = _invite(world, first, find_commands(README, "sudo systemctl enable --now wesher"))
+    first.run(find_commands(README, "sudo systemctl enable --now wesher"))
+    token = _invite(world, first, "sudo wesher invite")
     for computer in others:
         computer.run(find_commands(README, "sudo wesher join"), piped=token)
     world.expect_mesh()

@@ -14,7 +14,7 @@ from typing import Final
 
 from tests.deploy.machine import MachineFactory
 from tests.deploy.quick_start import SUDO
-from tests.deploy.releases import HANDED_OVER, LATER, NOW, WHEELS, copy_sources, read_files
+from tests.deploy.releases import NOW, SOURCES, make_releases, read_files
 from tests.matrix.pages import find_commands
 
 SUITE: Final = "bookworm"
@@ -43,7 +43,7 @@ net.ipv4.conf.all.send_redirects = 0
 
 @dataclass(frozen=True)
 class Image:
-    """The layers of the disk, and the directory with the sources, which machines see as /srv."""
+    """The layers of the disk, and the directory with the release files, which machines see as /srv."""
 
     layers: tuple[Path, ...]
     srv: Path
@@ -51,30 +51,18 @@ class Image:
 
 def make_image(factory: MachineFactory) -> Image:
     """Return the image, which is cached until the product changes."""
-    inputs = read_files(*HANDED_OVER, "tests/matrix/image.py")
-    directory = factory.get_cached_directory("matrix", inputs, partial(_fill, factory))
-    return Image((directory / "installed", factory.root), directory / "srv")
+    srv = make_releases(factory, ("run",))
+    inputs = read_files(*SOURCES, "tests/matrix/image.py")
+    directory = factory.get_cached_directory("matrix", inputs, partial(_fill, factory, srv))
+    return Image((directory / "installed", factory.root), srv)
 
 
-def _fill(factory: MachineFactory, directory: Path) -> None:
-    srv = directory / "srv"
-    copy_sources(factory, srv)
-    installed, upgraded = (_install(factory, srv, version) for version in (NOW, LATER))
-    # Most of an upgrade's time goes into building the new version's directory. The installer uses one that it finds,
-    # so building it once here saves that time on every machine.
-    tree = f"usr/local/lib/wesher/{LATER}"
-    (upgraded / tree).rename(installed / tree)
-    subprocess.run(["cp", "--archive", installed, directory / "installed"], check=True)
-
-
-def _install(factory: MachineFactory, srv: Path, version: str) -> Path:
-    """Set up a new machine with this version, and return the directory with the files that it wrote."""
+def _fill(factory: MachineFactory, srv: Path, directory: Path) -> None:
     with factory.machine(srv) as machine:
         machine.write("/usr/local/bin/sudo", SUDO, "755")
         machine.write("/etc/nftables.conf", FIREWALL)
         machine.write("/etc/sysctl.d/60-hardening.conf", HARDENING)
         machine.run_ok("sh", "-c", "rm /usr/lib/sysctl.d/*.conf")  # a container may only change `net`
         machine.run_ok("systemctl", "enable", "systemd-networkd", "nftables")
-        install = find_commands("README.md", "sudo dist/install.sh")
-        machine.run_ok("sh", "-ec", f"cd /srv/{version}\n{install}", environment=WHEELS)
-        return machine.layer()[0]
+        machine.run_ok("sh", "-ec", f"cd /srv/{NOW}\n{find_commands('README.md', 'sudo sh wesher-')}")
+        subprocess.run(["cp", "--archive", machine.layer()[0], directory / "installed"], check=True)

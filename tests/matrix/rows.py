@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from tests.deploy.releases import HANDED_OVER, read_files
+from tests.deploy.releases import SOURCES, read_files
 from tests.matrix.checks import HEAL_S
 from tests.matrix.events import EVENTS, MESH_EVENTS
 from tests.matrix.guides import GUIDES
@@ -58,7 +58,7 @@ class Results:
     """
 
     def __init__(self) -> None:
-        inputs = read_files(*HANDED_OVER, "docs", "tests/matrix", "tests/lab", "tests/deploy")
+        inputs = read_files(*SOURCES, "README.md", "docs", "tests/matrix", "tests/lab", "tests/deploy")
         self.directory = CACHE / hashlib.sha256(inputs).hexdigest()[:16]
         self.directory.mkdir(parents=True, exist_ok=True)
 

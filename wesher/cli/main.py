@@ -50,6 +50,7 @@ _COMMANDS: Final = {
     "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
     "service": _Entry("service", ""),
     "status": _Entry("status", "Show this node, its tunnels and any problems."),
+    "uninstall": _Entry("service", "Leave the mesh and remove wesher from this host."),
     "why": _Entry("why", "Explain why this node cannot reach another."),
     "wireguard-go": _Entry("run", "Run userspace WireGuard for a separate helper."),
 }

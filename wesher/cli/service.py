@@ -1,15 +1,23 @@
-"""`wesher service`: steps that the systemd units run. They aren't meant to be typed, so the help leaves them out."""
+"""`wesher uninstall`, and `wesher service`: steps that the systemd units and the release files run. Those aren't meant
+to be typed, so the help leaves them out.
+
+Every start of the service imports this module, so the installer is only imported where it is used.
+"""
 
 from __future__ import annotations
 
+import os
+
 import click
 
+from wesher.host.release import find_release
 from wesher.joining.units import block_known_addresses, refresh_helper
+from wesher.messages import UserError
 
 
 @click.group(hidden=True)
 def service() -> None:
-    """Run a step of the systemd units."""
+    """Run a step of the systemd units or of an installer."""
 
 
 @service.command()
@@ -23,3 +31,48 @@ def block() -> None:
 def refresh(unit: str) -> None:
     """Restart UNIT's helper if its settings have changed."""
     refresh_helper(unit, click.echo)
+
+
+@service.command()
+@click.option("--package", is_flag=True, help="dpkg or rpm has unpacked the release.")
+@click.option("--take-over", is_flag=True, help="Replace an installed Go wesher.")
+@click.option("--quiet", is_flag=True, help="Print only warnings and errors.")
+def install(package: bool, take_over: bool, quiet: bool) -> None:
+    """Make this release the installed one."""
+    from wesher.installer.install import describe_next_steps, install  # noqa: PLC0415
+
+    def say(text: str) -> None:
+        if text and not quiet:
+            click.echo(text)
+
+    install(_get_release(), is_packaged=package, take_over=take_over, say=say)
+    say(describe_next_steps())
+
+
+@service.command()
+def remove() -> None:
+    """Stop everything, because dpkg or rpm is about to delete the files."""
+    from wesher.installer.uninstall import shut_down  # noqa: PLC0415
+
+    shut_down(_get_release())
+
+
+@click.command()
+@click.option("--purge", is_flag=True, help="Also delete the state, keys, settings and users.")
+def uninstall(purge: bool) -> None:
+    """Without --purge, the state, keys, settings and users stay, so that the node can rejoin its mesh if you install
+    wesher again. If wesher has replaced a Go wesher, that is restored. Needs root.
+    """
+    from wesher.installer.uninstall import uninstall  # noqa: PLC0415
+
+    uninstall(_get_release(), purge=purge)
+    click.echo("wesher is removed." if purge else "wesher is removed. Its state, keys, settings and users were kept.")
+
+
+def _get_release() -> str:
+    release = find_release()
+    if release is None:
+        raise UserError("this wesher was not installed from a release file; remove it with the tool that installed it")
+    if os.geteuid() != 0:
+        raise UserError("this needs root; use sudo")
+    return release

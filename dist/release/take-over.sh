@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # take-over.sh: replace an installed Go wesher, and continue as a member of its mesh. `--back` restores the Go wesher,
-# and `--list` prints its files. install.sh also uses `--check`, which finds obstacles, and `--aside`, which only renames
-# the files.
+# and `--list` prints its files. The installer also uses `--check`, which finds obstacles, and `--aside`, which only
+# renames the files.
 #
 # Both programs have the same options, variables (/etc/default/wesher), state file, hosts lines, interface and protocol.
 # So nothing must be converted. But the Go wesher's unit has the same name, and its program may be found first in PATH.
@@ -17,20 +17,21 @@ go_files=("${units[@]}" /usr/local/{s,}bin/wesher /usr/{s,}bin/wesher)
 note=${units[0]}.take-over # a file with the output of `turned`
 defaults=/etc/default/wesher
 
-say() { echo "$(basename "$0"): $*" >&2; }
+say() { echo "wesher: $*" >&2; }
 fail() {
-  say "$*"
+  say "error: $*"
   exit 1
 }
 
-# Return whether the file $1 exists, and belongs neither to this wesher nor to a Debian package. A masked unit does not
+# Return whether the file $1 exists, and belongs neither to this wesher nor to a package. A masked unit does not
 # count. A unit with --helper-socket is a copy of ours, which `systemctl edit --full` has made.
 is_foreign() {
   [[ -e $1 || -L $1 ]] || return 1
+  [[ ! -L ${1%/*} ]] || return 1 # Fedora and Arch link sbin to bin, and the file must not be listed twice
   [[ $1 != *.service ]] || ! grep -qs -e --helper-socket "$1" || return 1
-  [[ ! -L $1 || $(readlink "$1") != */lib/wesher/current/* && $(readlink "$1") != /dev/null ]] || return 1
+  [[ ! -L $1 || $(readlink "$1") != /opt/wesher/current/* && $(readlink "$1") != /dev/null ]] || return 1
   # older packages have files in /lib, which is now /usr/lib
-  ! dpkg-query --search "$1" >/dev/null 2>&1 && ! dpkg-query --search "${1#/usr}" >/dev/null 2>&1
+  ! { dpkg-query --search "$1" || dpkg-query --search "${1#/usr}" || rpm --query --file "$1"; } >/dev/null 2>&1
 }
 has_foreign_unit() {
   local file
@@ -143,8 +144,6 @@ move_aside() {
 # Stop the Go wesher, and start our unit in its place.
 take_over() {
   local was
-  [[ $(find {/run,/usr/local/lib,/usr/lib}/systemd/system/wesher-privhelper.service 2>/dev/null) ]] ||
-    fail "this wesher is not installed yet: sudo dist/install.sh --take-over does both; nothing has been changed"
   move_aside
   [[ -e $note ]] || return 0
   was=$(<"$note")
@@ -189,10 +188,10 @@ warn_of_key() {
 
 # --- back to the Go wesher
 
-# Return whether install.sh has made the file $1, so that the Go wesher's file can replace it.
+# Return whether the installer has made the file $1, so that the Go wesher's file can replace it.
 is_ours() {
   if [[ -L $1 ]]; then
-    [[ $(readlink "$1") == */lib/wesher/current/* ]]
+    [[ $(readlink "$1") == /opt/wesher/current/* ]]
   else
     [[ $1 == /usr/*.service ]] && grep -qs -e --helper-socket "$1"
   fi

@@ -1,0 +1,82 @@
+#!/bin/sh
+# wesher @RELEASE@ for @MACHINE@, with everything it needs to run.
+#
+#   sudo sh FILE                 install or upgrade
+#   sudo sh FILE --take-over     replace an installed Go wesher, and stay in its mesh
+#   sudo sh FILE ARGUMENTS       install, and then run: wesher ARGUMENTS
+#   ssh HOST sudo sh <FILE       install on another host
+#
+# To list the archive that follows this script:  sed '1,/^#archive$/d' FILE | tar -tz
+
+home=/opt/wesher/@RELEASE@
+token= # set by `wesher invite --installer`
+
+fail() {
+  echo "wesher: error: $*" >&2
+  exit 1
+}
+
+# In a pipe, $0 is the shell itself.
+is_read_from_file() {
+  [ -f "$0" ] && { read -r line && read -r line; } <"$0" && [ "${line#'# wesher '}" != "$line" ]
+}
+
+check_host() {
+  [ "$(id -u)" = 0 ] || fail "installing needs root; use sudo"
+  [ "$(uname -sm)" = "Linux @MACHINE@" ] ||
+    fail "this installer is for Linux @MACHINE@, but this host runs $(uname -sm); use the file for its architecture"
+  for program in tar gzip; do
+    command -v $program >/dev/null || fail "$program is missing; install it, or use wesher's .deb or .rpm"
+  done
+}
+
+# Unpack the archive on standard input, which must be complete and on disk before it gets its final name.
+unpack() {
+  for unfinished in /opt/wesher/.new.*; do [ -d "/proc/${unfinished##*.}" ] || rm -rf "$unfinished"; done
+  while read -r line && [ "$line" != '#archive' ]; do :; done
+  if ! errors=$({ export LC_ALL=C && mkdir -p "$new" && tar -xzf - -C "$new" && [ -s "$new/build-id" ]; } 2>&1); then
+    case $errors in
+      *'No space'* | *quota* | *'Wrote only'*) fail "the disk is full; free 100 MB in /opt, and try again" ;;
+      *Read-only*) fail "/opt is read-only; run wesher in containers instead" ;;
+      *) fail "the installer is incomplete or damaged; copy it again" ;;
+    esac
+  fi
+  [ -x "$new/bin/python" ] || fail "/opt is mounted noexec; remount it with exec, and try again"
+  if [ ! -d "$home" ]; then
+    sync -f "$new" 2>/dev/null || sync
+    mv "$new" "$home" && new=$home || exit
+  elif [ "$(cat "$home/build-id")" != "$(cat "$new/build-id")" ]; then
+    fail "$home holds a different build with the same number; build this one again with a higher --number"
+  fi
+}
+
+# Remove what this run has unpacked, unless it has become the installed version.
+clean_up() {
+  [ "${new##*/}" = "$(readlink /opt/wesher/current)" ] || rm -rf "$new"
+  rmdir /opt/wesher 2>/dev/null || true
+}
+
+main() {
+  PATH=/usr/sbin:/usr/bin:/sbin:/bin new=/opt/wesher/.new.$$ take_over=
+  case ${1-} in
+    -h | --help) exec sed -n '2,9s/^# \{0,1\}//p; 9q' "$0" ;;
+    --take-over) take_over=$1 && shift ;;
+  esac
+  check_host
+  umask 022
+  trap clean_up EXIT
+  trap 'exit 1' HUP INT TERM
+  if is_read_from_file; then unpack <"$0"; else unpack; fi
+  "$home/bin/wesher" service install ${take_over:+--take-over} ${token:+--quiet} ${1:+--quiet} </dev/null || exit
+  clean_up
+  if [ "$token" ]; then
+    echo "$token" | /usr/bin/wesher join # echo is a builtin, so the token is on no command line
+  elif [ $# != 0 ]; then
+    exec /usr/bin/wesher "$@"
+  fi
+  exit
+}
+
+# The shell has parsed all it needs by the time this runs. Reading from a pipe, it has also buffered some of what
+# follows, which is why comment lines separate the script from the archive.
+main "$@"

@@ -1,0 +1,12 @@
+# shellcheck shell=sh
+# Delete what an uninstall keeps: state, keys, settings and users. This is a script because dpkg purges a package after
+# its programs are gone. A settings file or user that the installer didn't create stays.
+rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
+  /etc/wireguard/wesher-guests.conf
+rmdir /etc/wesher 2>/dev/null || true
+if head -n 1 /etc/default/wesher 2>/dev/null | grep -q '^# /etc/default/wesher'; then rm /etc/default/wesher; fi
+for user in wesher wesher-priv; do
+  if grep -qE "^$user:([^:]*:){3}wesher (agent|privileged helper):" /etc/passwd; then
+    if command -v userdel >/dev/null; then userdel $user; else deluser $user; fi
+  fi
+done

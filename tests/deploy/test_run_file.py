@@ -1,0 +1,156 @@
+"""The .run file when things go wrong: bad input, interruptions, and hosts that lack something."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+
+import pytest
+
+from tests.deploy.machine import Machine, MachineFactory, Result, differences
+from tests.deploy.mesh import AGENT, PAIR, connect, main_pid, start_pair, status
+from tests.deploy.releases import LATER, NOW, ROOT, SCRIPT
+from tests.lab import until
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+FILE = SCRIPT.locate(LATER)
+STATE = ("/var/lib/wesher", "/var/lib/wesher-priv")
+AS_NOBODY = "setpriv --reuid=65534 --regid=65534 --clear-groups"
+FILL = "mount -t tmpfs -o size=1m full {0} && (cat /dev/zero >{0}/zeros 2>/dev/null || true)"
+
+REFUSALS = {
+    "not root": ("", f"{AS_NOBODY} sh {FILE}", "needs root; use sudo"),
+    "architecture": ("", f"setarch linux32 sh {FILE}", "use the file for its architecture"),
+    "no tar": ("rm $(command -v tar)", f"sh {FILE}", "tar is missing"),
+    "cut in the padding": ("", f"head -c 9000 {FILE} | sh", "incomplete or damaged"),
+    "cut in the archive": ("", f"head -c 9000000 {FILE} | sh", "incomplete or damaged"),
+    "cut at the end": (f"head -c -4 {FILE} >/run/cut", "sh /run/cut", "incomplete or damaged"),
+    "damaged": (
+        f"cp {FILE} /run/bad && echo damage | dd of=/run/bad bs=1 seek=9000000 conv=notrunc",
+        "sh /run/bad",
+        "incomplete or damaged",
+    ),
+    "/opt is full": (FILL.format("/opt"), f"sh {FILE}", "the disk is full"),
+    "/opt is read-only": ("mount -t tmpfs -o ro opt /opt", f"sh {FILE}", "/opt is read-only"),
+    "/opt is noexec": ("mount -t tmpfs -o noexec opt /opt", f"sh {FILE}", "/opt is mounted noexec"),
+    "/usr is full": (FILL.format("/usr/share/man"), f"sh {FILE}", "No space left on device"),
+    "in /usr/local": ("mkdir -p /usr/local/lib/wesher/current", f"sh {FILE}", "already installed in /usr/local"),
+    "pip": ("touch /usr/local/bin/wesher", f"sh {FILE}", "another wesher is installed (/usr/local/bin/wesher)"),
+    "locked": ("", f"flock /run/wesher-install.lock sh {FILE}", "already being installed"),
+}
+"""What happens to the host beforehand, the command, and its error."""
+
+
+def list_versions(machine: Machine) -> list[str]:
+    return sorted(machine.run_ok("find", ROOT, "-mindepth", "1", "-maxdepth", "1", "-type", "d").split())
+
+
+def assert_one_error(done: Result, text: str) -> None:
+    assert (done.status, done.out, len(done.err.splitlines())) == (1, "", 1), done
+    assert done.err.startswith("wesher: error: ")
+    assert text in done.err
+
+
+@pytest.mark.parametrize("case", REFUSALS)
+def test_bad_input_gets_one_line_and_changes_nothing(fresh: Machine, case: str) -> None:
+    preparation, command, error = REFUSALS[case]
+    fresh.run_ok("sh", "-ec", preparation)
+    before = fresh.snapshot()
+    assert_one_error(fresh.run("sh", "-c", command), error)
+    assert {} == differences(before, fresh.snapshot())
+
+
+def test_a_full_disk_during_an_upgrade_leaves_the_previous_version_running(machine: Machine) -> None:
+    start_pair(machine)
+    machine.run_ok("sh", "-ec", FILL.format("/usr/share/man"))
+    before, pids = machine.snapshot(*STATE), [main_pid(machine, unit) for unit in PAIR]
+    assert_one_error(SCRIPT.install(machine, LATER), "No space left on device")
+    assert {} == differences(before, machine.snapshot(*STATE))
+    assert pids == [main_pid(machine, unit) for unit in PAIR]
+
+
+def test_a_different_build_with_the_same_number_is_refused(machine: Machine) -> None:
+    """Keeping the installed one would report an upgrade that didn't happen."""
+    machine.write(f"{ROOT}/current/build-id", "other\n")
+    assert_one_error(SCRIPT.install(machine, NOW), "a different build with the same number")
+    assert list_versions(machine) == [f"{ROOT}/{NOW}-1"]
+
+
+@pytest.mark.parametrize("program", ["tar", "sync", "systemd-tmpfiles", "systemctl"])
+def test_a_killed_upgrade_leaves_a_working_version_and_the_next_run_completes_it(
+    machine: Machine, program: str
+) -> None:
+    """The installer is killed right after it has first run this program."""
+    start_pair(machine)
+    path = machine.run_ok("sh", "-c", f"command -v {program}").strip()
+    machine.run_ok("mv", path, f"{path}.real")
+    machine.write(path, f'#!/bin/sh\n{path}.real "$@"\nkill -KILL 0\n', "755")
+    assert machine.run("setsid", "--wait", "sh", FILE).status != 0
+    machine.run_ok("mv", f"{path}.real", path)
+    assert status(machine)["version"] == NOW
+    machine.run_ok("wesher", "check", "--unit", "wesher")
+    assert SCRIPT.install(machine, LATER).status == 0
+    assert status(machine)["version"] == LATER
+    assert list_versions(machine) == [f"{ROOT}/{LATER}-1"]
+
+
+def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None:
+    start_pair(machine)
+    refuse_later = f"[Service]\nExecStartPre=sh -c '! readlink {ROOT}/current | grep -q {LATER}'\n"
+    machine.write(f"/etc/systemd/system/{AGENT}.d/refuse.conf", refuse_later)
+    before = machine.snapshot(*STATE)
+    done = SCRIPT.install(machine, LATER)
+    assert done.status == 1
+    assert f"{AGENT} does not start with wesher {LATER}-1. {NOW}-1 is running again" in done.err
+    assert status(machine)["version"] == NOW
+    assert {} == differences(before, machine.snapshot(*STATE))
+
+
+def test_an_old_version_stays_until_nothing_runs_from_it(machine: Machine) -> None:
+    """Other directories in /opt/wesher aren't the installer's to delete."""
+    machine.run_ok("mkdir", f"{ROOT}/notes")
+    program = machine.command(f"{ROOT}/current/bin/python", "-uc", "print(); input()")
+    with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
+        assert command.stdout is not None
+        command.stdout.readline()
+        assert SCRIPT.install(machine, LATER).status == 0
+        assert f"{ROOT}/{NOW}-1" in list_versions(machine)
+        command.communicate(b"\n")
+    assert SCRIPT.install(machine, LATER).status == 0
+    assert list_versions(machine) == [f"{ROOT}/{LATER}-1", f"{ROOT}/notes"]
+    assert SCRIPT.uninstall(machine).status == 0
+    assert list_versions(machine) == [f"{ROOT}/notes"]
+
+
+@pytest.mark.guards("F-62")
+def test_no_local_user_can_block_an_installation_or_remove_it(machine: Machine) -> None:
+    assert machine.run("sh", "-c", f"{AS_NOBODY} flock --nonblock /run/wesher-install.lock true").status != 0
+    assert_one_error(machine.run("sh", "-c", f"{AS_NOBODY} wesher uninstall"), "needs root; use sudo")
+
+
+def test_without_landlock_the_installed_service_starts_and_warns(factory: MachineFactory, fresh: Machine) -> None:
+    hidden = "--system-call-filter=~landlock_create_ruleset"
+    with factory.machine(fresh.srv, options=[hidden]) as machine:
+        assert "this kernel has no Landlock" in SCRIPT.install(machine).err
+        assert SCRIPT.install(machine).err == ""
+        connect(machine)
+        machine.run_ok("systemctl", "start", AGENT)
+        until(lambda: "sandbox without landlock" in machine.journal(), 10, "the log has the warning")
+        for unit in PAIR:
+            assert "Seccomp:\t2" in machine.run_ok("cat", f"/proc/{main_pid(machine, unit)}/status")
+
+
+def test_the_file_explains_itself_and_passes_arguments_on(fresh: Machine) -> None:
+    assert "--take-over" in SCRIPT.install(fresh, NOW, "--help").out
+    assert fresh.run("test", "-e", ROOT).status == 1
+    assert SCRIPT.install(fresh, NOW, "--version") == Result(0, f"v{NOW}\n", "")
+
+
+def test_a_restrictive_umask_does_not_keep_the_services_from_starting(fresh: Machine) -> None:
+    before = os.umask(0o077)
+    try:
+        assert SCRIPT.install(fresh).status == 0
+    finally:
+        os.umask(before)
+    start_pair(fresh)

@@ -1,0 +1,1 @@
+"""Install, upgrade and remove a release. The .run file, the .deb and the .rpm only unpack it, and then call this."""

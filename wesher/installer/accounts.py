@@ -1,0 +1,38 @@
+"""Create the users of the agent and the helper, with whichever program this host has for that."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from typing import Final
+
+from wesher.host.files import read_text
+from wesher.host.programs import find_program, run_program
+from wesher.messages import UserError
+
+_COMMANDS: Final = {
+    "systemd-sysusers": ["systemd-sysusers --inline 'u {name} - \"{comment}\" - -'"],
+    "useradd": ["useradd --system --user-group -M -d / -s /sbin/nologin -c '{comment}' {name}"],
+    "adduser": ["addgroup -S {name}", "adduser -S -D -H -h / -s /sbin/nologin -g '{comment}' -G {name} {name}"],
+}
+"""In order of preference. A host without useradd has busybox's adduser."""
+
+
+def create_users(release: str) -> None:
+    """Create those of the release's users that are missing. Raises UserError."""
+    users = re.findall(r'(?m)^u (\S+) - "(.*)"', read_text(f"{release}/system/usr/lib/sysusers.d/wesher.conf"))
+    program = next(filter(find_program, _COMMANDS), "")
+    for name, comment in users:
+        if _exists(name):
+            continue
+        commands = [shlex.split(line.format(name=name, comment=comment)) for line in _COMMANDS.get(program, [])]
+        errors = " ".join(run_program(*command).stderr.strip() for command in commands)
+        if not _exists(name):
+            raise UserError(
+                f"cannot create the user {name} ({errors.strip() or 'useradd is missing'}); add the local system users "
+                f"{' and '.join(dict(users))}, and try again"
+            )
+
+
+def _exists(name: str) -> bool:
+    return f"\n{name}:" in "\n" + read_text("/etc/passwd")

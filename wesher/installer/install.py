@@ -1,0 +1,137 @@
+"""Make an unpacked release the installed one, and move the running services over to it.
+
+Every step is idempotent, so running the installer again completes a run that was interrupted.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from wesher.faults import Fault
+from wesher.host.files import prepare_file, read_text, umask
+from wesher.host.programs import run_program
+from wesher.host.systemd import read_variables, systemctl
+from wesher.installer import layout, services
+from wesher.installer.accounts import create_users
+from wesher.installer.take_over import run_take_over
+from wesher.launcher.sandbox import landlock
+from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
+from wesher.messages import UserError, warn
+
+SETTINGS_FILE: Final = "/etc/default/wesher"
+
+_EARLIER_INSTALLATION: Final = "/usr/local/lib/wesher/current"
+_WIREGUARD_GO: Final = "wesher-wireguard-go"
+
+
+def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[str], None]) -> None:
+    """Install `release`, the directory that this process runs from. Raises UserError.
+
+    If a service doesn't start with it, the previous version is restored. A package manager has already deleted that
+    version, and an error would only leave the package half-configured, so there it is a warning.
+    """
+    with layout.lock(), umask(0o022):
+        previous = os.path.realpath(layout.CURRENT)
+        go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
+        try:
+            _put_in_place(release, take_over=take_over)
+        except OSError as error:
+            raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
+        if services.can_run_services():
+            _restart_services(release, previous, say)
+            if take_over or not go_files:
+                _provide_wireguard(start=not go_files)
+        if not is_packaged:
+            layout.remove_old_releases()
+        if take_over:
+            run_take_over(release)
+        elif go_files:
+            warn(f"a Go wesher is installed ({' '.join(go_files)}); to replace it, run: {layout.CURRENT}/take-over.sh")
+    say(f"wesher {os.path.basename(release)} is installed.")
+
+
+def describe_next_steps() -> str:
+    """Return the commands that put a new node into a mesh, or "" if this one has been in a mesh before."""
+    if any(Path("/var/lib").glob("wesher*/*.json")):
+        return ""
+    first = "sudo systemctl enable --now wesher"
+    if not services.can_run_services():
+        first = f"sudo wesher    (the services need systemd {services.MIN_SYSTEMD_VERSION} or newer)"
+    return f"To start a new mesh:      {first}\nTo join an existing one:  sudo wesher join"
+
+
+def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
+    """Raise UserError if another installation is in the way, and otherwise return the files of a Go wesher. A package
+    is already unpacked at this point, and has done its own checks before."""
+    package = layout.get_package_format()
+    if package and not is_packaged:
+        raise UserError(f"wesher is installed as a .{package} package; upgrade that, or run: sudo wesher uninstall")
+    if os.path.exists(_EARLIER_INSTALLATION):
+        raise UserError(
+            f"wesher is already installed in /usr/local; remove it first: sudo {_EARLIER_INSTALLATION}/uninstall.sh"
+        )
+    go_files = run_take_over(release, "--list")
+    if take_over:
+        run_take_over(release, "--check")
+    elif go_files and not package:
+        raise UserError(
+            f"another wesher is installed ({' '.join(go_files)}); if it is the Go program, add --take-over to replace "
+            "it and stay in its mesh"
+        )
+    for path, target in layout.COMMANDS.items():
+        if (
+            os.path.lexists(path)
+            and path not in go_files
+            and not (os.path.islink(path) and os.readlink(path) == target)
+        ):
+            raise UserError(f"{path} belongs to another installation; remove that first")
+    return go_files
+
+
+def _put_in_place(release: str, *, take_over: bool) -> None:
+    settings = read_text(SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default")
+    lacks_landlock = landlock.get_abi_version() == 0 and "WESHER_SANDBOX" not in read_variables(settings)
+    if lacks_landlock:
+        settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
+    os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
+    with prepare_file(SETTINGS_FILE, settings) as write_settings, layout.prepare_switch(release) as switch:
+        create_users(release)
+        if take_over:
+            run_take_over(release, "--aside")
+        write_settings()
+        switch()
+    if lacks_landlock:
+        warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
+
+
+def _restart_services(release: str, previous: str, say: Callable[[str], None]) -> None:
+    run_program("systemd-tmpfiles", "--create", "wesher.conf")
+    systemctl("daemon-reload")
+    units = services.list_outdated(release)
+    if units:
+        say("Restarting wesher. This node's own tunnels stay up; any traffic that it relays for others pauses briefly.")
+    failed = services.restart(units)
+    if not failed:
+        return
+    problem = f"{failed[0]} does not start with wesher {os.path.basename(release)}"
+    if previous == release or not os.path.isdir(previous):
+        warn(f"{problem}; see: sudo journalctl -u {failed[0]}")
+        return
+    with layout.prepare_switch(previous) as switch:
+        switch()
+    systemctl("daemon-reload")
+    outcome = "is installed again, but does not start either" if services.restart(units) else "is running again"
+    raise UserError(f"{problem}. {os.path.basename(previous)} {outcome}; see: sudo journalctl -u {failed[0]}")
+
+
+def _provide_wireguard(*, start: bool) -> None:
+    """Enable the bundled wireguard-go if the kernel has no WireGuard. It can't start while a Go wesher has the link."""
+    if try_kernel_wireguard("auto"):
+        return
+    if are_modules_removed():
+        warn(str(Fault.MODULES_REMOVED()))
+    elif run_program("systemctl", "enable", *["--now"] * start, _WIREGUARD_GO).returncode != 0:
+        warn(f"this kernel has no WireGuard, and wireguard-go does not start; see: sudo journalctl -u {_WIREGUARD_GO}")

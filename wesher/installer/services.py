@@ -1,0 +1,90 @@
+"""Restart wesher's services after an upgrade, and stop them for good before an uninstall."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from wesher.host.files import read_text
+from wesher.host.programs import find_program, run_program
+from wesher.host.release import ROOT
+from wesher.host.systemd import has_systemd, systemctl
+
+MIN_SYSTEMD_VERSION: Final = 247
+"""Older versions have no credentials, and before 244 every restart would leave the mesh (RestartKillSignal=)."""
+
+_HELPERS: Final = ("wesher-privhelper*",)
+_OTHERS: Final = ("wesher@*", "wesher-wireguard-go*", "wesher-block*", "wesher-gateway*", "wg-quick@wesher-guests.*")
+
+
+def can_run_services() -> bool:
+    """Return whether this host was booted with a systemd that supports the units."""
+    version = has_systemd() and re.search(r"\d+", run_program("systemctl", "--version").stdout)
+    return bool(version and int(version[0]) >= MIN_SYSTEMD_VERSION)
+
+
+def list_outdated(release: str) -> list[str]:
+    """Return the services that are running another release's Python.
+
+    Asking the processes means that a second run finishes what an interrupted one began. It also leaves out a Go wesher,
+    and wireguard-go, whose restart would interrupt every tunnel.
+    """
+    return [unit for unit in _list_active("wesher*.service") if _is_outdated(_show(unit, "MainPID"), release)]
+
+
+def _is_outdated(pid: str, release: str) -> bool:
+    program = read_text(f"/proc/{pid}/cmdline").partition("\0")[0]
+    if not re.fullmatch(f"{ROOT}/[^/]+/bin/python", program):
+        return False
+    with suppress(OSError):
+        return not os.path.samefile(f"/proc/{pid}/exe", f"{release}/bin/python")
+    return True
+
+
+def restart(units: list[str]) -> list[str]:
+    """Restart the units together, so that each helper hands its tunnels to the next. Return those that failed."""
+    if not units or run_program("systemctl", "restart", *units).returncode == 0:
+        return []
+    return [unit for unit in units if _show(unit, "ActiveState") != "active"]
+
+
+def stop_everything() -> None:
+    """Leave every mesh, disable the units, and undo what outlives them: forwarding rules and blocked routes."""
+    if has_systemd():
+        # take-over.sh may just have given the name wesher.service back to a Go wesher.
+        is_ours = "--helper-socket" in read_text(_show("wesher.service", "FragmentPath") or os.devnull)
+        others = (*_OTHERS, "wesher.service") if is_ours else _OTHERS
+        for patterns in (_HELPERS, others):  # helpers first, because their agents then leave the mesh
+            if units := _list_active(*patterns):
+                systemctl("stop", *units)
+        for pattern in (*_HELPERS, *others):
+            run_program("systemctl", "reset-failed", pattern)
+            for link in Path("/etc/systemd/system").glob(f"*.wants/{pattern}"):
+                run_program("systemctl", "disable", link.name)
+    if os.path.exists("/sys/class/net/wesher-guests") and find_program("wg-quick"):
+        run_program("wg-quick", "down", "wesher-guests")
+    if os.path.isdir("/run/wesher.gateway"):
+        _run_wesher("gateway", "--remove")
+    for directory in Path("/var/lib").glob("wesher-priv*"):
+        for record in directory.glob("*.blocked"):
+            _run_wesher("leave", "--interface", record.stem, WESHER_KEY_DIR=str(directory))
+        with suppress(OSError):  # it may hold a node key
+            directory.rmdir()
+
+
+def _run_wesher(*arguments: str, **variables: str) -> None:
+    run_program(sys.executable, "-I", "-m", "wesher", *arguments, variables=variables)
+
+
+def _list_active(*patterns: str) -> list[str]:
+    states = "--state=active,activating,reloading,deactivating"
+    lines = run_program("systemctl", "list-units", "--plain", "--no-legend", "--full", states, *patterns).stdout
+    return [line.split()[0] for line in lines.splitlines()]
+
+
+def _show(unit: str, name: str) -> str:
+    return run_program("systemctl", "show", "--value", f"--property={name}", unit).stdout.strip()

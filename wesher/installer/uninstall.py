@@ -1,0 +1,51 @@
+"""Leave the mesh and remove the installation, however it was made."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from contextlib import suppress
+from typing import Final
+
+from wesher.host.files import read_text
+from wesher.host.programs import run_program
+from wesher.host.systemd import has_systemd, systemctl
+from wesher.installer import layout, services
+from wesher.installer.take_over import run_take_over
+from wesher.messages import UserError
+
+_REMOVE_PACKAGE: Final = {"deb": ("dpkg", "--remove"), "rpm": ("rpm", "--erase")}
+
+
+def uninstall(release: str, *, purge: bool) -> None:
+    """Remove wesher, and with `purge` also its state, keys, settings and users. Raises UserError."""
+    purge_script = read_text(f"{release}/purge.sh")
+    if package := layout.get_package_format():
+        _run(*(("dpkg", "--purge") if purge and package == "deb" else _REMOVE_PACKAGE[package]), "wesher")
+    else:
+        with layout.lock():
+            shut_down(release)
+            layout.remove_files(kept=run_take_over(release, "--list"))
+        if has_systemd():
+            systemctl("daemon-reload")
+    if purge:
+        _run("sh", "-ec", purge_script)
+
+
+def shut_down(release: str) -> None:
+    """Do all that must happen while the program is still there, which includes restoring a Go wesher."""
+    run_take_over(release, "--back")
+    services.stop_everything()
+    for directory in ("/run/wesher", "/run/wesher-priv"):
+        shutil.rmtree(directory, ignore_errors=True)
+    with suppress(OSError):  # other tunnels may have their sockets here
+        os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it
+        os.rmdir("/run/wireguard")
+
+
+def _run(*command: str) -> None:
+    done = run_program(*command)
+    if done.returncode != 0:
+        raise UserError(f"{command[0]} failed: {done.stderr.strip()}")
+    sys.stderr.write(done.stderr)
