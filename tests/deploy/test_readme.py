@@ -1,49 +1,100 @@
-"""The quick start of the README, word for word, on three new machines like those that people have."""
+"""The quick start of the README, word for word, on three new machines with a real sshd and sudo."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 from tests.deploy.lan import BRIDGE
-from tests.deploy.machine import MachineFactory
-from tests.deploy.quick_start import NETWORKS, SUDO, has_members, pings, read_quick_start, run
-from tests.deploy.releases import copy_sources, on_each_debian
+from tests.deploy.machine import Machine, MachineFactory, differences
+from tests.deploy.quick_start import NETWORKS, has_members, pings, read_quick_start, run
+from tests.deploy.releases import on_each_debian
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
+NAMES = ("db1", "web1", "web2")
+CLIENT = """
+ssh-keygen -q -N '' -t ed25519 -f /root/.ssh/id_ed25519
+printf 'Host web1\\nHostname 192.168.77.12\\nHost web2\\nHostname 192.168.77.13\\n' >/root/.ssh/config
+printf 'Host *\\nUser admin\\nStrictHostKeyChecking accept-new\\nLogLevel ERROR\\n' >>/root/.ssh/config
+cat /root/.ssh/id_ed25519.pub
+"""
+SERVER = """
+useradd --create-home admin
+install -D /dev/stdin /home/admin/.ssh/authorized_keys
+echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin
+systemctl start ssh
+"""
+
+
+@pytest.fixture
+def machines(factory: MachineFactory, releases: Path) -> Iterator[list[Machine]]:
+    """Machines that also have Docker's bridge. Only the first one has the release file, and can log in to the rest."""
+    empty = releases / "nothing"
+    empty.mkdir(exist_ok=True)
+    with Lab(1) as lan, ExitStack() as stack:
+        made = [stack.enter_context(factory.machine(srv)) for srv in (releases, empty, empty)]
+        for number, (name, machine) in enumerate(zip(NAMES, made, strict=True), start=11):
+            lan.lan.ip(
+                f"link add name {name} type veth peer name host0 netns {machine.pid}", f"link set {name} master lan up"
+            )
+            machine.run_ok("sh", "-ec", NETWORKS.format(name=name, number=number) + BRIDGE)
+        key = made[0].run_ok("sh", "-ec", f"mkdir -p /root/.ssh{CLIENT}")
+        for machine in made[1:]:
+            machine.run_ok("sh", "-ec", SERVER, stdin=key)
+        yield made
+
 
 @on_each_debian
-def test_the_quick_start_of_the_readme_makes_a_mesh(factory: MachineFactory) -> None:
-    """The machines also have docker's bridge. Where the kernel has no WireGuard, the script starts wireguard-go."""
-    install, choose_net, start, join = read_quick_start()
-    sources = factory.directory("sources")
-    copy_sources(factory, sources)
-    with Lab(1) as lan, ExitStack() as stack:
-        machines = [stack.enter_context(factory.machine(sources)) for _ in range(3)]
-        names = [f"server{number}" for number in range(11, 11 + len(machines))]
-        for number, machine in enumerate(machines, start=11):
-            lan.lan.ip(
-                f"link add name m{number} type veth peer name host0 netns {machine.pid}",
-                f"link set m{number} master lan up",
-            )
-            machine.run_ok("sh", "-ec", NETWORKS.format(name=f"server{number}", number=number) + BRIDGE)
-            machine.write("/usr/local/bin/sudo", SUDO, "755")
-            run(machine, install)
-        first, *others = machines
-        run(first, choose_net)
-        token = run(first, start).splitlines()[-1]
-        for name, machine in zip(names[1:], others, strict=True):
-            assert f"{name} is in the mesh: 10.70." in run(machine, join, typed=f"{token}\n")
+def test_the_quick_start_of_the_readme_makes_a_mesh(machines: list[Machine]) -> None:
+    """The shell that reads the installer from the pipe is dash on web1, and bash on web2."""
+    *start, add = read_quick_start()
+    machines[2].run_ok("ln", "-sf", "bash", "/bin/sh")
+    run(machines[0], "".join(start))
+    for name in NAMES[1:]:
+        assert f"{name} is in the mesh: 10.70." in run(machines[0], add.replace("web1", name))
 
-        for own, machine in zip(names, machines, strict=True):
-            until(partial(has_members, machine, len(others)), 30, "all are members")
-            for name in set(names) - {own}:
-                until(partial(pings, machine, name), 15, f"{name} answers")
-            assert machine.run("wesher", "status", "--check").out == ""
-            for peer in json.loads(machine.run_ok("wesher", "status", "--json"))["peers"]:
-                assert peer["gossip_addr"].startswith("192.168.77.")
+    for own, machine in zip(NAMES, machines, strict=True):
+        until(partial(has_members, machine, 2), 30, "all are members")
+        for name in set(NAMES) - {own}:
+            until(partial(pings, machine, name), 15, f"{name} answers")
+        assert machine.run("wesher", "status", "--check").out == ""
+        for peer in json.loads(machine.run_ok("wesher", "status", "--json"))["peers"]:
+            assert peer["gossip_addr"].startswith("192.168.77.")
+    assert {} == differences(*(snapshot_release(machine) for machine in machines[:2]))
+
+
+def snapshot_release(machine: Machine) -> dict[str, list[object]]:
+    return {path: what for path, what in machine.snapshot().items() if path.startswith("/opt/wesher/")}
+
+
+def test_the_installer_leaves_the_token_on_no_command_line_and_in_no_file(machines: list[Machine]) -> None:
+    """Every program that the script runs is wrapped, to record what `ps` and /proc/PID/environ would show."""
+    first, second, _ = machines
+    *start, add = read_quick_start()
+    run(first, "".join(start))
+    token = first.run_ok("wesher", "invite").strip()
+    record = '#!/bin/sh\ncat /proc/[0-9]*/cmdline /proc/[0-9]*/environ >>/run/seen 2>/dev/null\nexec /usr/bin/%s "$@"\n'
+    for program in ("tar", "id", "systemctl"):
+        second.write(f"/usr/sbin/{program}", record % program, "755")
+    assert "web1 is in the mesh" in run(first, add)
+    second.run_ok("grep", "-qa", "wesher.join", "/run/seen")
+    places = ("/run/seen", "/opt", "/tmp", "/var", "/etc", "/home", "/root")
+    assert second.run("grep", "-rlF", "-f", "-", *places, stdin=token).out == ""
+    assert token not in second.run_ok("sh", "-c", "find / -xdev; journalctl")
+
+
+def test_an_installer_that_nobody_reads_adds_no_error_of_its_own(machines: list[Machine]) -> None:
+    first = machines[0]
+    run(first, "".join(read_quick_start()[:-1]))
+    done = first.run("sh", "-c", "wesher invite --installer --at 203.0.113.7 | ssh web1 sh")
+    assert done.err == "wesher: error: installing needs root; use sudo\n"
+    done = first.run("script", "--quiet", "--return", "--command", "wesher invite --installer", "/dev/null")
+    assert (done.status, len(done.out.splitlines())) == (2, 1)
+    assert "| ssh HOST sudo sh" in done.out

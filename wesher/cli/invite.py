@@ -8,6 +8,7 @@ forever.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
 from functools import partial
 
@@ -19,21 +20,28 @@ from wesher.control.answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands, use_service
 from wesher.host.bind_address import is_private
+from wesher.host.release import find_release
 from wesher.host.running_helper import find_helper_service
+from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
+from wesher.messages import UserError
 from wesher.options import is_dns_name, parse_advertise_addr, parse_owners
 from wesher.text import Name
 
 
 @click.command()
 @click.option("--at", metavar="HOST", default="", help="Put this host's public address or DNS name in the token.")
+@click.option("--installer", is_flag=True, help="Print an installer that also joins, for: | ssh HOST sudo sh")
 @pass_daemon
-def invite(daemon: Daemon, at: str) -> None:
+def invite(daemon: Daemon, at: str, installer: bool) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
     the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
 
     If all of those nodes have private addresses, you are asked for this host's public address. Without a terminal there
     is no prompt, so pass --at if hosts in other networks need to join.
+
+    With --installer, the output is this very version of wesher along with the token, so the new host needs nothing but
+    the same architecture. There is no prompt then either, because ssh may be using the terminal.
 
     If this host's public address can change, pass its DNS name with --at. Nodes that join with the token look it up
     whenever they lose contact, and pass it on in their own tokens.
@@ -41,6 +49,7 @@ def invite(daemon: Daemon, at: str) -> None:
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
+    release = _find_release_to_send() if installer else None
     answer = daemon.get(InvitationData)
     use_service(find_helper_service(daemon.interface))
     configured = daemon.settings
@@ -63,13 +72,8 @@ def invite(daemon: Daemon, at: str) -> None:
         hosts_suffix=configured.get("hosts-suffix", answer.hosts_suffix.raw),
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
-    hint = "On the new host, install wesher, run `sudo wesher join`, and paste this line:\n"
-    click.echo(qualify_commands(hint), err=True)
-    click.echo(encode_token(invitation))
-    risk = "can join the mesh and impersonate any node"
-    if invitation.owners:
-        risk = "can disrupt the mesh, but needs an owner's approval to join it"
-    click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
+    if release is None:
+        _print_token(invitation)
     if _are_private(contacts):
         fix = (
             "run this again with --at ADDRESS, this host's public address. If it is behind NAT, start the mesh on a "
@@ -81,6 +85,27 @@ def invite(daemon: Daemon, at: str) -> None:
         if any(not is_private(one.addr) for one in answer.contacts):
             network += " and over IPv6"
         click.echo(f"{network}. For hosts elsewhere, {fix}.", err=True)
+    if release is not None:
+        write_installer(release, encode_token(invitation), sys.stdout.buffer)
+
+
+def _find_release_to_send() -> str:
+    release = find_release()
+    if release is None:
+        raise UserError("--installer needs a wesher that was installed from a release file; use a plain invite instead")
+    if os.isatty(1):
+        raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
+    return release
+
+
+def _print_token(invitation: Invitation) -> None:
+    hint = "On the new host, install wesher, run `sudo wesher join`, and paste this line:\n"
+    click.echo(qualify_commands(hint), err=True)
+    click.echo(encode_token(invitation))
+    risk = "can join the mesh and impersonate any node"
+    if invitation.owners:
+        risk = "can disrupt the mesh, but needs an owner's approval to join it"
+    click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
 
 
 def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:

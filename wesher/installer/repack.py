@@ -1,0 +1,22 @@
+"""Turn an installed release back into a .run file, so that one node can install the next."""
+
+from __future__ import annotations
+
+import gzip
+import shlex
+import tarfile
+from pathlib import Path
+from typing import BinaryIO
+
+
+def write_installer(release: str, token: str, output: BinaryIO) -> None:
+    """Write a script that installs `release` and joins with `token`. Raises OSError.
+
+    If the reader goes away, such as an ssh that can't connect, it has said why, and click exits quietly on the EPIPE.
+    """
+    header = Path(release, "header.sh").read_bytes()
+    output.write(header.replace(b"\ntoken=", f"\ntoken={shlex.quote(token)}".encode(), 1))
+    # Level 1 is a tenth larger than the default, and three times as fast.
+    with gzip.GzipFile("", "wb", 1, output) as packed, tarfile.open(fileobj=packed, mode="w|") as archive:
+        archive.add(release, ".")
+    output.flush()
