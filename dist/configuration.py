@@ -88,7 +88,6 @@ DETAILS: Final = {
     "no-etc-hosts": f"{_NEEDS_DROP_IN} `no-hosts-file.conf`.",
     "hosts-file": f"{_NEEDS_DROP_IN} `other-hosts-file.conf`.",
     "mtu": "If all nodes use IPv4, 60 bytes less is enough.",
-    "wireguard": "For `userspace`, [install](install.md) wireguard-go.",
     "user": "Services have their users from systemd.",
     "sandbox": "[SECURITY.md](../SECURITY.md#sandboxes) says what each value leaves.",
     "state-dir": f"The file is `INTERFACE.json`. With it, a restart needs no option. {_NEEDS_DROP_IN} "

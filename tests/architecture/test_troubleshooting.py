@@ -48,9 +48,9 @@ def texts(tree: ast.AST) -> set[str]:
 
 def script_lines(function: str) -> set[str]:
     """Return the lines that the scripts print with this shell function."""
-    scripts = "".join(path.read_text() for path in ROOT.glob("dist/*.sh"))
+    scripts = "".join(path.read_text() for path in ROOT.glob("dist/**/*.sh"))
     found = re.findall(rf'\b{function} "((?:\$\([^()]*\)|[^"])+)"', scripts)
-    return {re.sub(r"\$\([^()]*\)|\$\{[^}]*\}|\$\w+", "…", text) for text in found if not text.startswith("usage: ")}
+    return {re.sub(r"\$\([^()]*\)|\$\{[^}]*\}|\$\w+|@[A-Z]+@", "…", text) for text in found if not text.startswith("usage: ")}
 
 
 def find_explained_lines() -> list[str]:

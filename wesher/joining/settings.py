@@ -22,7 +22,7 @@ _OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
 _MARK: Final = "# Written by wesher join: "
 _PAIR: Final = re.compile(rf"^{_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
 _HEAD: Final = rf"\A(?:(?!{_MARK})#.*\n)*"
-"""The leading comments stay on top, because uninstall.sh recognises the packaged file by its first line."""
+"""The leading comments stay on top, because a purge recognises the packaged file by its first line."""
 
 _PRIVATE_NETS: Final = tuple(
     map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"))

@@ -67,7 +67,7 @@ def test_a_token_fills_in_what_is_not_set_and_the_next_token_replaces_it(text: s
 
 
 def test_the_packaged_file_keeps_its_first_line() -> None:
-    """By this line, uninstall.sh knows whose file it is."""
+    """By this line, a purge knows whose file it is."""
     assert merge(PACKAGED, LAB).splitlines()[0] == PACKAGED.splitlines()[0]
 
 
