@@ -74,15 +74,15 @@ def test_the_services_load_no_library_of_the_host(machine: Machine) -> None:
         assert {path for path in code if not path.startswith(f"{ROOT}/{NOW}-1/")} == set(), unit
 
 
-@on_each_debian
-def test_systemd_accepts_the_installed_units(installed: Machine, way: Way) -> None:
-    """They name the programs in the directory of this installation."""
-    units = installed.run_ok("sh", "-c", "cd /usr/lib/systemd/system && ls -d $PWD/wesher*").split()
+@pytest.mark.parametrize("factory", ["bookworm", "trixie"], indirect=True)
+def test_systemd_accepts_the_installed_units(machine: Machine) -> None:
+    """Debian 11's systemd ignores PrivateIPC=, ExecPaths= and NoExecPaths=, and says so."""
+    units = machine.run_ok("sh", "-c", "cd /usr/lib/systemd/system && ls -d $PWD/wesher*").split()
     assert len(units) > 4
-    done = installed.run("systemd-analyze", "verify", "--man=no", *(unit for unit in units if "@" not in unit))
+    done = machine.run("systemd-analyze", "verify", "--man=no", *(unit for unit in units if "@" not in unit))
     assert (done.status, done.err) == (0, "")
     for unit in ("wesher", "wesher-privhelper"):
-        program = installed.run_ok("systemctl", "show", "--property", "ExecStart", "--value", unit)
+        program = machine.run_ok("systemctl", "show", "--property", "ExecStart", "--value", unit)
         assert "path=/usr/bin/wesher" in program
 
 
