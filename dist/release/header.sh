@@ -42,7 +42,8 @@ unpack() {
     esac
   fi
   [ -x "$new/bin/python" ] || fail "/opt is mounted noexec; remount it with exec, and try again"
-  if [ ! -d "$home" ]; then
+  if [ ! -e "$home/build-id" ]; then
+    rm -rf "$home" # what an interrupted removal has left
     sync -f "$new" 2>/dev/null || sync
     mv "$new" "$home" && new=$home || exit
   elif [ "$(cat "$home/build-id")" != "$(cat "$new/build-id")" ]; then

@@ -95,6 +95,11 @@ def test_a_killed_upgrade_leaves_a_working_version_and_the_next_run_completes_it
     assert list_versions(machine) == [f"{ROOT}/{LATER}-1"]
 
 
+def test_a_half_deleted_version_can_be_installed_again(machine: Machine) -> None:
+    machine.run_ok("mkdir", "-p", f"{ROOT}/{LATER}-1/lib")
+    assert SCRIPT.install(machine, LATER, "--version").out == f"v{LATER}\n"
+
+
 def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None:
     start_pair(machine)
     refuse_later = f"[Service]\nExecStartPre=sh -c '! readlink {ROOT}/current | grep -q {LATER}'\n"
@@ -132,8 +137,9 @@ def test_no_local_user_can_block_an_installation_or_remove_it(machine: Machine) 
 def test_without_landlock_the_installed_service_starts_and_warns(factory: MachineFactory, fresh: Machine) -> None:
     hidden = "--system-call-filter=~landlock_create_ruleset"
     with factory.machine(fresh.srv, options=[hidden]) as machine:
-        assert "this kernel has no Landlock" in SCRIPT.install(machine).err
-        assert SCRIPT.install(machine).err == ""
+        install = ("systemd-run", "--quiet", "--pipe", "sh", FILE)  # the filter only applies to systemd's descendants
+        assert "this kernel has no Landlock" in machine.run(*install).err
+        assert machine.run(*install).err == ""
         connect(machine)
         machine.run_ok("systemctl", "start", AGENT)
         until(lambda: "sandbox without landlock" in machine.journal(), 10, "the log has the warning")

@@ -10,11 +10,7 @@ ROOT: Final = "/opt/wesher"
 """Has a directory for each version, and the link `current`."""
 
 
-def is_release(directory: str) -> bool:
-    return os.path.isfile(f"{directory}/build-id")
-
-
 def find_release() -> str | None:
     """Return a path such as /opt/wesher/1.0.0-1, or None if wesher was installed some other way, such as with pip."""
     directory = os.path.dirname(os.path.dirname(os.path.realpath(sys.executable)))
-    return directory if is_release(directory) else None
+    return directory if os.path.isfile(f"{directory}/build-id") else None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from wesher.host.files import prepare_file, read_text, sync_directory
-from wesher.host.release import ROOT, is_release
+from wesher.host.release import ROOT
 from wesher.messages import UserError
 
 CURRENT: Final = f"{ROOT}/current"
@@ -106,16 +107,13 @@ def remove_files(kept: Iterable[str]) -> None:
 
 
 def _list_releases() -> list[str]:
-    """Anything else in /opt/wesher may be the operator's. Names with a leading dot are still being unpacked."""
-    return [str(path) for path in Path(ROOT).glob("[!.]*") if not path.is_symlink() and is_release(str(path))]
+    """Return the directories named VERSION-N. Anything else in /opt/wesher may be the operator's."""
+    return [f"{ROOT}/{name}" for name in os.listdir(ROOT) if re.fullmatch(r"\d+\.\d+\.\w+-\d+", name)]
 
 
 def _delete_release(release: str) -> None:
-    """Rename it first, so that a half-deleted directory is never taken for a complete one. If this is interrupted, the
-    next installer deletes the rest."""
-    doomed = f"{ROOT}/.new.{os.getpid()}"
-    os.rename(release, doomed)
-    shutil.rmtree(doomed)
+    _remove([f"{release}/build-id"])  # first, so that a half-deleted directory is never taken for a complete one
+    shutil.rmtree(release)
 
 
 def _remove(paths: Iterable[str]) -> None:
