@@ -23,18 +23,19 @@ has_chosen() {
   [[ $is_any ]]
 }
 
-# Unpack the programs of Prometheus. Its package is not installed, because it would start a service on this machine.
-unpack_prometheus() {
-  local work=$cache/prometheus.new
-  [[ ! -x $cache/prometheus/usr/bin/promtool ]] || return 0
-  say "unpacking prometheus"
+# Unpack the package $1 into the cache. Installing it would change this machine: Prometheus starts a service, and
+# BusyBox rebuilds the initramfs.
+unpack() {
+  local work=$cache/$1.new
+  [[ ! -d $cache/$1 ]] || return 0
+  say "unpacking $1"
   rm -rf "$work"
   mkdir -p "$work"
   apt_get update
-  (cd "$work" && apt-get -qq -o APT::Sandbox::User=root download prometheus)
-  dpkg-deb --extract "$work"/prometheus_*.deb "$work"
+  (cd "$work" && apt-get -qq -o APT::Sandbox::User=root download "$1")
+  dpkg-deb --extract "$work"/*.deb "$work"
   rm "$work"/*.deb
-  mv "$work" "$cache/prometheus"
+  mv "$work" "$cache/$1"
 }
 
 if ((EUID == 0)); then
@@ -43,7 +44,8 @@ if ((EUID == 0)); then
   if has_chosen tests/interop; then packages+=(golang-go golang-github-hashicorp-memberlist-dev serf); fi
   if has_chosen tests/e2e/test_state_file.py; then packages+=(golang-go); fi
   install_packages
-  if has_chosen tests/e2e/test_metrics.py; then unpack_prometheus; fi
+  if has_chosen tests/e2e/test_metrics.py; then unpack prometheus; fi
+  if has_chosen tests/e2e/test_other_distributions.py; then unpack busybox; unpack rust-coreutils; fi
   make_venv "${WESHER_TEST_ENVIRONMENT:-dev}" # dist/test-nightly.sh also uses `lowest`
 else
   cache=${XDG_CACHE_HOME:-${HOME:-/nonexistent}/.cache}/wesher temporary=

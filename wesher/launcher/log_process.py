@@ -11,7 +11,7 @@ import os
 from typing import Final
 
 from privhelper.sandbox import drop_privileges
-from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.programs import BASE_ENVIRONMENT, find_program
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
@@ -23,6 +23,9 @@ from wesher.launcher.spawn import block_signals, reopen_for_append, spawn
 from wesher.options import SANDBOX_OFF
 
 COMMAND: Final = ("/bin/sh", "-c", "until cat -v; do sleep 1; done")
+
+_BUSYBOX_COMMAND: Final = ("/bin/sh", "-c", r"until tr -c '\n\t -~' '?'; do sleep 1; done")
+"""BusyBox's `cat -v` holds its output back until a buffer is full. Its tr doesn't."""
 
 _PROGRAM_DIRECTORIES: Final = ("/bin", "/usr/bin", "/lib", "/lib64", "/usr/lib", "/usr/lib64")
 _READ_AT_START: Final = ("/etc/ld.so.cache",)
@@ -46,6 +49,12 @@ def start_log_process(user: Credentials, sandbox_mode: str, *held: int) -> int:
 
     errors = reopen_for_append(2)
     # No locale, because its tables would take as much memory as the program.
-    spawn(COMMAND, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held], before_exec)
+    command = _BUSYBOX_COMMAND if _is_cat_from_busybox() else COMMAND
+    spawn(command, BASE_ENVIRONMENT | {"LANG": "C"}, [reader, errors, errors, *held], before_exec)
     os.close(reader)
     return writer
+
+
+def _is_cat_from_busybox() -> bool:
+    cat, busybox = find_program("cat"), find_program("busybox")
+    return cat is not None and busybox is not None and os.path.samefile(cat, busybox)

@@ -240,6 +240,7 @@ LOG_PROFILE: Final[Profile] = (
     *_make_rules("execve fork vfork wait4"),  # the shell starts cat; landlock restricts the programs
     *_make_rules("clone", (_CLONE_FLAGS, "lacks", _NAMESPACES)),
     *_make_rules("dup dup2 dup3 arch_prctl set_thread_area set_tls set_tid_address uname getppid getcwd"),
+    *_make_rules("poll ppoll"),  # Rust's runtime aborts without it, and Ubuntu's cat is written in Rust
     *_make_rules("prlimit64", (0, "==", 0)),
     *_make_rules("mmap", (2, "lacks", _PROT_EXEC)),
     # The dynamic linker loads libraries.
