@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import start, status
+from tests.e2e.mesh import start, start_mesh, status
 from tests.lab import Lab, Node, until
 from tests.lab.ci import needs
 
@@ -51,3 +51,14 @@ def test_the_log_process_works_in_its_sandbox(
     node.wesher("leave")
     until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in family), 10, "all processes have exited")
     assert not re.search(r"\x1b|^(/bin/sh|sh|cat|tr):", daemon.stderr_text(), re.MULTILINE)
+
+
+@pytest.mark.parametrize("net", ["10.0.0.0/8", "fd00:1::/64"])
+def test_why_tests_the_packet_size_without_the_hosts_ping(make_lab: Callable[[int], Lab], net: str) -> None:
+    """BusyBox's ping lacks options, and a minimal host has none. Whether ping sockets are allowed varies too."""
+    first, second = nodes = make_lab(2).nodes
+    start_mesh(nodes, "--overlay-net", net, "--mtu", "1301")
+    replace_programs(first, "/bin/false", "ping")
+    for groups in ("1 0", "0 0"):
+        first.run("sysctl", f"net.ipv4.ping_group_range={groups}")
+        assert "full-size packets get through" in first.wesher("why", second.name).stdout

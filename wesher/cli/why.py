@@ -12,9 +12,10 @@ from wesher.cli.status import EXIT_DEGRADED
 from wesher.cli.terminal import show_text, style_line
 from wesher.control.answers import ListedPeer, NodeStatus
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.echo import measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.health import is_unused_by_choice
-from wesher.diagnosis.proof import Proof, measure_round_trip, prove_tunnels
+from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import StepState, find_cause, format_steps
 from wesher.diagnosis.targets import examine_pair, examine_target
 from wesher.messages import CommandError

@@ -20,6 +20,7 @@ from wesher.control.answers import (
 )
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_contacts_as_agent
+from wesher.diagnosis.echo import measure_round_trip
 from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.health import (
     StatusFault,
@@ -30,7 +31,7 @@ from wesher.diagnosis.health import (
     list_expected_tunnels,
 )
 from wesher.diagnosis.probes import ProbeSettings
-from wesher.diagnosis.proof import Proof, measure_round_trip, prove_tunnels
+from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.remedies import complete_remedies
 from wesher.diagnosis.steps import (
     LocalTests,

@@ -8,13 +8,10 @@ all peers       Connect to the gossip port, which is open on every node. Any ans
 silent peers    Their firewall may drop everything that comes out of a tunnel, but WireGuard itself acknowledges data
                 within ten seconds. So ask both ends for their byte counters, which also shows in which direction
                 packets are lost.
-
-Echo requests go through ping(8), which can send them on behalf of an unprivileged user.
 """
 
 from __future__ import annotations
 
-import re
 import selectors
 import socket
 import time
@@ -25,11 +22,10 @@ from errno import ECONNREFUSED, EINPROGRESS
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
 from wesher.control.answers import ListedPeer, NodeStatus, Tunnel, TunnelEnds
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.echo import measure_round_trip
 from wesher.faults import Diagnosis
-from wesher.host.programs import run_program
 from wesher.messages import CommandError
 from wesher.swim.io import Endpoint
 from wesher.text import Name
@@ -47,12 +43,6 @@ _INITIATION_BYTES: Final = 148
 
 _MIN_LOST_BYTES: Final = 2 * _INITIATION_BYTES
 """How much must be lost before packets count as not arriving. Every network drops a packet now and then."""
-
-_PING_TIMEOUT_S: Final = 3  # an idle tunnel needs a handshake first, which a single lost packet delays
-_PING_INTERVAL_S: Final = 0.4
-_PING_GRACE_S: Final = 5.0  # how long ping may overrun its own deadline before it is killed
-_HEADER_BYTES: Final = {4: 28, 6: 48}  # IP and ICMP
-_TIME: Final = re.compile(r"\btime[=<]([0-9.]+) ms")
 
 
 class Proof(NamedTuple):
@@ -132,27 +122,6 @@ def measure_connect_times(endpoints: Mapping[Name, Endpoint], interface: str) ->
     return answers
 
 
-def measure_round_trip(
-    address: Address, packet_bytes: int | None = None, timeout_s: int = _PING_TIMEOUT_S
-) -> float | None:
-    """Ping `address`, and return the round-trip time in milliseconds. Return None if there is no answer, or if this
-    process may not send echo requests. With `packet_bytes`, the packets have that size and are never fragmented. Raises
-    CommandError if ping is not installed."""
-    headers = _HEADER_BYTES[address.version]
-    size = () if packet_bytes is None else ("-M", "do", "-s", str(packet_bytes - headers))
-    command = ["ping", "-n", "-c", "2", "-i", str(_PING_INTERVAL_S), "-w", str(timeout_s), *size, str(address)]
-    try:
-        done = run_program(*command, timeout_s=timeout_s + _PING_GRACE_S)
-    except FileNotFoundError:
-        raise CommandError("ping is not installed; install the iputils-ping package") from None
-    except PermissionError:  # Debian's ping has a capability that some containers may not have
-        return None
-    except TimeoutError:
-        return None
-    times = _TIME.findall(done.stdout)
-    return float(times[-1]) if times else None  # the first packet may have waited for the handshake
-
-
 def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadline: float) -> Proof | None:
     """Send packets to a silent peer until it answers, or until the counters at both ends show whether they arrive.
     Return None if the deadline has already passed."""
@@ -175,8 +144,7 @@ def _probe_silent_peer(peer: ListedPeer, gossip: Endpoint, daemon: Daemon, deadl
                 return proof._replace(comes_back=False) if proof.arrives else proof
             # A Go node reports nothing, and its packets may answer those from before the test.
             near, deadline, is_repeated = near[-1:], deadline + MAX_SILENCE_S, True
-        with suppress(CommandError):  # ping may not be installed
-            answer = measure_round_trip(gossip.ip, timeout_s=1)
+        answer = measure_round_trip(gossip.ip, timeout_s=1)
         answer = answer or measure_connect_times({peer.name: gossip}, daemon.interface).get(peer.name)
     return None
 

@@ -24,8 +24,8 @@ from typing import Final
 
 from wesher.control.answers import ListedMember, ListedRoute, ListedSubnet, MemberList, NodeStatus
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.echo import measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer, resolve
-from wesher.diagnosis.proof import measure_round_trip
 from wesher.diagnosis.steps import Step, StepState, broken, find_cause, good, unknown
 from wesher.faults import Fault
 from wesher.host.addresses import find_source_address

@@ -1,0 +1,78 @@
+"""Send ICMP echo requests (RFC 792, RFC 4443), so that a diagnosis doesn't depend on which ping(8) the host has."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import struct
+import time
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+
+
+class _Icmp(NamedTuple):
+    family: int
+    protocol: int
+    request_type: int
+    reply_type: int
+    ip_header_bytes: int
+    do_not_fragment: tuple[int, int, int]  # MTU_DISCOVER = PMTUDISC_DO, which Python has no names for
+
+
+_ICMP: Final = {
+    4: _Icmp(socket.AF_INET, socket.IPPROTO_ICMP, 8, 0, 20, (socket.IPPROTO_IP, 10, 2)),
+    6: _Icmp(socket.AF_INET6, socket.IPPROTO_ICMPV6, 128, 129, 40, (socket.IPPROTO_IPV6, 23, 2)),
+}
+
+_HEADER: Final = struct.Struct("!BxHHH")  # type, checksum, identifier, sequence number
+_SMALL_PACKET_BYTES: Final = 84
+_TIMEOUT_S: Final = 3.0  # an idle tunnel needs a handshake first, which a single lost packet delays
+_INTERVAL_S: Final = 0.4
+
+
+def measure_round_trip(
+    address: Address, packet_bytes: int | None = None, timeout_s: float = _TIMEOUT_S
+) -> float | None:
+    """Ping `address` with unfragmented IP packets of `packet_bytes`, and return the round-trip time in milliseconds.
+    Return None if there is no answer, or if this process may not send echo requests."""
+    icmp, times_ms = _ICMP[address.version], list[float]()
+    payload_bytes = (packet_bytes or _SMALL_PACKET_BYTES) - icmp.ip_header_bytes - _HEADER.size
+    sent_at: dict[bytes, float] = {}  # by payload, which is random and so identifies the reply
+    with suppress(OSError), _open_socket(icmp) as sock:
+        sock.setsockopt(*icmp.do_not_fragment)
+        sock.connect((str(address), 0))
+        now = due = time.monotonic()
+        deadline = now + timeout_s
+        while now < deadline and len(times_ms) < 2:  # the first packet may have waited for the handshake
+            with suppress(OSError):  # an ICMP error or this host's firewall; the next packet may fare better
+                if now >= due:
+                    payload, due = os.urandom(payload_bytes), now + _INTERVAL_S
+                    request = _make_request(icmp, len(sent_at), payload)
+                    sent_at[payload] = time.monotonic()
+                    sock.send(request, socket.MSG_DONTWAIT)
+                if select.select([sock], [], [], min(due, deadline) - now)[0]:
+                    # A raw IPv4 socket includes the IP header, so count from the end.
+                    reply = sock.recv(1 << 16, socket.MSG_DONTWAIT)[-_HEADER.size - payload_bytes :]
+                    if reply[_HEADER.size :] in sent_at and reply[0] == icmp.reply_type:
+                        times_ms.append((time.monotonic() - sent_at[reply[_HEADER.size :]]) * 1000)
+            now = time.monotonic()
+    return times_ms[-1] if times_ms else None
+
+
+def _open_socket(icmp: _Icmp) -> socket.socket:
+    """Open a ping socket if net.ipv4.ping_group_range allows it, or else a raw one, which takes CAP_NET_RAW."""
+    try:
+        return socket.socket(icmp.family, socket.SOCK_DGRAM, icmp.protocol)
+    except OSError:
+        return socket.socket(icmp.family, socket.SOCK_RAW, icmp.protocol)
+
+
+def _make_request(icmp: _Icmp, sequence: int, payload: bytes) -> bytes:
+    """The checksum (RFC 1071) only matters to a raw IPv4 socket. For the others, the kernel computes its own."""
+    identifier = os.getpid() & 0xFFFF
+    words = _HEADER.pack(icmp.request_type, 0, identifier, sequence) + payload + bytes(len(payload) % 2)
+    checksum = -int.from_bytes(words) % 0xFFFF  # a number and the sum of its 16-bit words are equal modulo 0xFFFF
+    return _HEADER.pack(icmp.request_type, checksum, identifier, sequence) + payload
