@@ -191,9 +191,11 @@ def restart_without_key() -> None:
             parse_cluster_key(key)
         except ValueError as error:
             raise click.UsageError(f"--cluster-key: {error}") from None
-        fd = os.memfd_create("cluster-key", 0)
+        from wesher.host.syscalls import make_memfd  # noqa: PLC0415 - most commands don't need ctypes
+
+        fd = make_memfd("cluster-key", key.encode("utf-8", "surrogateescape"))
         os.fchmod(fd, 0o600)
-        os.write(fd, key.encode("utf-8", "surrogateescape"))
+        os.set_inheritable(fd, True)
         argv = [*argv, f"--cluster-key-file=/proc/self/fd/{fd}"]
     os.execve(sys.executable, [sys.executable, "-I", "-m", "wesher", *argv], environment)  # noqa: S606 - this program
 

@@ -12,7 +12,7 @@ import pwd
 import resource
 import signal
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -28,8 +28,6 @@ DAC_OVERRIDE: Final = 1  # CAP_DAC_OVERRIDE: bypass file permissions
 SETGID: Final = 6  # CAP_SETGID
 SETUID: Final = 7  # CAP_SETUID
 SETPCAP: Final = 8  # CAP_SETPCAP
-
-_MAX_FD: Final = 0x7FFFFFFF
 
 # python-prctl has no ambient capabilities, no securebits for them, and no MDWE.
 _PR_SET_SECUREBITS: Final = 28
@@ -110,7 +108,11 @@ def set_parent_death_signal() -> None:
 
 def close_fds_from(first_fd: int) -> None:
     """Close every file descriptor from `first_fd` up, even those above a limit that has since been lowered."""
-    os.closerange(first_fd, _MAX_FD)
+    # Unless both Python and the kernel know close_range(2), os.closerange would try two billion numbers one by one.
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        if fd >= first_fd:
+            with suppress(OSError):  # the listing's own descriptor is already closed
+                os.close(fd)
 
 
 def _set_ambient(capabilities: Collection[int]) -> None:

@@ -21,12 +21,12 @@ from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.running_helper import publish_settings
+from wesher.host.syscalls import make_memfd
 from wesher.host.users import Credentials, set_resource_limits
 from wesher.launcher import spawn
 from wesher.launcher.keys import NodeKeys
 from wesher.launcher.sandbox.landlock import Grants
 from wesher.launcher.sandbox.prepare import (
-    make_memfd,
     prepare_sandbox,
 )
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE

@@ -32,6 +32,7 @@ from privhelper.service_manager import ServiceManager
 from wesher import messages
 from wesher.agent.config import HELPER_FD, AgentConfig
 from wesher.host.programs import BASE_ENVIRONMENT
+from wesher.host.syscalls import make_memfd
 from wesher.host.users import SETUID, BadUsers, Credentials, act_as, has_capability, resolve_users, set_resource_limits
 from wesher.launcher import helper_process
 from wesher.launcher.directories import (
@@ -47,7 +48,6 @@ from wesher.launcher.preflight import EXIT_TIMEOUT_S, Preflight, make_start_erro
 from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_sandbox
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
-    make_memfd,
 )
 from wesher.launcher.sockets import restore_sockets, store_sockets
 from wesher.launcher.spawn import (

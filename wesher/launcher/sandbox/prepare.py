@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import count
@@ -104,11 +103,3 @@ def enter_sandbox(prepared: PreparedSandbox) -> Sequence[str]:
         prepared.ruleset, prepared.program, seccomp.resolve_syscall_number("seccomp") or 0, is_strict=prepared.is_strict
     )
     return [remark for remark in (sandbox.restrict_files(), sandbox.restrict_calls()) if remark is not None]
-
-
-def make_memfd(name: str, content: bytes) -> int:
-    """Return the file descriptor of an in-memory file with `content`, positioned at its start."""
-    fd = os.memfd_create(name, os.MFD_CLOEXEC)
-    os.write(fd, content)
-    os.lseek(fd, 0, os.SEEK_SET)
-    return fd

@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from wesher.host.syscalls import make_memfd
 from wesher.launcher.sandbox.profiles import ANY_OTHER, OWN_PID, Comparison, Profile
 from wesher.launcher.sandbox.sonames import skip_library_search
 
@@ -64,7 +65,7 @@ def make_filter(profile: Profile) -> int:
     filters.set_attr(pyseccomp.Attr.API_SYSRAWRC, 1)  # raise errors with the kernel's own number
     for action, number, conditions in make_rules(profile):
         filters.add_rule(action, number, *conditions)
-    fd = os.memfd_create("seccomp", os.MFD_CLOEXEC)
+    fd = make_memfd("seccomp")
     with os.fdopen(fd, "wb", closefd=False) as file:
         filters.export_bpf(file)
     return fd

@@ -21,6 +21,7 @@ from privhelper.netlink import Netlink, raise_for_errno
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.host.running_helper import find_helper, list_hosts_files
+from wesher.host.syscalls import open_pidfd, signal_pidfd
 from wesher.host.users import has_capability
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import parse_arguments
@@ -171,10 +172,10 @@ def _stop_helper(interface: str) -> None:
     if not pid:
         return
     with suppress(ProcessLookupError):  # it has exited by itself
-        process = os.pidfd_open(pid)
+        process = open_pidfd(pid)
         try:
             if pid == _find_helper_pid(interface):  # the pid may have been reused before we opened it
-                signal.pidfd_send_signal(process, signal.SIGTERM)
+                signal_pidfd(process, signal.SIGTERM)
                 if not select.select([process], [], [], _STOP_TIMEOUT_S)[0]:
                     raise UnblockError(
                         f"the helper of {interface} did not stop within {_STOP_TIMEOUT_S:.0f} s; see its log"

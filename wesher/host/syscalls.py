@@ -1,0 +1,36 @@
+"""System calls that a Python built for an old C library lacks, as conda-forge's does, even if the kernel has them."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from privhelper.sandbox import LIBC, check_libc_result
+
+_MFD_CLOEXEC: Final = 1
+
+# The same on all architectures. glibc has only had functions for them since 2.36.
+_SYS_PIDFD_SEND_SIGNAL: Final = 424
+_SYS_PIDFD_OPEN: Final = 434
+
+
+def make_memfd(name: str, content: bytes = b"") -> int:
+    """Return the file descriptor of an in-memory file with `content`, positioned at its start. Raises OSError."""
+    fd = _check_fd(LIBC.memfd_create(name.encode(), _MFD_CLOEXEC))
+    os.pwrite(fd, content, 0)
+    return fd
+
+
+def open_pidfd(pid: int) -> int:
+    """Like os.pidfd_open."""
+    return _check_fd(LIBC.syscall(_SYS_PIDFD_OPEN, pid, 0))
+
+
+def signal_pidfd(pidfd: int, number: int) -> None:
+    """Like signal.pidfd_send_signal."""
+    check_libc_result(LIBC.syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
+
+
+def _check_fd(result: int) -> int:
+    check_libc_result(min(result, 0))
+    return result
