@@ -7,6 +7,7 @@
 The libraries that build a ruleset and a filter are loaded only by the launcher. Here, both are file descriptors.
 """
 
+import copy  # noqa: F401 - since Python 3.15, dataclasses imports it on first use, which the sandbox would forbid
 import ctypes
 import os
 import socket

@@ -93,7 +93,7 @@ HELPER_IO = {  # the helper's modules that may import each of these; all but the
     "fcntl": {"hosts"},
 }
 HELPER_MAY_IMPORT = frozenset(  # in addition to its own modules; a longer list must be a decision
-    "collections contextlib ctypes dataclasses enum errno fcntl functools ipaddress json logging nacl os "
+    "collections contextlib copy ctypes dataclasses enum errno fcntl functools ipaddress json logging nacl os "
     "prctl re selectors signal socket struct time traceback typing".split()
 )
 
