@@ -264,7 +264,6 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
         "wesher.agent.config": "the launcher",
         "wesher.agent.tunnels.helper_client": "the helper",
         "wesher.diagnosis.firewall": "nft",
-        "wesher.host.systemd": "systemd",
         "wesher.joining.service": "root's own `wesher check`",
         "wesher.gateway.state": "root's own `wesher gateway`",
         "wesher.mesh.saved_state": "the state file, which has a reader of its own",

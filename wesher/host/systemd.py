@@ -9,13 +9,13 @@ Every start of the service imports this module, so keep its imports light.
 from __future__ import annotations
 
 import errno
-import json
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from wesher.host.dbus import call_systemd
 from wesher.host.programs import run_program
 from wesher.messages import UserError
 
@@ -91,11 +91,7 @@ def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[
 
 def _read_properties(name: str) -> _Settings:
     """Return the properties of the service `name`, which systemd loads if necessary. Raises NoUnit."""
-    manager = ("/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager")
-    path = _call_systemd(*manager, "LoadUnit", "s", f"{name}.service")
-    # An empty interface name asks for the properties of all the unit's D-Bus interfaces.
-    found = _call_systemd(path, "org.freedesktop.DBus.Properties", "GetAll", "s", "")
-    settings = {key: value["data"] for key, value in found.items()}
+    settings = _load_unit(name)
     if settings["LoadState"] != "loaded":
         raise NoUnit(
             f"systemd has no service {name} to start ({settings['LoadState']}); list the installed ones: "
@@ -104,20 +100,16 @@ def _read_properties(name: str) -> _Settings:
     return settings
 
 
-def _call_systemd(*call: str) -> Any:
-    """Return the answer to a D-Bus call. Raises NoUnit."""
+def _load_unit(name: str) -> _Settings:
     try:
-        done = run_program("busctl", "--json=short", "call", "org.freedesktop.systemd1", *call)
+        path = call_systemd(
+            "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "LoadUnit", f"{name}.service"
+        )
+        # An empty interface name asks for the properties of all the unit's D-Bus interfaces.
+        return dict(call_systemd(path, "org.freedesktop.DBus.Properties", "GetAll", ""))
     except OSError as error:
-        reason = str(error)
-    else:
-        if done.returncode == 0:
-            return json.loads(done.stdout)["data"][0]
-        reason = done.stderr.strip()
-    raise NoUnit(
-        f"cannot query systemd about the service ({reason}); install the dbus package, or pass the service's options "
-        "instead of --unit"
-    )
+        fix = "use sudo" if has_systemd() and os.geteuid() != 0 else "pass the service's options instead of --unit"
+        raise NoUnit(f"cannot query systemd about the service ({error.strerror or error}); {fix}") from None
 
 
 def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple[list[str], dict[str, str]]:

@@ -1,13 +1,10 @@
 """`wesher check --unit`: the settings that systemd reports become options, and files and devices are checked.
 
-The answers have the form that busctl 252 gives them, with the types of org.freedesktop.systemd1(5).
+The properties are those of org.freedesktop.systemd1(5). tests/deploy asks the real systemd.
 """
 
 from __future__ import annotations
 
-import json
-import subprocess
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -15,22 +12,12 @@ import pytest
 
 from wesher.check.machine import check_service
 from wesher.check.start import Level
+from wesher.host import dbus
 from wesher.host import systemd as unit
 from wesher.host.systemd import NoUnit, Service, read_service
 
 Settings = dict[str, Any]
 
-TYPES = {
-    "Id": "s",
-    "LoadState": "s",
-    "NeedDaemonReload": "b",
-    "Environment": "as",
-    "EnvironmentFiles": "a(sb)",
-    "ExecStart": "a(sasbttttuii)",
-    "User": "s",
-    "LoadCredential": "a(ss)",
-    "StandardInput": "s",
-}
 SOCKET = "/run/wesher-priv/lab.sock"
 AGENT = ("/usr/bin/wesher", "--helper-socket", SOCKET)
 VARIABLES = """
@@ -55,7 +42,7 @@ def settings_of(name: str, *command: str, **others: object) -> Settings:
 
 
 class Systemd:
-    """Answers busctl. `services` has the settings by name, and can be changed."""
+    """Answers D-Bus calls. `services` has the settings by name, and can be changed."""
 
     def __init__(self) -> None:
         self.services = {
@@ -66,25 +53,17 @@ class Systemd:
             "my-mesh": settings_of("my-mesh", "/usr/bin/wesher"),
         }
 
-    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
-        """Answer a call of busctl."""
-        *call, argument = command
-        assert call[:4] == ["busctl", "--json=short", "call", "org.freedesktop.systemd1"]
-        if call[4:] == ["/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "LoadUnit", "s"]:
-            answer: Mapping[str, Any] = {"type": "o", "data": [f"/{argument.removesuffix('.service')}"]}
-        else:
-            assert (call[5:], argument) == (["org.freedesktop.DBus.Properties", "GetAll", "s"], "")
-            settings = self.services.get(call[4][1:]) or settings_of("none", "", LoadState="not-found")
-            properties = {name: {"type": TYPES[name], "data": value} for name, value in settings.items()}
-            answer = {"type": "a{sv}", "data": [properties]}
-        return subprocess.CompletedProcess(command, 0, json.dumps(answer, separators=(",", ":")))
+    def call(self, path: str, _interface: str, method: str, argument: str) -> object:
+        if method == "LoadUnit":
+            return f"/{argument.removesuffix('.service')}"
+        return (self.services.get(path[1:]) or settings_of("none", "", LoadState="not-found")).items()
 
 
 @pytest.fixture
 def systemd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Systemd:
     """Return a systemd with three services, and let the directory of credentials be empty."""
     made = Systemd()
-    monkeypatch.setattr(unit, "run_program", made.run)
+    monkeypatch.setattr(unit, "call_systemd", made.call)
     monkeypatch.setattr(unit, "_CREDENTIAL_DIRECTORIES", (str(tmp_path),))
     return made
 
@@ -170,29 +149,11 @@ def test_a_service_that_cannot_be_checked_is_refused_in_one_line(
     assert "\n" not in str(caught.value)
 
 
-@pytest.mark.parametrize(
-    ("failure", "reason"),
-    [
-        (FileNotFoundError(2, "No such file or directory", "busctl"), "No such file or directory: 'busctl')"),
-        (
-            subprocess.CompletedProcess("busctl", 1, "", "Failed to connect to bus: No such file or directory\n"),
-            "(Failed to connect to bus: No such file or directory)",
-        ),
-    ],
-)
-def test_without_systemd_one_line_says_so(monkeypatch: pytest.MonkeyPatch, failure: object, reason: str) -> None:
-    """A container has no busctl, or a busctl that finds no bus."""
-
-    def fail(*_: str) -> object:
-        if isinstance(failure, OSError):
-            raise failure
-        return failure
-
-    monkeypatch.setattr(unit, "run_program", fail)
-    with pytest.raises(NoUnit) as caught:
+def test_without_systemd_one_line_says_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    for name in ("_PRIVATE_SOCKET", "_SYSTEM_BUS"):
+        monkeypatch.setattr(dbus, name, f"{tmp_path}/none")
+    with pytest.raises(NoUnit, match=r"^cannot query systemd about the service \(No such file or directory\); .+$"):
         read_service("wesher")
-    assert reason in str(caught.value)
-    assert "\n" not in str(caught.value)
 
 
 def test_the_options_of_the_service_replace_the_variables_of_the_shell(
