@@ -193,7 +193,7 @@ class Fault(Enum):
     NO_KERNEL_WIREGUARD = ("this kernel has no WireGuard",
         "load it (sudo modprobe wireguard), or pass --wireguard userspace")
     NO_WIREGUARD_INSTALLED = ("no WireGuard found: the kernel has none, and wireguard-go is not installed",
-        "run: sudo modprobe wireguard, or: sudo apt install wireguard-go")
+        "run `sudo modprobe wireguard`, or install wireguard-go")
     NO_WIREGUARD = ("no WireGuard found: this kernel has none, and wireguard-go is not running for interface "
         "{interface}", "run `sudo modprobe wireguard`, or if there is no such module, [wireguard-go]")
     NO_WIREGUARD_GO = "wireguard-go is not running for interface {interface}", "[wireguard-go]"

@@ -406,8 +406,8 @@ def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None
     prepared.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go")
     assert refusal(prepared, *LAUNCHED) == (
         1,
-        "no WireGuard found: the kernel has none, and wireguard-go is not installed; run: sudo modprobe wireguard, or: "
-        "sudo apt install wireguard-go",
+        "no WireGuard found: the kernel has none, and wireguard-go is not installed; run `sudo modprobe wireguard`, "
+        "or install wireguard-go",
     )
     prepared.run("umount", "/usr/bin/wireguard-go")
     prepared.run("mount", "-t", "tmpfs", "tmpfs", "/dev/net")

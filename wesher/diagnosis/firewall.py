@@ -11,13 +11,11 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from wesher.host.programs import run_program
+from wesher.host.programs import find_program, run_program
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
 _UFW: Final = "/etc/ufw/ufw.conf"
 _ENABLED_NFTABLES: Final = "/etc/systemd/system/*.wants/nftables.service"
-_IPTABLES: Final = "/usr/sbin/iptables"
-_NFT: Final = "/usr/sbin/nft"
 
 
 def suggest_firewall_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], bool]) -> str:
@@ -29,7 +27,7 @@ def suggest_firewall_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], b
     if _is_ufw_enabled():
         return f"sudo ufw allow {gossip} && sudo ufw allow {tunnels}/udp"
     chains = _find_input_chains()
-    if not chains and os.path.exists(_IPTABLES) and not glob.glob(_ENABLED_NFTABLES):
+    if not chains and find_program("iptables") and not glob.glob(_ENABLED_NFTABLES):
         program = "sudo ip6tables" if is_ipv6() else "sudo iptables"
         tcp, udp = f"tcp --dport {gossip}", f"udp -m multiport --dports {gossip},{tunnels}"
         return f"{program} -I INPUT -p {tcp} -j ACCEPT && {program} -I INPUT -p {udp} -j ACCEPT"
@@ -47,7 +45,7 @@ def _find_input_chains() -> list[tuple[str, str]]:
     """Return the nftables input chains, such as ("inet", "filter input"), except those that belong to iptables. The
     list is empty if this user may not read them."""
     try:
-        answer = json.loads(run_program(_NFT, "--json", "list", "chains").stdout)
+        answer = json.loads(run_program("nft", "--json", "list", "chains").stdout)
         chains = [found["chain"] for found in answer["nftables"] if "chain" in found]
     except (OSError, ValueError):
         return []

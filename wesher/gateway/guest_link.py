@@ -210,7 +210,8 @@ def derive_public_key(private_key: str) -> str:
 
 
 def _make_missing_error(program: str) -> CommandError:
-    return CommandError(f"{program} is not installed, but guests need it; install the wireguard-tools package")
+    project = "iproute2" if program == "ip" else "wireguard-tools"
+    return CommandError(f"{program} is not installed, but guests need it; install {project}")
 
 
 def _run(*command: str, given: str = "") -> str:

@@ -137,7 +137,7 @@ def _run_as(user: Credentials, *command: str, timeout_s: float = _PROMPT_TIMEOUT
             *command, timeout_s=timeout_s, user=user if os.geteuid() == 0 else None, variables=_find_ssh_agent()
         )
     except FileNotFoundError:
-        raise CommandError("ssh-keygen is missing; install the openssh-client package") from None
+        raise CommandError(f"{command[0]} is not installed, but signing needs it; install the OpenSSH client") from None
     except TimeoutError:
         raise CommandError(
             f"{command[0]} did not finish within {timeout_s:g} s; check that ssh-agent is responding"

@@ -23,6 +23,7 @@ from wesher.cli import main as cli
 from wesher.diagnosis import firewall
 from wesher.faults import Fault
 from wesher.host.addresses import InterfaceAddress
+from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.launcher import plan
 from wesher.options import HELPER_OPTIONS
 
@@ -298,8 +299,7 @@ def test_the_ports_come_with_the_commands_for_the_firewall_of_the_host(
     monkeypatch.setattr(firewall, "_FIREWALLD", f"{tmp_path}/firewalld.service")
     monkeypatch.setattr(firewall, "_UFW", f"{tmp_path}/ufw.conf")
     monkeypatch.setattr(firewall, "_ENABLED_NFTABLES", f"{tmp_path}/nft*.service")
-    monkeypatch.setattr(firewall, "_IPTABLES", f"{tmp_path}/iptables")
-    monkeypatch.setattr(firewall, "_NFT", f"{tmp_path}/nft")
+    monkeypatch.setitem(BASE_ENVIRONMENT, "PATH", str(tmp_path))
     for name, content in files.items():
         (tmp_path / name).write_text(content)
         (tmp_path / name).chmod(0o755)
