@@ -47,6 +47,11 @@ def test_guests_have_access_after_each_boot(
             machine.run_ok(*ADD, "phone")
             (target,) = overlay_addresses(member)
             until(lambda: laptop.ping(target), 10, "the laptop reaches the other member")
+            assert "PreUp" not in machine.run_ok("cat", FILE), "AppArmor may keep wg-quick from running wesher"
+            machine.run_ok("systemctl", "stop", "wesher-gateway-watch", SERVICE)
+            machine.run_ok("nft", "flush", "ruleset")
+            machine.run_ok("systemctl", "start", SERVICE)
+            assert LINK in machine.run_ok("nft", "list", "ruleset"), "the link never comes up without its rules"
             machine.run_ok("systemctl", "restart", "wesher-privhelper", "wesher")
             until(lambda: laptop.ping(target), 30, "also after a restart of wesher")
             there = machine.layer()
@@ -64,3 +69,4 @@ def test_guests_have_access_after_each_boot(
             assert machine.run("systemctl", "is-enabled", SERVICE).out == "disabled\n"
             assert machine.run("systemctl", "is-active", SERVICE).out == "inactive\n"
             assert not has_file(machine)
+            assert "wesher gateway" not in machine.run_ok("systemctl", "cat", SERVICE)

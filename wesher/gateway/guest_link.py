@@ -2,13 +2,15 @@
 
 The link belongs to the distribution's wg-quick@.service. Without systemd, wesher starts and stops the link itself, but
 nothing brings it back after a reboot.
+
+The link must never come up without its firewall rules, so `wesher gateway` runs first. A drop-in has the service do
+that, because Ubuntu's AppArmor profile restricts what wg-quick may run. Without systemd, it is wg-quick's PreUp hook.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -24,12 +26,14 @@ from wesher.gateway.guests import GUESTS_FILE, GUESTS_INTERFACE, GuestsLink, mak
 from wesher.gateway.settings import read_forwarding, read_overlays
 from wesher.host.bind_address import is_private
 from wesher.host.files import prepare_file, read_text
-from wesher.host.programs import BASE_ENVIRONMENT, run_program
+from wesher.host.programs import find_own_command, run_program
 from wesher.host.systemd import has_systemd
 from wesher.messages import CommandError, UserError
 from wesher.options import parse_accepted_routes
 
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
+_DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"
+_DROP_IN: Final = f"{_DROP_IN_DIR}/wesher.conf"
 
 _DEFAULT_NETS: Final = {
     4: ("172.31.87.0/24", "192.168.187.0/24", "10.187.187.0/24"),
@@ -80,7 +84,7 @@ def replace_file_and_apply(before: str, after: str) -> None:
 def tear_down() -> None:
     """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError."""
     if has_systemd():
-        _run("systemctl", "disable", "--quiet", "--now", SERVICE)
+        _disable_service("--now")
     if is_up():  # somebody has started it without the service
         _run("wg-quick", "down", GUESTS_INTERFACE)
     _write_or_delete_file("")
@@ -109,16 +113,34 @@ def _update_link() -> None:
     if is_up():
         _run("wg", "syncconf", GUESTS_INTERFACE, "/dev/stdin", given=_run("wg-quick", "strip", GUESTS_INTERFACE))
     elif has_systemd():
-        _run("systemctl", "enable", "--quiet", SERVICE)
         try:
+            _enable_service()
             _run("systemctl", "restart", SERVICE)  # it may count as active if somebody has removed the link
         except CommandError:
-            _run("systemctl", "disable", "--quiet", SERVICE)
+            _disable_service()
             raise CommandError(
                 f"{SERVICE}.service failed to start, so nothing was changed; see: sudo journalctl -u {SERVICE}"
             ) from None
     else:
         _run("wg-quick", "up", GUESTS_INTERFACE)
+
+
+def _enable_service() -> None:
+    try:
+        os.makedirs(_DROP_IN_DIR, exist_ok=True)
+        with prepare_file(_DROP_IN, f"[Service]\nExecStartPre={find_own_command()} gateway\n") as replace:
+            replace()
+    except OSError as error:
+        raise UserError(f"{_DROP_IN} cannot be written: {error.strerror}; fix that and try again") from None
+    _run("systemctl", "enable", "--quiet", SERVICE)  # this also makes systemd read the drop-in
+
+
+def _disable_service(*options: str) -> None:
+    _run("systemctl", "disable", "--quiet", *options, SERVICE)
+    with suppress(OSError):  # the administrator may have drop-ins of their own
+        os.unlink(_DROP_IN)
+        os.rmdir(_DROP_IN_DIR)
+    _run("systemctl", "daemon-reload")
 
 
 def is_up() -> bool:
@@ -179,14 +201,8 @@ def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]
 def make_initial_text(net: Network, port: int) -> str:
     """Return the text of a file without guests, in which this node has a new key and the first address of `net`."""
     own = ip_interface(f"{net[1]}/{net.prefixlen}")
-    return make_file(GuestsLink(generate_private_key(), own, port), _find_wesher_command())
-
-
-def _find_wesher_command() -> str:
-    """Return the command by which the service can run wesher. It only includes a path if it must, because the script
-    and the package install to different places."""
-    directory, name = os.path.split(os.path.abspath(sys.argv[0]))
-    return name if directory in BASE_ENVIRONMENT["PATH"].split(":") else f"{directory}/{name}"
+    pre_up = "" if has_systemd() else f"{find_own_command()} gateway"
+    return make_file(GuestsLink(generate_private_key(), own, port), pre_up)
 
 
 def check_networks(link: GuestsLink, net: Network | None, reach: Sequence[Network]) -> None:

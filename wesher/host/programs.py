@@ -6,6 +6,7 @@ import errno
 import os
 import select
 import subprocess
+import sys
 import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
@@ -26,6 +27,14 @@ def find_program(name: str) -> str | None:
     """Return the path of the program that `run_program` would run, or None if it is not installed."""
     paths = (os.path.join(directory, name) for directory in BASE_ENVIRONMENT["PATH"].split(":"))
     return next((path for path in paths if os.access(path, os.X_OK)), None)
+
+
+def find_own_command() -> str:
+    """Return the command that runs this wesher. It is a path only if it must be, because a name survives an upgrade."""
+    own = os.path.abspath(sys.argv[0])
+    if own.endswith("__main__.py"):
+        own = os.path.join(os.path.dirname(sys.executable), "wesher")
+    return "wesher" if os.path.realpath(find_program("wesher") or "") == os.path.realpath(own) else own
 
 
 def run_program(

@@ -58,7 +58,7 @@ def test_an_ipv6_guest_has_an_ipv6_address() -> None:
 
 def test_the_link_is_read_as_it_was_written() -> None:
     link = GuestsLink("secret=", ip_interface("172.31.87.1/24"), 51821)
-    text = make_file(link, "/usr/bin/wesher")
+    text = make_file(link, "wesher gateway")
 
     assert read_link(add_guest(text, PHONE)) == link
     with pytest.raises(ValueError, match=r"wesher-guests.conf: \[Interface\] has no 'listenport'; add it"):
