@@ -95,7 +95,7 @@ def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
     """Return the key at `path`, with or without .pub, which defaults to ~/.ssh/wesher of the user who ran sudo. If
     there is no such file, return whichever of `owners` is in ssh-agent. Raises CommandError."""
     name = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
-    path = (path or os.path.expanduser(f"~{name}/.ssh/wesher")).removesuffix(".pub")
+    path = (path or f"{_find_home(name)}/.ssh/wesher").removesuffix(".pub")
     try:
         with open(f"{path}.pub", encoding="utf-8", errors="replace") as file:
             info, words = os.fstat(file.fileno()), file.read(1 << 16).split()
@@ -119,6 +119,16 @@ def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
             f"an owner needs an ssh-ed25519 key, but {path}.pub contains {kind}; create one: ssh-keygen -t ed25519"
         ) from None
     return OwnerKey(path, public_key, Credentials(info.st_uid, info.st_gid))
+
+
+def _find_home(name: str) -> str:
+    """Return the home of a user, or of this one if `name` is empty. A release only reads /etc/passwd itself, so it asks
+    the host about users from elsewhere, such as LDAP."""
+    home = os.path.expanduser(f"~{name}")
+    if home.startswith("~"):
+        with suppress(OSError, IndexError):
+            return run_program("getent", "passwd", "--", name).stdout.split(":")[5]
+    return home
 
 
 def _list_ssh_agent_keys(user: Credentials) -> list[bytes]:

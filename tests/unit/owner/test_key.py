@@ -13,6 +13,7 @@ import pytest
 
 from privhelper.signatures import is_signed
 from tests.lab import until
+from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.messages import CommandError
 from wesher.owner.key import find_owner_key
 
@@ -158,3 +159,15 @@ def test_without_ssh_agent_the_user_learns_how_to_reach_it(tmp_path: Path) -> No
     os.unlink(path)
     with pytest.raises(CommandError, match=r"^ssh-agent cannot sign; .* `ssh -A`$"):
         find_owner_key(path).sign(NET, STATEMENTS)
+
+
+def test_the_key_of_a_user_whom_only_the_host_knows_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A release can't load the host's module for LDAP, but the host's getent can."""
+    (tmp_path / ".ssh").mkdir()
+    path = make_key(tmp_path / ".ssh/wesher")
+    (tmp_path / "getent").write_text(f"#!/bin/sh\necho $3:*:5000:5000::{tmp_path}:/bin/sh\n")
+    (tmp_path / "getent").chmod(0o755)
+    monkeypatch.setitem(BASE_ENVIRONMENT, "PATH", str(tmp_path))
+    monkeypatch.setenv("SUDO_USER", "from-ldap")
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    assert find_owner_key(None).path == path
