@@ -5,6 +5,7 @@
     3   Wait until another node answers through its tunnel.
 
 The first step changes nothing, and the second is all or nothing. A host that has already joined skips to the third.
+A host without wesher's systemd units stops after writing the files.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from wesher.host.files import read_text
 from wesher.host.systemd import read_variables
 from wesher.joining.containers import write_container_files
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
-from wesher.joining.service import Finding, InstalledService
+from wesher.joining.service import Finding, InstalledService, ManualService, find_service
 from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
 from wesher.joining.token import Invitation, decode_token, is_token
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
@@ -68,6 +69,8 @@ def join(target: str | None, unit: str, files: str | None) -> None:
     If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
     and exits with status 0 without waiting.
 
+    On a host without wesher's systemd units, it writes the settings and the key, and prints the command to run.
+
     With --files, nothing is checked or started. The token's contents are written to helper.env, agent.env and
     cluster-key, the last of which is only for the agent's container.
     """
@@ -76,7 +79,7 @@ def join(target: str | None, unit: str, files: str | None) -> None:
     host, token = (None, target) if target and is_token(target) else (target, None)
     try:
         if files is None:
-            _join(InstalledService.read(unit), host, token)
+            _join(find_service(unit), host, token)
         elif host is None:
             write_container_files(files, _read_invitation(token))
             click.echo(f"wrote agent.env, helper.env and cluster-key to {files}")
@@ -143,7 +146,13 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
-    _wait_for_tunnel(service, WAIT_S)
+    if isinstance(service, ManualService):
+        click.echo(
+            f"{name} has the mesh's settings and key, but has not joined yet, because there is no systemd service to "
+            f"start. Run this, or have your init system run it:\n    {service.command}"
+        )
+    else:
+        _wait_for_tunnel(service, WAIT_S)
 
 
 def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:

@@ -166,6 +166,11 @@ def has_systemd() -> bool:
     return os.path.isdir("/run/systemd/system")
 
 
+def is_installed(name: str) -> bool:
+    """Return whether systemd runs and has the service `name`. Raises NoUnit."""
+    return has_systemd() and _load_unit(name)["LoadState"] != "not-found"
+
+
 def describe_stopped_service(instance: str) -> str:
     """Return the state of a stopped service and how to start it, for use in an error message.
 

@@ -1,10 +1,11 @@
-"""The installed systemd service, as `wesher join` configures and starts it."""
+"""The service that `wesher join` configures: systemd's, which it also starts, or one that is started by hand."""
 
 from __future__ import annotations
 
 import base64
 import json
 import os
+import shlex
 import signal
 import sys
 from collections.abc import Mapping
@@ -15,9 +16,19 @@ from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning, get
 from wesher.control.daemon import Daemon
-from wesher.host.files import prepare_file
-from wesher.host.programs import run_program
-from wesher.host.systemd import NoUnit, Service, extract_option, has_systemd, read_service, read_variables, systemctl
+from wesher.gateway.settings import SETTINGS_FILE
+from wesher.host.files import prepare_file, read_text
+from wesher.host.programs import find_own_command, run_program
+from wesher.host.systemd import (
+    NoUnit,
+    Service,
+    extract_option,
+    has_systemd,
+    is_installed,
+    read_service,
+    read_variables,
+    systemctl,
+)
 from wesher.host.users import BadUsers, Credentials, act_as, resolve_agent_user
 from wesher.joining.settings import strip_join_settings
 from wesher.mesh.cluster_keys import ClusterKeys
@@ -52,10 +63,7 @@ class InstalledService:
     def read(cls, name: str) -> InstalledService:
         """Ask systemd about the service. Raises CommandError."""
         if not has_systemd():
-            raise CommandError(
-                "this host has no systemd to run the service; see docs/install.md to start wesher by hand, or "
-                "docs/containers.md for containers"
-            )
+            raise CommandError(f"this host has no systemd to run the service {name}")
         try:
             unit = read_service(name, strip_join_settings)
             user = resolve_agent_user(str(unit.settings["User"]) or DEFAULT_USERS)
@@ -105,11 +113,11 @@ class InstalledService:
     def check_start(self, variables: Mapping[str, str], key: bytes) -> list[Finding]:
         """Run `wesher check` with these settings and this cluster key, and return its errors and warnings. Raises
         CommandError if the check itself fails."""
-        command = [sys.executable, "-I", "-m", "wesher", "check", "--json", "--unit", self.name]
+        command = [sys.executable, "-I", "-m", "wesher", "check", "--json", *self._list_check_options()]
         command += [f"{_get_option_name(variable)}={value}" for variable, value in variables.items() if value]
         if not self.get_option("WESHER_CLUSTER_KEY"):
             command.append("--cluster-key-file=/dev/stdin")
-        done = run_program(*command, given=base64.b64encode(key).decode("ascii"))
+        done = run_program(*command, given=base64.b64encode(key).decode("ascii"), variables=self.unit.variables)
         try:
             findings = [Finding(one["level"], one["what"], one["text"]) for one in json.loads(done.stdout)["findings"]]
         except (ValueError, KeyError):
@@ -118,6 +126,9 @@ class InstalledService:
         return [
             one for one in findings if one.level == "error" or (one.level == "warning" and one.what != "cluster key")
         ]
+
+    def _list_check_options(self) -> list[str]:
+        return ["--unit", self.name]
 
     def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
         """Stop the service, write `settings` and the state file, then enable and start it. The saved cluster keys stay
@@ -136,14 +147,17 @@ class InstalledService:
                     if was_running:
                         systemctl("start", "--no-block", self.name)
                     raise
-            systemctl("enable", "--quiet", self.name)
-            systemctl("start", "--no-block", self.name)
+            self._enable_and_start()
         except OSError as error:
             raise CommandError(
                 f"cannot write the settings or the state file: {error.strerror}; fix that and try again"
             ) from None
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+
+    def _enable_and_start(self) -> None:
+        systemctl("enable", "--quiet", self.name)
+        systemctl("start", "--no-block", self.name)
 
     def _stop(self) -> bool:
         """Stop the service, and return whether it was running. The nodes' addresses stay blocked."""
@@ -162,6 +176,52 @@ class InstalledService:
         with act_as(self.user):
             state = replace(file.load() or EMPTY_STATE, nodes=members)
             file.save(state if keys is None else replace(state, cluster_key=keys.primary.key, keys=keys))
+
+
+class ManualService(InstalledService):
+    """wesher on a host without its units. It has the same files, but the administrator starts and stops it."""
+
+    @classmethod
+    def read(cls, name: str) -> ManualService:
+        """Read the settings file. Raises CommandError."""
+        variables = read_variables(strip_join_settings(read_text(SETTINGS_FILE)))
+        ours = {variable: value for variable, value in variables.items() if variable.startswith("WESHER_")}
+        try:
+            user = resolve_agent_user(ours.get("WESHER_USER") or DEFAULT_USERS)
+        except BadUsers as error:
+            raise CommandError(str(error)) from None
+        return cls(name, Service((), ours, {}, None), os.path.realpath(SETTINGS_FILE), user)
+
+    @property
+    def command(self) -> str:
+        """The command that runs wesher with the settings. No value in a valid token means anything to a shell."""
+        return "sudo sh -ac " + shlex.quote(f". {SETTINGS_FILE}; exec {shlex.quote(find_own_command())}")
+
+    def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
+        """Only write the files. Raises UserError."""
+        if self.read_status() is not None:
+            raise CommandError("wesher is running and would overwrite the state file; stop it and try again")
+        os.makedirs(os.path.dirname(self.settings_file), exist_ok=True)
+        super().start(settings, members, keys)
+
+    def _list_check_options(self) -> list[str]:
+        return []
+
+    def _stop(self) -> bool:
+        return False
+
+    def _enable_and_start(self) -> None:
+        pass
+
+
+def find_service(name: str) -> InstalledService:
+    """Return systemd's service `name` or, if that is the default one and missing, the manual one. Raises
+    CommandError."""
+    try:
+        is_manual = name == "wesher" and not is_installed(name)
+    except NoUnit as error:
+        raise CommandError(str(error)) from None
+    return (ManualService if is_manual else InstalledService).read(name)
 
 
 def _get_option_name(variable: str) -> str:

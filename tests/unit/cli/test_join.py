@@ -1,4 +1,4 @@
-"""The argument of `wesher join`. Joining itself needs systemd: tests/deploy/test_join.py."""
+"""The argument of `wesher join`. tests/deploy/test_join.py and tests/e2e/test_join_by_hand.py really join."""
 
 from __future__ import annotations
 

@@ -1,0 +1,59 @@
+"""`wesher join` on a host without systemd writes the settings and the key, and prints the command to run."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import replace
+from subprocess import CompletedProcess
+
+import pytest
+
+from tests.e2e.mesh import USERS, await_mesh, start, status
+from tests.lab import Lab, Node, until, wesher_command
+from wesher.joining.token import decode_token, encode_token
+
+pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
+
+SETTINGS = "/etc/default/wesher"
+
+
+def join(node: Node, token: str) -> CompletedProcess[str]:
+    """The token comes on a pipe, and there is no terminal, as under `ssh HOST sudo sh`."""
+    return node.run("sh", "-c", 'echo "$1" | setsid -w "$2" join', "sh", token, wesher_command(), check=False)
+
+
+def test_the_printed_command_joins_the_mesh_now_and_after_a_restart(make_lab: Callable[[int], Lab]) -> None:
+    first, second = nodes = make_lab(2).nodes
+    start(first, "--overlay-net", "10.88.0.0/16", "--cluster-port", "7000")
+    until(lambda: status(first), 10, "the first node is up")
+    token, own = first.wesher("invite").stdout.splitlines()[-1], f"WESHER_USER={USERS}\n".encode()
+    second.write(SETTINGS, own)
+
+    refused = join(second, encode_token(replace(decode_token(token), cluster_key=bytes(32))))
+    assert (refused.returncode, "different cluster key" in refused.stderr) == (1, True), refused
+    assert (second.read(SETTINGS), second.run("ls", "/var/lib").stdout) == (own, "")
+
+    done = join(second, token)
+    assert (done.returncode, "has not joined yet" in done.stdout) == (0, True), done
+    sudo, *command = shlex.split(done.stdout.splitlines()[-1])
+    assert sudo == "sudo"
+    for _ in range(2):
+        daemon = second.start_program(*command)
+        await_mesh(nodes)
+        assert "node2 is in the mesh: 10.88." in join(second, token).stdout
+        daemon.kill()
+
+
+def test_a_running_daemon_keeps_its_files(make_lab: Callable[[int], Lab]) -> None:
+    """It has the right key but no contact, and would overwrite the one from the token."""
+    first, second = nodes = make_lab(2).nodes
+    start(first, "--cluster-port", "7000")
+    start(second)
+    until(lambda: all(map(status, nodes)), 10, "both are up")
+    own = f"WESHER_USER={USERS}\n".encode()
+    second.write(SETTINGS, own)
+
+    refused = join(second, first.wesher("invite").stdout.splitlines()[-1])
+    assert (refused.returncode, "stop it and try again" in refused.stderr) == (1, True), refused
+    assert second.read(SETTINGS) == own
