@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.deploy.lan import plug_in
+from tests.deploy.lan import await_mesh, plug_in
 from tests.deploy.machine import Machine
+from tests.deploy.releases import on_each_debian
 from tests.e2e.mesh import start, status
 from tests.lab import Lab, until
 
@@ -19,6 +20,7 @@ done
 """
 
 
+@on_each_debian
 def test_the_quick_start_needs_nothing_but_systemd(machine: Machine) -> None:
     """Optional features say in one line which program they lack."""
     with Lab(2) as lan:
@@ -44,3 +46,25 @@ def test_other_users_ask_systemd_through_the_message_bus(machine: Machine) -> No
     """Only root may talk to it directly."""
     missing = machine.run("setpriv", "--reuid=65534", "wesher", "check", "--unit", "none")
     assert "systemd has no service none to start (not-found)" in missing.err
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param("mv /run/systemd/system /run/systemd/hidden", id="no systemd"),
+        pytest.param("echo '#!/bin/sh\necho systemd 239' | install /dev/stdin /usr/local/bin/systemctl", id="239"),
+    ],
+)
+def test_where_the_units_cannot_run_join_prints_a_command_that_works(machine: Machine, change: str) -> None:
+    with Lab(2) as lan:
+        member = lan.nodes[1]
+        plug_in(machine, lan, "port100")
+        machine.run_ok("systemctl", "stop", "wesher-wireguard-go")
+        machine.run_ok("sh", "-ec", change)
+        start(member, "--overlay-net", "10.88.0.0/16")
+        until(lambda: status(member), 10, "the first node is up")
+
+        said = machine.run_ok("wesher", "join", stdin=member.wesher("invite").stdout)
+        assert said.endswith("\n    sudo sh -ac '. /etc/default/wesher; exec wesher'\n")
+        machine.run_ok("sh", "-c", f"{said.splitlines()[-1]} >/run/wesher.log 2>&1 &")
+        await_mesh(machine, member, "by hand")

@@ -5,7 +5,7 @@
     3   Wait until another node answers through its tunnel.
 
 The first step changes nothing, and the second is all or nothing. A host that has already joined skips to the third.
-A host without wesher's systemd units stops after writing the files.
+A host that can't run the systemd units stops after writing the files.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from wesher.diagnosis.remedies import complete_remedies
 from wesher.faults import use_interface
 from wesher.host.clock import seconds_since_2020
 from wesher.host.files import read_text
+from wesher.host.programs import make_start_command
 from wesher.host.systemd import read_variables
 from wesher.joining.containers import write_container_files
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
@@ -69,7 +70,7 @@ def join(target: str | None, unit: str, files: str | None) -> None:
     If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
     and exits with status 0 without waiting.
 
-    On a host without wesher's systemd units, it writes the settings and the key, and prints the command to run.
+    On a host that can't run the systemd units, it writes the settings and the key, and prints the command to run.
 
     With --files, nothing is checked or started. The token's contents are written to helper.env, agent.env and
     cluster-key, the last of which is only for the agent's container.
@@ -148,8 +149,8 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     if isinstance(service, ManualService):
         click.echo(
-            f"{name} has the mesh's settings and key, but has not joined yet, because there is no systemd service to "
-            f"start. Run this, or have your init system run it:\n    {service.command}"
+            f"{name} has the mesh's settings and key, but has not joined yet, because systemd cannot run wesher "
+            f"here. Run this, or have your init system run it:\n    {make_start_command(service.settings_file)}"
         )
     else:
         _wait_for_tunnel(service, WAIT_S)

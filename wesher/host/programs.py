@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import select
+import shlex
 import subprocess
 import sys
 import time
@@ -35,6 +36,11 @@ def find_own_command() -> str:
     if own.endswith("__main__.py"):
         own = os.path.join(os.path.dirname(sys.executable), "wesher")
     return "wesher" if os.path.realpath(find_program("wesher") or "") == os.path.realpath(own) else own
+
+
+def make_start_command(settings_file: str) -> str:
+    """Return the command that starts the daemon by hand with the settings, which only systemd would read for it."""
+    return "sudo sh -ac " + shlex.quote(f". {settings_file}; exec {shlex.quote(find_own_command())}")
 
 
 def run_program(

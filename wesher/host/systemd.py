@@ -19,6 +19,9 @@ from wesher.host.dbus import call_systemd
 from wesher.host.programs import run_program
 from wesher.messages import UserError
 
+MIN_SYSTEMD_VERSION: Final = 247
+"""Older versions have no credentials, and before 244 every restart would leave the mesh (RestartKillSignal=)."""
+
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
 """Where systemd looks for a credential that is named without a path (systemd.exec(5))."""
 
@@ -166,9 +169,15 @@ def has_systemd() -> bool:
     return os.path.isdir("/run/systemd/system")
 
 
+def can_run_services() -> bool:
+    """Return whether this host was booted with a systemd that supports the units."""
+    version = has_systemd() and re.search(r"\d+", run_program("systemctl", "--version").stdout)
+    return bool(version and int(version[0]) >= MIN_SYSTEMD_VERSION)
+
+
 def is_installed(name: str) -> bool:
-    """Return whether systemd runs and has the service `name`. Raises NoUnit."""
-    return has_systemd() and _load_unit(name)["LoadState"] != "not-found"
+    """Return whether systemd has the service `name`. Raises NoUnit."""
+    return bool(_load_unit(name)["LoadState"] != "not-found")
 
 
 def describe_stopped_service(instance: str) -> str:

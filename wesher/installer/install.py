@@ -13,8 +13,8 @@ from typing import Final
 
 from wesher.faults import Fault
 from wesher.host.files import prepare_file, read_text, umask
-from wesher.host.programs import run_program
-from wesher.host.systemd import read_variables, systemctl
+from wesher.host.programs import make_start_command, run_program
+from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services, read_variables, systemctl
 from wesher.installer import layout, services
 from wesher.installer.accounts import create_users
 from wesher.installer.take_over import run_take_over
@@ -41,7 +41,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
             _put_in_place(release, is_packaged=is_packaged, take_over=take_over)
         except OSError as error:
             raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
-        if services.can_run_services():
+        if can_run_services():
             _restart_services(release, previous, say)
             if take_over or not go_files:
                 _provide_wireguard(start=not go_files)
@@ -59,8 +59,8 @@ def describe_next_steps() -> str:
     if any(Path("/var/lib").glob("wesher*/*.json")):
         return ""
     first = "sudo systemctl enable --now wesher"
-    if not services.can_run_services():
-        first = f"sudo wesher    (the services need systemd {services.MIN_SYSTEMD_VERSION} or newer)"
+    if not can_run_services():
+        first = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
     return f"To start a new mesh:      {first}\nTo join an existing one:  sudo wesher join"
 
 

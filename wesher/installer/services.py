@@ -14,17 +14,8 @@ from wesher.host.programs import find_program, run_program
 from wesher.host.release import ROOT
 from wesher.host.systemd import has_systemd, systemctl
 
-MIN_SYSTEMD_VERSION: Final = 247
-"""Older versions have no credentials, and before 244 every restart would leave the mesh (RestartKillSignal=)."""
-
 _HELPERS: Final = ("wesher-privhelper*",)
 _OTHERS: Final = ("wesher@*", "wesher-wireguard-go*", "wesher-block*", "wesher-gateway*", "wg-quick@wesher-guests.*")
-
-
-def can_run_services() -> bool:
-    """Return whether this host was booted with a systemd that supports the units."""
-    version = has_systemd() and re.search(r"\d+", run_program("systemctl", "--version").stdout)
-    return bool(version and int(version[0]) >= MIN_SYSTEMD_VERSION)
 
 
 def list_outdated(release: str) -> list[str]:

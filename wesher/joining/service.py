@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Mapping
@@ -18,10 +17,11 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning, get
 from wesher.control.daemon import Daemon
 from wesher.gateway.settings import SETTINGS_FILE
 from wesher.host.files import prepare_file, read_text
-from wesher.host.programs import find_own_command, run_program
+from wesher.host.programs import run_program
 from wesher.host.systemd import (
     NoUnit,
     Service,
+    can_run_services,
     extract_option,
     has_systemd,
     is_installed,
@@ -179,7 +179,10 @@ class InstalledService:
 
 
 class ManualService(InstalledService):
-    """wesher on a host without its units. It has the same files, but the administrator starts and stops it."""
+    """wesher on a host that can't run its units. It has the same files, but the administrator starts and stops it.
+
+    A shell then reads the settings. That is safe, because no value in a valid token means anything to a shell.
+    """
 
     @classmethod
     def read(cls, name: str) -> ManualService:
@@ -191,11 +194,6 @@ class ManualService(InstalledService):
         except BadUsers as error:
             raise CommandError(str(error)) from None
         return cls(name, Service((), ours, {}, None), os.path.realpath(SETTINGS_FILE), user)
-
-    @property
-    def command(self) -> str:
-        """The command that runs wesher with the settings. No value in a valid token means anything to a shell."""
-        return "sudo sh -ac " + shlex.quote(f". {SETTINGS_FILE}; exec {shlex.quote(find_own_command())}")
 
     def start(self, settings: str, members: tuple[SavedNode, ...], keys: ClusterKeys | None) -> None:
         """Only write the files. Raises UserError."""
@@ -215,10 +213,10 @@ class ManualService(InstalledService):
 
 
 def find_service(name: str) -> InstalledService:
-    """Return systemd's service `name` or, if that is the default one and missing, the manual one. Raises
+    """Return systemd's service `name` or, if that is the default one and can't run here, the manual one. Raises
     CommandError."""
     try:
-        is_manual = name == "wesher" and not is_installed(name)
+        is_manual = name == "wesher" and not (can_run_services() and is_installed(name))
     except NoUnit as error:
         raise CommandError(str(error)) from None
     return (ManualService if is_manual else InstalledService).read(name)
