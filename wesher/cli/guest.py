@@ -203,7 +203,7 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
         "." if port == link.port else f", and have the router forward its port {port} to it."
     )
     if not has_systemd():
-        yield f"This host has no systemd, so run this after each boot: wg-quick up {GUESTS_INTERFACE}"
+        yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
     yield f"To remove this guest: sudo wesher guest remove {new.name}"
 
 

@@ -27,6 +27,7 @@ from wesher.gateway.settings import read_forwarding, read_overlays
 from wesher.host.bind_address import is_private
 from wesher.host.files import prepare_file, read_text
 from wesher.host.programs import find_own_command, run_program
+from wesher.host.release import ROOT, find_release
 from wesher.host.systemd import has_systemd
 from wesher.messages import CommandError, UserError
 from wesher.options import parse_accepted_routes
@@ -126,9 +127,11 @@ def _update_link() -> None:
 
 
 def _enable_service() -> None:
+    lines = ["[Service]", f"ExecStartPre={find_own_command()} gateway"]
+    lines += [f"Environment={name}={value}" for name, value in _list_wg_quick_variables().items()]
     try:
         os.makedirs(_DROP_IN_DIR, exist_ok=True)
-        with prepare_file(_DROP_IN, f"[Service]\nExecStartPre={find_own_command()} gateway\n") as replace:
+        with prepare_file(_DROP_IN, "\n".join([*lines, ""])) as replace:
             replace()
     except OSError as error:
         raise UserError(f"{_DROP_IN} cannot be written: {error.strerror}; fix that and try again") from None
@@ -141,6 +144,17 @@ def _disable_service(*options: str) -> None:
         os.unlink(_DROP_IN)
         os.rmdir(_DROP_IN_DIR)
     _run("systemctl", "daemon-reload")
+
+
+def _list_wg_quick_variables() -> dict[str, str]:
+    """Point wg-quick to a release's wireguard-go, which it uses if the kernel has no WireGuard."""
+    return {"WG_QUICK_USERSPACE_IMPLEMENTATION": f"{ROOT}/current/bin/wireguard-go"} if find_release() else {}
+
+
+def describe_manual_start() -> str:
+    """Return the command that brings the link up without systemd."""
+    variables = "".join(f"{name}={value} " for name, value in _list_wg_quick_variables().items())
+    return f"{variables}wg-quick up {GUESTS_INTERFACE}"
 
 
 def is_up() -> bool:
@@ -233,7 +247,7 @@ def _make_missing_error(program: str) -> CommandError:
 def _run(*command: str, given: str = "") -> str:
     """Run a program and return its output. Raises CommandError."""
     try:
-        done = run_program(*command, given=given)
+        done = run_program(*command, given=given, variables=_list_wg_quick_variables())
     except FileNotFoundError:
         raise _make_missing_error(command[0]) from None
     if done.returncode != 0:
