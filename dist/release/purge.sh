@@ -2,8 +2,8 @@
 # Delete what an uninstall keeps: state, keys, settings and users. This is a script because dpkg purges a package after
 # its programs are gone. A settings file or user that the installer didn't create stays.
 rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
-  /etc/wireguard/wesher-guests.conf
-rmdir /etc/wesher 2>/dev/null || true
+  /etc/wireguard/wesher-guests.conf /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
+rmdir /etc/wesher /etc/systemd/system/wg-quick@wesher-guests.service.d 2>/dev/null || true
 if head -n 1 /etc/default/wesher 2>/dev/null | grep -q '^# /etc/default/wesher'; then rm /etc/default/wesher; fi
 for user in wesher wesher-priv; do
   if grep -qE "^$user:([^:]*:){3}wesher (agent|privileged helper):" /etc/passwd; then
