@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests with the marker `nightly`, which take too long for
-# the CI, and a few tests with the oldest dependencies. Each day has another sample of mutants. With --seeds, also run N
-# seeds of each scenario of the simulator, from S on. If some tests fail, the others still run.
+# sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests marked `nightly`, which are too slow for the CI,
+# a few tests with the oldest dependencies, and dist/test-release.sh. Each day has another sample of mutants. With
+# --seeds, also run N seeds of each scenario of the simulator, from S on. If one step fails, the others still run.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
@@ -20,6 +20,7 @@ MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} "$checkout/dist/test.sh" tests --level
   status=$?
 WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main.py tests/e2e/test_metrics.py \
   -m "not nightly" || status=$?
+"$checkout/dist/test-release.sh" || status=$?
 cd "$checkout"
 (($# == 0)) || "$cache/dev/bin/python" -m tests.sim --jobs "$(nproc)" "$@" || status=$?
 exit "$status"

@@ -68,7 +68,7 @@ else
 fi
 
 cd "$checkout"
-export WESHER_BIN=$venv/bin/wesher
+export WESHER_BIN=${WESHER_TEST_RELEASE:-$venv}/bin/wesher # see dist/test-release.sh
 # tools must not write their caches into the checkout, which may belong to another user
 unset PYTHONDONTWRITEBYTECODE # with this variable, each process of the tests would compile all modules again
 export PYTHONPYCACHEPREFIX=$cache/tools/pycache MYPY_CACHE_DIR=$cache/tools/mypy RUFF_CACHE_DIR=$cache/tools/ruff

@@ -50,7 +50,11 @@ def script_lines(function: str) -> set[str]:
     """Return the lines that the scripts print with this shell function."""
     scripts = "".join(path.read_text() for path in ROOT.glob("dist/**/*.sh"))
     found = re.findall(rf'\b{function} "((?:\$\([^()]*\)|[^"])+)"', scripts)
-    return {re.sub(r"\$\([^()]*\)|\$\{[^}]*\}|\$\w+|@[A-Z]+@", "…", text) for text in found if not text.startswith("usage: ")}
+    return {
+        re.sub(r"\$\([^()]*\)|\$\{[^}]*\}|\$\w+|@[A-Z]+@", "…", text)
+        for text in found
+        if not text.startswith("usage: ")
+    }
 
 
 def find_explained_lines() -> list[str]:

@@ -26,6 +26,7 @@ from tests.e2e.mesh import (
 from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
+from tests.lab.installation import is_release
 from tests.lab.turns import on_ipv4
 
 pytestmark = pytest.mark.root
@@ -104,7 +105,12 @@ def in_the_sockets_place(node: Node) -> None:
         (lambda node: occupy(node, "SOCK_STREAM", 7946), (), "gossip port"),
         (lambda node: occupy(node, "SOCK_DGRAM", 51820), (), "wireguard port"),
         (nothing, ("--wireguard", "kernel"), "wireguard"),
-        (lambda node: node.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go"), (), "wireguard"),
+        pytest.param(
+            lambda node: node.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go"),
+            (),
+            "wireguard",
+            marks=pytest.mark.skipif(is_release(), reason="a release has its own wireguard-go"),
+        ),
         (lambda node: node.run("mount", "-t", "tmpfs", "tmpfs", "/dev/net"), (), "wireguard"),
         (lambda node: node.run("ip", "link", "add", INTERFACE, "type", "bridge"), (), "interface"),
         (lambda node: plug_in(node, "10.4.4.1/16"), ("--overlay-net", "10.4.0.0/16"), "overlay"),

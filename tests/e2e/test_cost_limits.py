@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -19,6 +18,7 @@ from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import members
 from tests.lab import Lab, until
+from tests.lab.installation import find_python
 
 COMMAND = "import wesher.cli.main as main\nmain.CommandTable()[{!r}]"
 AGENT = "import sys\nsys.modules['ssl'] = None\nimport wesher.agent.process"
@@ -45,7 +45,7 @@ IDLE_S = 20
 def test_a_process_imports_only_what_it_needs(imports: str, most: int, never: set[str]) -> None:
     """Imports take most of the time of a start."""
     script = f"{imports}\nimport sys\nprint(*sys.modules)"
-    done = subprocess.run([sys.executable, "-I", "-c", script], capture_output=True, text=True, check=True)
+    done = subprocess.run([find_python(), "-I", "-c", script], capture_output=True, text=True, check=True)
     modules = done.stdout.split()
     assert "wesher" in modules
     assert set() == never & set(modules)

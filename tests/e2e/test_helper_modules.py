@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from tempfile import TemporaryDirectory
+from collections.abc import Callable
 
 import pytest
 
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import status
-from tests.lab import Lab, until
-from tests.lab.code_lines import code_lines
-from tests.lab.lab import wesher_command
+from tests.lab import Lab, code_lines, until
+from tests.lab.installation import find_python, patch_package
 
 pytestmark = pytest.mark.root
 
@@ -36,36 +33,23 @@ def tell(*_):
 if "privhelper" in sys.orig_argv:
     signal.signal(signal.SIGUSR1, tell)
 """
-"""A module that Python imports at its start. When the helper gets a signal, this module prints the names of all
-modules."""
-
-SCRIPT = "#!{python} -I\nfrom {module} import main\n\nmain()\n"
+"""Makes the helper print the names of all its modules when it gets a signal."""
 
 
-@pytest.fixture(scope="module")
-def telling() -> Iterator[str]:
-    """Make a copy of the tested installation, whose helper can print its modules. Return the path of its `wesher`."""
-    with TemporaryDirectory(dir="/var/tmp") as directory:
-        os.chmod(directory, 0o755)
-        home = Path(directory)
-        subprocess.run([sys.executable, "-I", "-m", "venv", "--without-pip", directory], check=True)
-        (packages,) = home.glob("lib/python3*/site-packages")
-        installed = Path(wesher_command()).parents[1] / packages.relative_to(home)
-        (packages / "told_modules.py").write_text(TELL)
-        (packages / "told.pth").write_text(f"{installed}\nimport told_modules\n")
-        for name, module in (("wesher", "wesher.cli.main"), ("wesher-privhelper", "wesher.launcher.helper_service")):
-            (home / "bin" / name).write_text(SCRIPT.format(python=home / "bin/python", module=module))
-            (home / "bin" / name).chmod(0o755)
-        yield str(home / "bin/wesher")
+def count_lines(paths: set[str]) -> int:
+    """Count with wesher's Python, because an older one can't parse its standard library."""
+    script = f"{inspect.getsource(code_lines)}\nimport sys; print(sum(code_lines(Path(one)) for one in sys.argv[1:]))"
+    paths = {path.replace("/bin/lib/", "/lib/") for path in paths}  # a release's frozen modules guess their path wrong
+    return int(subprocess.check_output([find_python(), "-Ic", script, *paths]))
 
 
 @pytest.mark.smoke
 def test_the_running_helper_has_few_modules_and_none_that_starts_programs(
-    telling: str, make_lab: Callable[[int], Lab], layout: Layout, monkeypatch: pytest.MonkeyPatch
+    make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:
     """So a reader can check everything that the process with CAP_NET_ADMIN is able to do."""
-    monkeypatch.setenv("WESHER_BIN", telling)
     node = make_lab(1).nodes[0]
+    patch_package(node, "privhelper", __init__=TELL)
     running = layout.start(node)
     until(lambda: status(node), 15, "the node is up")
 
@@ -73,8 +57,8 @@ def test_the_running_helper_has_few_modules_and_none_that_starts_programs(
     until(lambda: "that is all" in running.stderr_text(), 10, "the helper has printed its modules")
 
     lines = [line.split(" ") for line in running.stderr_text().splitlines() if line.startswith("module ")]
-    modules = {name: path for _, name, path in lines if name != "told_modules"}
+    modules = {name: path for _, name, path in lines if name != "_distutils_hack"}  # from a venv's setuptools
     assert {"privhelper.server", "privhelper.netlink", "socket"} <= modules.keys()  # the list is complete
     assert set() == {name for name in modules if name.partition(".")[0] in {*NEVER, "wesher"}}
     assert len(modules.keys() - {"prctl", "_prctl"}) <= MOST_MODULES
-    assert sum(code_lines(Path(path)) for path in set(modules.values()) if path.endswith(".py")) <= MOST_LINES
+    assert count_lines({path for path in modules.values() if path.endswith(".py")}) <= MOST_LINES

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -30,7 +29,7 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import as_user, start_agent, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
-from tests.lab.lab import wesher_command
+from tests.lab.installation import find_python
 from wesher.control.answers import MemberList
 
 pytestmark = pytest.mark.root
@@ -172,9 +171,8 @@ def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[
     first, second = nodes = make_lab(2).nodes
     start_mesh(nodes)
     other = start(first, "--interface", "wgother", "--cluster-port=7947", "--wireguard-port=51821", "--no-etc-hosts")
-    python = f"{os.path.dirname(wesher_command())}/python"
     # Without an end of its configuration on descriptor 3, the helper waits.
-    wait = f"sleep 1000 | exec {python} -I -m privhelper {INTERFACE} 3<&0"
+    wait = f"sleep 1000 | exec {find_python()} -I -m privhelper {INTERFACE} 3<&0"
     decoys = {what: first.start_program(*command, "sh", "-c", wait) for what, command in DECOYS.items()}
     for what, decoy in decoys.items():
         until(lambda d=decoy: has_helper(d), 10, what)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 from base64 import b64decode
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY, start, states, status
-from tests.lab import Cloud, Lab, Node, Router, make_public, until, wesher_command
+from tests.lab import Cloud, Lab, Node, Router, make_public, until
+from tests.lab.installation import find_python
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -31,8 +31,7 @@ print(json.dumps(to_json(view)))
 def view(node: Node, hosts: Sequence[str], name: str, own_key: bytes = b"") -> dict[str, Any]:
     """Return the mesh as a machine called `name` sees it."""
     arguments = json.dumps([AGENT_UID, hosts, CLUSTER_KEY.hex(), name, own_key.hex()])
-    python = str(Path(wesher_command()).with_name("python"))
-    found: dict[str, Any] = json.loads(node.run(python, "-I", "-c", SCRIPT, arguments).stdout)
+    found: dict[str, Any] = json.loads(node.run(find_python(), "-I", "-c", SCRIPT, arguments).stdout)
     return found
 
 

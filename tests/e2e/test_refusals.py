@@ -28,6 +28,7 @@ from tests.e2e.mesh import (
 from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, plug_in, refusal
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, until
+from tests.lab.installation import is_release
 from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
@@ -397,6 +398,7 @@ def needs_ipv6(link: str) -> str:
 # --- WireGuard and its link -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.skipif(is_release(), reason="a release has its own wireguard-go")
 def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None:
     """The kernel has none, wireguard-go is missing, or it has no TUN device. Each error names a solution."""
     assert refusal(prepared, *LAUNCHED, "--wireguard", "kernel") == (

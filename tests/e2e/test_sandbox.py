@@ -1,8 +1,6 @@
 """`--sandbox` on real nodes: the effect of each mode, the error if the kernel has no landlock, and an agent that still
 does its work inside the sandbox."""
 
-import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +9,7 @@ import pytest
 from tests.e2e.layouts import Layout, Running
 from tests.e2e.mesh import KEY_FILE, USERS, managed_names, start, states, status
 from tests.lab import Lab, Node, until
+from tests.lab.installation import find_python
 from tests.lab.lab import wesher_command
 from wesher.launcher.sandbox import landlock
 
@@ -41,9 +40,8 @@ def filters(pid: int) -> int:
 
 def in_a_container(*arguments: str) -> tuple[str, ...]:
     """Return the command line of a launcher that has no access to landlock."""
-    python = os.path.join(os.path.dirname(wesher_command()), os.path.basename(sys.executable))
     options = ("--user", USERS, "--cluster-key-file", KEY_FILE)
-    return (python, "-c", WITHOUT_LANDLOCK, wesher_command(), *options, *arguments)
+    return (find_python(), "-c", WITHOUT_LANDLOCK, wesher_command(), *options, *arguments)
 
 
 @pytest.mark.parametrize("layout", ["launched", "split"], indirect=True)

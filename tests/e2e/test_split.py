@@ -39,6 +39,7 @@ from tests.e2e.split import (
     start_wireguard,
 )
 from tests.lab import Daemon, Lab, Node, Pinging, bound, command_line, until
+from tests.lab.installation import patch_package
 from tests.lab.lab import wesher_command
 
 pytestmark = pytest.mark.root
@@ -100,7 +101,7 @@ def test_no_packet_is_lost_while_the_agent_is_killed_stopped_upgraded_and_restar
     assert agent.wait(10) == 0
     pings[0].go_on()
     assert before == data_plane(first)
-    be_another_build(first)
+    patch_package(first, "wesher", version='VERSION = "99.0"')
     agent = start_agent(first)
     until(lambda: status(first)["cluster"]["alive"] == 2, 10, "the upgraded agent is in the mesh")
     assert status(first)["version"] == "99.0"
@@ -110,13 +111,6 @@ def test_no_packet_is_lost_while_the_agent_is_killed_stopped_upgraded_and_restar
 
     assert [set(), set()] == [pinging.losses() for pinging in pings]
     assert complaints(agent.stderr_text()) == []
-
-
-def be_another_build(node: Node) -> None:
-    """Change the version of the installed package to 99.0, for this node only."""
-    (found,) = Path(os.environ["WESHER_BIN"]).parent.parent.glob("lib/python3*/site-packages/wesher/version.py")
-    node.write("/run/version.py", b'VERSION = "99.0"\n', mode=0o644)
-    node.run("mount", "--bind", "/run/version.py", str(found))
 
 
 def test_an_agent_that_ends_without_its_helper_does_not_leave_the_mesh(pair: tuple[Split, Node]) -> None:

@@ -19,9 +19,9 @@ import socket
 import traceback
 from typing import Any, NoReturn
 
-import attempted_actions
-
 from wesher.agent import process as agent
+
+from . import attempted_actions  # copied into the same package
 
 STATE = "/var/lib/wesher"
 MAX_MESSAGE = 1 << 20

@@ -1,6 +1,6 @@
 """A machine whose agent is hijacked. The real launcher starts it in its real sandbox, but it runs an attacker's code.
 
-The launcher runs from a virtual environment on this machine, in which another module replaces the agent.
+On this machine, the installed package has an extra module, which the launcher starts instead of the agent.
 """
 
 from __future__ import annotations
@@ -9,8 +9,6 @@ import errno
 import json
 import os
 import select
-import site
-import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,11 +25,12 @@ from tests.hostile.hostile_agent import HostileAgent
 from tests.hostile.invented_members import NAME
 from tests.hostile.operator_settings import OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, bound, until
+from tests.lab.installation import find_python, patch_package
 
 HERE: Final = Path(__file__).parent
 OPTIONS: Final = ("--overlay-net", OVERLAY, "--max-peers", str(MAX_PEERS))
-VENV: Final = "/run/hijacked"
-MODULE: Final = "hijacked_agent"
+ADDED_MODULES: Final = ("hijacked_agent", "attempted_actions")
+MODULE: Final = "wesher.hijacked_agent"
 ORDER_TIMEOUT_S: Final = 30.0
 """Seconds in which a hijacked agent must answer an order."""
 
@@ -82,7 +81,7 @@ class HijackedMachine:
             self.node = self._lab.nodes[0]
             set_up_operator(self.node)
             self.node.run("sh", "-c", f"echo {NAME} >/proc/sys/kernel/hostname; {PROTECTED_FILES}")
-            self._make_environment()
+            patch_package(self.node, "wesher", **{name: (HERE / f"{name}.py").read_text() for name in ADDED_MODULES})
             self.node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
             self.listener = self.node.start_program("python3", "-I", "-c", LISTENER, str(TCP_NOT_GRANTED))
             for name in ("orders", "answers"):
@@ -107,19 +106,6 @@ class HijackedMachine:
         self._pipes.clear()
         self._lab.close()
 
-    def _make_environment(self) -> None:
-        """Make a virtual environment with wesher's libraries and the two modules of the hijacked agent."""
-        version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        packages = f"{VENV}/lib/{version}/site-packages"
-        self.node.run("sh", "-c", f"mkdir -p {VENV}/bin {packages}; ln -s {sys.executable} {VENV}/bin/python")
-        home = Path(os.path.realpath(sys.executable)).parent
-        self.node.write(f"{VENV}/pyvenv.cfg", f"home = {home}\n".encode(), 0o644)
-        dirs = [path for path in site.getsitepackages() if os.path.isdir(path)]
-        lines = "".join(f"import site; site.addsitedir({path!r})\n" for path in dirs)
-        self.node.write(f"{packages}/tests.pth", lines.encode(), 0o644)
-        for name in ("hijacked_agent.py", "attempted_actions.py"):
-            self.node.write(f"{packages}/{name}", (HERE / name).read_bytes(), 0o644)
-
     # --- the agent
 
     def start(self) -> Daemon:
@@ -129,7 +115,7 @@ class HijackedMachine:
             with suppress(BlockingIOError):
                 os.read(fd, 1 << 20)
         self._unread = b""
-        command = (f"{VENV}/bin/python", "-c", START, "--user", USERS, "--cluster-key-file", KEY_FILE, *OPTIONS)
+        command = (find_python(), "-Ic", START, "--user", USERS, "--cluster-key-file", KEY_FILE, *OPTIONS)
         self.wesher = self.node.start_program(*command)
         self.agent_pid: int | None = None
         assert self.give_order({"attempt": "read /etc/hostname"}) == "done", self.wesher.stderr_text()

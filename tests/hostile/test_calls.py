@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import platform
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import product
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.installation import find_python
 from wesher.launcher.sandbox import profiles, seccomp
 from wesher.launcher.sandbox.seccomp import resolve_syscall_number
 
@@ -43,7 +43,7 @@ Call = Sequence[int | str]
 
 def run_calls(profile: str, calls: Sequence[Call]) -> list[str]:
     """Return the result of each call in a process with this profile, or without a filter for "none"."""
-    command = [sys.executable, "-c", SOURCE, profile]
+    command = [find_python(), "-Ic", SOURCE, profile]
     done = subprocess.run(command, input=json.dumps(calls), capture_output=True, text=True, check=False, timeout=300)
     assert done.returncode == 0, done.stderr
     return list(json.loads(done.stdout))

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# sudo dist/test-release.sh [pytest arguments]: build a release from Debian's newest packages, and run the end-to-end
+# and hostile tests against it, so that the sandbox meets the Python, C library and wireguard-go that users get.
+#
+# Nothing is installed: the release is laid over /opt in a mount namespace that only this run can see.
+set -euo pipefail
+# shellcheck source=dist/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+
+if ((EUID != 0)); then
+  say "it mounts its own /opt, so run it as root: sudo dist/test-release.sh"
+  exit 1
+fi
+
+packages+=(patchelf debian-archive-keyring)
+install_packages
+(($#)) || set -- tests/e2e tests/hostile --level smoke --level full --numprocesses $(($(nproc) * 3))
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+"$checkout/dist/build.sh" --output "$work" "$(dpkg --print-architecture)" run >/dev/null
+home=$(sed -n '/^home=/ { s///p; q }' "$work"/*.run)
+mkdir -p "$work$home"
+sed '1,/^#archive$/d' "$work"/*.run | tar -xz -C "$work$home"
+
+# shellcheck disable=SC2016 # the inner shell's arguments
+WESHER_TEST_RELEASE=$home unshare --mount --propagation private \
+  sh -c 'mount -t overlay -o "lowerdir=$0/opt:/opt" overlay /opt && exec "$@"' "$work" "$checkout/dist/test.sh" "$@"

@@ -1,0 +1,33 @@
+"""The parts of the installation under test, which is a virtual environment or a release (dist/test-release.sh)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.lab.lab import Node, wesher_command
+from wesher.host import release
+
+
+def find_python() -> str:
+    """Return the interpreter that wesher runs on, which need not be the one that runs the tests."""
+    return str(Path(wesher_command()).with_name("python"))
+
+
+def is_release() -> bool:
+    return Path(wesher_command()).is_relative_to(release.ROOT)
+
+
+def find_wireguard_go() -> str:
+    return str(Path(wesher_command()).with_name("wireguard-go")) if is_release() else "wireguard-go"
+
+
+def patch_package(node: Node, package: str, **additions: str) -> None:
+    """Append source code to modules of an installed package, or create them. Only this node sees the change."""
+    directory = node.run(find_python(), "-Ic", f"import {package}; print(*{package}.__path__)").stdout.strip()
+    copy = f"/run/patched-{package}"
+    node.run("cp", "-a", directory, copy)
+    for module, source in additions.items():
+        # A release's bytecode is never checked against its source.
+        script = 'printf "\\n%s" "$2" >>"$0/$1.py"; chmod 644 "$0/$1.py"; rm -f "$0/__pycache__/$1".*'
+        node.run("sh", "-ec", script, copy, module, source)
+    node.run("mount", "--bind", "-o", "ro", copy, directory)
