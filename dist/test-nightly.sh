@@ -2,6 +2,8 @@
 # sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests marked `nightly`, which are too slow for the CI,
 # a few tests with the oldest dependencies, and dist/test-release.sh. Each day has another sample of mutants. With
 # --seeds, also run N seeds of each scenario of the simulator, from S on. If one step fails, the others still run.
+#
+# It also fails if a release in dist/out is outdated, so keep the latest published .run files there.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
@@ -21,6 +23,9 @@ MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} "$checkout/dist/test.sh" tests --level
 WESHER_TEST_ENVIRONMENT=lowest "$checkout/dist/test.sh" tests/unit/cli/test_main.py tests/e2e/test_metrics.py \
   -m "not nightly" || status=$?
 "$checkout/dist/test-release.sh" || status=$?
+for file in "$checkout"/dist/out/*.run; do
+  [[ ! -e $file ]] || "$checkout/dist/outdated.sh" "$file" || status=$?
+done
 cd "$checkout"
 (($# == 0)) || "$cache/dev/bin/python" -m tests.sim --jobs "$(nproc)" "$@" || status=$?
 exit "$status"

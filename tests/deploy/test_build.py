@@ -61,6 +61,21 @@ def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: 
     assert not [name for name, content in files.items() if b"/tmp/tmp." in content]
 
 
+@pytest.mark.parametrize(("libc", "status"), [("2.36-1", 1), ("99:1", 0)])
+def test_a_release_is_outdated_if_debian_has_a_newer_package(
+    factory: MachineFactory, tmp_path: Path, libc: str, status: int
+) -> None:
+    """The other versions are from the future, because the cached inputs may really be outdated."""
+    versions = {deb.name.split("_")[0]: "99:1" for deb in get_inputs(factory).glob("*/*.deb")} | {"libc6": libc}
+    (tmp_path / "licenses").mkdir()
+    (tmp_path / "licenses/PACKAGES").write_text("".join(f"{name} {version}\n" for name, version in versions.items()))
+    file = tmp_path / f"wesher-{NOW}-1-{ARCHITECTURE}.run"
+    file.write_bytes(b"#!/bin/sh\n#archive\n" + subprocess.check_output(["tar", "-cz", "./licenses"], cwd=tmp_path))
+    done = subprocess.run([CHECKOUT / "dist/outdated.sh", file], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (status, "")
+    assert [line.partition(",")[0] for line in done.stdout.splitlines()] == [f"{file.name} has libc6 {libc}"] * status
+
+
 def read_contents(package: Path) -> list[bytes]:
     if package.suffix == ".whl":
         with zipfile.ZipFile(package) as wheel:
