@@ -92,6 +92,13 @@ DEB: Final = Way("deb", "dpkg --install", "dpkg --remove wesher")
 # Debian's rpm knows of no package that provides /bin/sh.
 RPM: Final = Way("rpm", "rpm --upgrade --oldpackage --replacepkgs --nodeps", "rpm --erase wesher")
 
+
+def assert_one_error(done: Result, text: str) -> None:
+    assert (done.status, done.out, len(done.err.splitlines())) == (1, "", 1), done
+    assert done.err.startswith("wesher: error: ")
+    assert text in done.err
+
+
 Layers = tuple[Path, ...]
 
 on_each_debian = pytest.mark.parametrize("factory", SUITES, indirect=True)

@@ -9,7 +9,7 @@ import pytest
 
 from tests.deploy.machine import Machine, MachineFactory, Result, differences
 from tests.deploy.mesh import AGENT, PAIR, connect, main_pid, start_pair, status
-from tests.deploy.releases import LATER, NOW, ROOT, SCRIPT
+from tests.deploy.releases import LATER, NOW, ROOT, SCRIPT, assert_one_error
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -44,12 +44,6 @@ REFUSALS = {
 
 def list_versions(machine: Machine) -> list[str]:
     return sorted(machine.run_ok("find", ROOT, "-mindepth", "1", "-maxdepth", "1", "-type", "d").split())
-
-
-def assert_one_error(done: Result, text: str) -> None:
-    assert (done.status, done.out, len(done.err.splitlines())) == (1, "", 1), done
-    assert done.err.startswith("wesher: error: ")
-    assert text in done.err
 
 
 @pytest.mark.parametrize("case", REFUSALS)
@@ -145,6 +139,16 @@ def test_without_landlock_the_installed_service_starts_and_warns(factory: Machin
         until(lambda: "sandbox without landlock" in machine.journal(), 10, "the log has the warning")
         for unit in PAIR:
             assert "Seccomp:\t2" in machine.run_ok("cat", f"/proc/{main_pid(machine, unit)}/status")
+
+
+def test_without_systemd_sysusers_useradd_creates_the_users(fresh: Machine) -> None:
+    fresh.run_ok("sh", "-c", "rm $(command -v systemd-sysusers)")
+    before = fresh.snapshot()
+    done = SCRIPT.install(fresh)
+    assert (done.status, done.err) == (0, "")
+    start_pair(fresh)
+    fresh.run_ok("wesher", "uninstall", "--purge")
+    assert {} == differences(before, fresh.snapshot())
 
 
 def test_the_file_explains_itself_and_passes_arguments_on(fresh: Machine) -> None:
