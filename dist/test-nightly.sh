@@ -17,6 +17,9 @@ if ((EUID != 0)); then
   exit 1
 fi
 
+packages+=(systemd-container mmdebstrap debian-archive-keyring patchelf qemu-system-arm cpio kmod) # for arm64
+install_packages
+
 status=0
 MUTANTS_SEED=${MUTANTS_SEED:-$(date +%F)} "$checkout/dist/test.sh" tests --level nightly --numprocesses "$(nproc)" ||
   status=$?
