@@ -28,10 +28,11 @@ libraries=(
   libc.so.6 libm.so.6 libdl.so.2 libpthread.so.0 librt.so.1 libgcc_s.so.1 libcap.so.2 libexpat.so.1 libffi.so.8
   libseccomp.so.2 libz.so.1 libssl.so.3 libcrypto.so.3 libzstd.so.1 libsqlite3.so.0
 )
-# Without _hashlib, Python uses its own hash functions, and the agent never loads Debian's OpenSSL.
+# Without _hashlib, Python uses its own hash functions, and the agent never loads Debian's OpenSSL. The _codecs modules
+# look unused too, but without them Python doesn't start in a locale such as ja_JP.EUC-JP.
 unused_modules=(
   test pydoc_data pydoc.py _pyrepl dbm curses venv wsgiref xmlrpc doctest.py pdb.py turtle.py sitecustomize.py
-  EXTERNALLY-MANAGED 'lib-dynload/'{'_*test*','xx*','_codecs_*','_interp*','_hashlib*'}
+  EXTERNALLY-MANAGED 'lib-dynload/'{'_*test*','xx*','_interp*','_hashlib*'}
 )
 declare -A machines=([amd64]=x86_64 [arm64]=aarch64)
 summary="Encrypted WireGuard mesh without a central server"

@@ -151,6 +151,10 @@ def test_without_systemd_sysusers_useradd_creates_the_users(fresh: Machine) -> N
     assert {} == differences(before, fresh.snapshot())
 
 
+def test_python_has_the_codecs_that_it_needs_to_start_in_an_east_asian_locale(machine: Machine) -> None:
+    machine.run_ok(f"{ROOT}/current/bin/python", "-c", "from encodings import big5, euc_jp, euc_kr, gb18030, gbk")
+
+
 def test_the_file_explains_itself_and_passes_arguments_on(fresh: Machine) -> None:
     assert "--take-over" in SCRIPT.install(fresh, NOW, "--help").out
     assert fresh.run("test", "-e", ROOT).status == 1
