@@ -69,7 +69,7 @@ IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a s
     "pyseccomp landlockpy h11 click".split()
 )
 HOMES = {  # a library, and the only modules that may import it
-    "ctypes": {"privhelper.sandbox", "wesher.host.name_services", "wesher.launcher.sandbox.sonames"},
+    "ctypes": {"privhelper.sandbox", "wesher.host.release", "wesher.launcher.sandbox.sonames"},
     "prctl": {"privhelper.sandbox", "wesher.host.users"},
     "pyseccomp": {"wesher.launcher.sandbox.seccomp"},
     "landlockpy": {"wesher.launcher.sandbox.landlock"},
