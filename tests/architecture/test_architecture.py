@@ -77,6 +77,7 @@ HOMES = {  # a library, and the only modules that may import it
     "nacl": {"privhelper.signatures", "wesher.agent.keys.exchange", "wesher.launcher.wireguard.link_setup"},
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
     "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
+    "jeepney": {"wesher.host.dbus"},
     "h11": {"wesher.agent.api.server"},
     "click": {"wesher.cli"},
     "asyncio": {"wesher.agent"},
@@ -336,7 +337,7 @@ def test_the_checks_themselves_can_fail() -> None:
 
 def test_each_imported_library_is_a_declared_dependency() -> None:
     """Otherwise it would be there only because another package needs it."""
-    declared = set("click cryptography h11 landlockpy msgpack nacl prctl pyroute2 pyseccomp segno".split())
+    declared = set("click cryptography h11 jeepney landlockpy msgpack nacl prctl pyroute2 pyseccomp segno".split())
     found = {target.split(".")[0] for targets in build_graph().values() for target in targets}
 
     assert found - set(sys.stdlib_module_names) - {"wesher", "privhelper"} == declared

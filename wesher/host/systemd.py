@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from wesher.host.dbus import call_systemd
 from wesher.host.programs import run_program
 from wesher.messages import UserError
 
@@ -104,12 +103,15 @@ def _read_properties(name: str) -> _Settings:
 
 
 def _load_unit(name: str) -> _Settings:
+    from wesher.host.dbus import call_systemd  # noqa: PLC0415 - most users of this module don't need jeepney
+
     try:
         path = call_systemd(
             "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "LoadUnit", f"{name}.service"
         )
         # An empty interface name asks for the properties of all the unit's D-Bus interfaces.
-        return dict(call_systemd(path, "org.freedesktop.DBus.Properties", "GetAll", ""))
+        properties = call_systemd(path, "org.freedesktop.DBus.Properties", "GetAll", "")
+        return {key: value for key, (_signature, value) in properties.items()}
     except OSError as error:
         fix = "use sudo" if has_systemd() and os.geteuid() != 0 else "pass the service's options instead of --unit"
         raise NoUnit(f"cannot query systemd about the service ({error.strerror or error}); {fix}") from None
