@@ -200,8 +200,8 @@ run_python() {
 add_wesher() {
   local tree=$work/$1 usr=$work/$1/system/usr row
   for row in wesher:wesher.cli.main wesher-privhelper:wesher.launcher.helper_service; do
-    printf '#!%s/bin/python -IB\nfrom %s import main\n\nmain()\n' "$home" "${row#*:}" |
-      install /dev/stdin "$tree/bin/${row%:*}"
+    printf '#!%s/bin/python -IB\nfrom %s import main\n\nmain()\n' "$home" "${row#*:}" >"$tree/bin/${row%:*}"
+    chmod 755 "$tree/bin/${row%:*}"
   done
   { sed "s/@RELEASE@/$release/; s/@MACHINE@/${machines[$1]}/" "$checkout/dist/release/header.sh" &&
     printf '#%079d\n' {1..200} && echo '#archive'; } >"$tree/header.sh"
