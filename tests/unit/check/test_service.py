@@ -56,14 +56,15 @@ class Systemd:
     def call(self, path: str, _interface: str, method: str, argument: str) -> object:
         if method == "LoadUnit":
             return f"/{argument.removesuffix('.service')}"
-        return (self.services.get(path[1:]) or settings_of("none", "", LoadState="not-found")).items()
+        settings = self.services.get(path[1:]) or settings_of("none", "", LoadState="not-found")
+        return {key: ("signature", value) for key, value in settings.items()}
 
 
 @pytest.fixture
 def systemd(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Systemd:
     """Return a systemd with three services, and let the directory of credentials be empty."""
     made = Systemd()
-    monkeypatch.setattr(unit, "call_systemd", made.call)
+    monkeypatch.setattr(dbus, "call_systemd", made.call)
     monkeypatch.setattr(unit, "_CREDENTIAL_DIRECTORIES", (str(tmp_path),))
     return made
 
