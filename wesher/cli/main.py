@@ -36,7 +36,7 @@ _COMMANDS: Final = {
     "agent": _Entry("run", "Start the daemon. This is the default command."),
     "approve": _Entry("owner", "Admit a node to a mesh that has an owner."),
     "check": _Entry("check", "Check whether the daemon can start on this host."),
-    "events": _Entry("events", "Follow what happens in the mesh."),
+    "events": _Entry("status", "Follow what happens in the mesh."),
     "forget": _Entry("status", "Remove a failed node from the whole mesh."),
     "gateway": _Entry("gateway", "Forward traffic to the subnets that this node advertises."),
     "graph": _Entry("graph.command", "Show which nodes can see each other."),
