@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
 # sudo dist/container/base.sh [SUITE]: make the Debian base image localhost/debian:SUITE, if no registry can be reached.
-# Then build with --build-arg BASE=localhost/debian:SUITE. SUITE is a Debian release such as trixie. Default: that of
-# this machine. The image contains the mirrors and proxies of this machine's apt, because a build installs packages from
-# them. If a proxy has a password, do not publish the image. ENGINE=docker uses Docker, and ENGINE="podman --root DIR"
-# another storage.
+# Then build with --build-arg BASE=localhost/debian:SUITE. The default suite is trixie. The image has the mirrors and
+# proxies of this machine's apt, because a build installs packages from them, so don't publish it if a proxy has a
+# password. ENGINE=docker uses Docker, and ENGINE="podman --root DIR" another storage.
 set -euo pipefail
 umask 022
 
@@ -12,8 +11,7 @@ if ((EUID != 0)); then
   say "a root file system has many owners, so run it as root: sudo dist/container/base.sh"
   exit 1
 fi
-own=$(. /etc/os-release && echo "${VERSION_CODENAME-}")
-suite=${1:-$own}
+suite=${1:-trixie}
 read -ra engine <<<"${ENGINE:-podman}"
 for program in mmdebstrap "${engine[0]}"; do
   command -v "$program" >/dev/null || { say "$program is missing; install it: apt install $program"; exit 1; }

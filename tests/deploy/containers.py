@@ -2,7 +2,7 @@
 disappear with it.
 
 All machines read the images from one store. The images are built from dist/container if their sources have changed. The
-build needs no registry: Debian's packages come from the host's mirrors, and the wheels are downloaded before.
+build needs no registry: Debian's packages come from the host's mirrors, and the release's inputs from the tests' cache.
 
 Containers use the network of their machine, as with `--network host`.
 """
@@ -14,19 +14,19 @@ import hashlib
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from tests.deploy.machine import CHECKOUT, SUITES, MachineFactory
+from tests.deploy.releases import SOURCES, get_inputs, read_files
 from tests.lab import Node, until
 from tests.lab.ci import needs
 from tests.lab.locks import open_lock
 from tests.lab.namespaces import ENV
 from tests.lab.until import bound
 
-CHECKOUT: Final = Path(__file__).parent.parent.parent
 RECIPES: Final = CHECKOUT / "dist" / "container"
 CACHE: Final = Path("/var/cache/wesher/containers")
 STORE: Final = CACHE / "store"
@@ -37,8 +37,7 @@ TOOLS: Final = ("podman", "runc", "crun", "catatonit", "mmdebstrap")
 READ_ONLY: Final = ("--read-only", "--read-only-tmpfs=false")
 """Read-only containers, also without the directories in memory that podman would add."""
 
-_SOURCES: Final = ("wesher", "privhelper", "pyproject.toml", "README.md", "dist/container")
-_PINNED: Final = ("dist/requirements.txt", "dist/requirements-build.txt")
+_BASE: Final = "localhost/debian:trixie"
 
 # crun needs cgroups of version 2, and runc also works with version 1. A machine of the lab has the cgroups of the host.
 PREPARE: Final = f"""
@@ -149,47 +148,32 @@ def images() -> Iterator[None]:
     needs(not missing(), f"{', '.join(missing())}: dist/test-deploy.sh installs them")
     for directory in (CACHE, NAMES):
         directory.mkdir(parents=True, exist_ok=True)
-    wanted = _fingerprint(*_SOURCES, *_PINNED)
+    wanted = hashlib.sha256(read_files(*SOURCES, "dist/container")).hexdigest()
     with open_lock("containers") as in_use:
         # Taking turns, a second worker of this run finds the images, and doesn't wait for the first one's tests to end.
         with open_lock("building-containers") as turn:
             fcntl.flock(turn, fcntl.LOCK_EX)
             if not _has_content(CACHE / "built", wanted):
                 fcntl.flock(in_use, fcntl.LOCK_EX)
-                _build()
+                with MachineFactory(SUITES[0]) as factory:
+                    _build(get_inputs(factory))
                 (CACHE / "built").write_text(wanted)
             fcntl.flock(in_use, fcntl.LOCK_SH)
         yield
 
 
-def _build() -> None:
-    _download_wheels()
+def _build(inputs: Path) -> None:
     store = ["--root", str(STORE), "--runroot", "/run/wesher-containers", "--cgroup-manager=cgroupfs"]
     podman = ["podman", "--log-level=error", *store, "--runtime", cgroups()[1]]
     _run([*podman, "image", "prune", "--force", "--filter=until=24h"])  # remove what earlier builds have left
-    base = f"localhost/debian:{_codename()}"
-    if subprocess.run([*podman, "image", "exists", base], env=_env(), check=False).returncode != 0:
+    if subprocess.run([*podman, "image", "exists", _BASE], env=_env(), check=False).returncode != 0:
         _run([str(RECIPES / "base.sh")], ENGINE=" ".join(podman))
-    offline = ("--volume", f"{CACHE / 'wheels'}:/wheels:ro", "--build-arg=PIP_NO_INDEX=1")
-    arguments = (*offline, "--build-arg=PIP_FIND_LINKS=/wheels", f"--build-arg=BASE={base}", "--network=host")
+    arguments = (f"--volume={inputs}:/inputs:ro", f"--build-arg=BASE={_BASE}", "--network=host")
     for target in TARGETS:
         recipe = (f"--file={RECIPES / 'Containerfile'}", f"--target={target}", f"--tag=localhost/wesher-{target}")
         _run([*podman, "build", "--quiet", "--format=docker", *arguments, *recipe, str(CHECKOUT)])
     _run([*podman, "pod", "create", "--replace", "--network=none", "--name=any"])  # builds the image for pods
     _run([*podman, "pod", "rm", "any"])
-
-
-def _download_wheels() -> None:
-    """Download the wheels for the build with this machine's pip, because a build has no package index."""
-    wanted, wheels = _fingerprint(*_PINNED), CACHE / "wheels"
-    if _has_content(wheels / "complete", wanted):
-        return
-    shutil.rmtree(wheels, ignore_errors=True)
-    wheels.mkdir(mode=0o755)
-    lists = [f"--requirement={CHECKOUT / name}" for name in _PINNED]
-    pip = [sys.executable, "-I", "-m", "pip", "download", "--quiet", "--require-hashes", f"--dest={wheels}"]
-    _run([*pip, *lists])
-    (wheels / "complete").write_text(wanted)
 
 
 def _run(command: list[str], **environment: str) -> None:
@@ -199,24 +183,9 @@ def _run(command: list[str], **environment: str) -> None:
 
 
 def _env() -> dict[str, str]:
-    """Return the caller's environment, because it says how pip and apt reach their packages."""
+    """Return the caller's environment, because it says how apt reaches its packages."""
     return {**os.environ, "PATH": ENV["PATH"], "LC_ALL": "C"}
-
-
-def _codename() -> str:
-    lines = Path("/etc/os-release").read_text().splitlines()
-    return dict(line.split("=", 1) for line in lines if "=" in line)["VERSION_CODENAME"]
 
 
 def _has_content(file: Path, content: str) -> bool:
     return file.is_file() and file.read_text() == content
-
-
-def _fingerprint(*names: str) -> str:
-    digest = hashlib.sha256()
-    for name in names:
-        root = CHECKOUT / name
-        for path in [root] if root.is_file() else sorted(root.rglob("*")):
-            if path.is_file() and "__pycache__" not in path.parts:
-                digest.update(str(path.relative_to(CHECKOUT)).encode() + b"\0" + path.read_bytes() + b"\0")
-    return digest.hexdigest()

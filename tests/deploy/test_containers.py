@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.deploy.containers import CHECKOUT, READ_ONLY, RECIPES, Machine, images
+from tests.deploy.containers import READ_ONLY, RECIPES, Machine, images
+from tests.deploy.machine import CHECKOUT
 from tests.e2e.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
@@ -32,7 +33,7 @@ from tests.lab.owner import Owner
 pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the images
 
 NET_ADMIN = 1 << 12
-PYTHON = "/usr/local/lib/wesher/bin/python"
+PYTHON = "/opt/wesher/current/bin/python"
 KEY = "/etc/wesher/cluster-key"
 WIREGUARD = "--volume=/run/wireguard:/run/wireguard"
 SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
@@ -561,7 +562,7 @@ def test_a_check_in_a_container_names_everything_that_is_missing(machines: Calla
     machine.node.run("mkdir", "-p", "/etc/wesher")
 
     def findings(image: str, *options: str) -> dict[str, str]:
-        entrypoint = ("--entrypoint=/usr/local/bin/wesher", "--rm", "--network=host", "--cap-drop=all", *READ_ONLY)
+        entrypoint = ("--entrypoint=wesher", "--rm", "--network=host", "--cap-drop=all", *READ_ONLY)
         output = machine.podman("run", *entrypoint, *options, image, "check", "--json", check=False).stdout
         return {
             finding["what"]: finding["text"] for finding in json.loads(output)["findings"] if finding["level"] != "ok"

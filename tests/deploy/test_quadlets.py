@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.deploy.containers import CHECKOUT, STORE, images
-from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.containers import STORE, images
+from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 from tests.lab import Lab, Node, until
 
