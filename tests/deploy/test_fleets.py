@@ -1,4 +1,4 @@
-"""The ways of docs/fleets.md: ssh, and the role for Ansible, on new machines of one fleet."""
+"""Each method in docs/fleets.md, on new machines: ssh, cloud-init and the Ansible role."""
 
 from __future__ import annotations
 
@@ -35,12 +35,19 @@ export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/r
 exec nsenter --target="$(cat "${0%/*}/$host")" --mount --uts --ipc --net --pid --root --wd=/ -- sh -c "$*"
 """
 
+PYTHON: Final = """#!/bin/sh
+# Ansible's modules need a Python, so the machine borrows the host's, along with its libraries.
+libraries=/mnt/usr/lib/$(uname -m)-linux-gnu
+exec "$libraries"/ld-linux-*.so.? --library-path "$libraries" /mnt/usr/bin/python3 "$@"
+"""
+
 
 @pytest.fixture
 def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[Mapping[str, Machine]]:
     """Three new machines on one Ethernet. In `tmp_path`, the program `ssh` reaches them by name."""
     with Lab(1) as lan, ExitStack() as stack:
-        machines = {name: stack.enter_context(factory.machine(releases)) for name in NAMES}
+        options = ["--bind-ro=/usr:/mnt/usr"]
+        machines = {name: stack.enter_context(factory.machine(releases, options=options)) for name in NAMES}
         for number, (name, machine) in enumerate(machines.items(), start=11):
             lan.lan.ip(
                 f"link add name m{number} type veth peer name host0 netns {machine.pid}",
@@ -48,6 +55,7 @@ def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[M
             )
             machine.run_ok("sh", "-ec", NETWORKS.format(name=name, number=number) + "ip address flush dev office")
             machine.write("/usr/local/bin/sudo", '#!/bin/sh\nexec "$@"\n', "755")
+            machine.write("/mnt/python", PYTHON, "755")
             (tmp_path / name).write_text(str(machine.pid))
         (tmp_path / "ssh").write_text(SSH)
         (tmp_path / "ssh").chmod(0o755)
@@ -68,7 +76,7 @@ def run(directory: Path, *command: str | Path) -> str:
         "LC_ALL": "C.UTF-8",
         "ANSIBLE_SSH_TRANSFER_METHOD": "piped",
         "ANSIBLE_SSH_ARGS": "",
-        "ANSIBLE_PYTHON_INTERPRETER": "/usr/bin/python3",
+        "ANSIBLE_PYTHON_INTERPRETER": "/mnt/python",
         "ANSIBLE_NOCOLOR": "1",
     }
     done = subprocess.run(
@@ -87,14 +95,13 @@ def assert_mesh(machines: Mapping[str, Machine]) -> None:
 
 
 def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machine], tmp_path: Path) -> None:
-    """cloud-init runs the commands of `runcmd` one after the other. curl gets the source archive from a file here."""
-    for name in ("db1", "web1"):
-        assert SCRIPT.install(fleet[name], NOW).status == 0
+    """cloud-init runs the commands of `runcmd` one after the other. curl gets the installer from a file here."""
+    assert SCRIPT.install(fleet["db1"]).status == 0
     fleet["db1"].run_ok("systemctl", "enable", "--now", "wesher")
     (by_ssh,) = (block for block in read_blocks() if block.startswith("ssh "))
     run(tmp_path, "bash", "-ec", by_ssh)
 
-    fleet["web2"].write("/usr/local/bin/curl", f"#!/bin/sh\ncat /srv/packages/wesher-{NOW}.tar.gz\n", "755")
+    fleet["web2"].write("/usr/local/bin/curl", f"#!/bin/sh\ncat {SCRIPT.locate()}\n", "755")
     (user_data,) = (block for block in read_blocks() if block.startswith("#cloud-config"))
     token = fleet["db1"].run_ok("wesher", "invite").split()[-1]
     for command in re.findall(r"^  - (.*)$", user_data.replace("TOKEN", token), re.MULTILINE):
@@ -105,31 +112,32 @@ def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machin
 def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
 ) -> None:
-    """All machines are new, also the first member. Later, the role installs a newer package."""
+    """All machines are new, also the first member. Later, the role installs a newer release."""
     if not ANSIBLE.exists():
         skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
     playbook = next(block for block in read_blocks() if block.startswith("- hosts:"))
     (tmp_path / "site.yml").write_text(playbook)
     (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))
 
-    packages = tmp_path / "packages"
-    packages.mkdir()
+    offered = tmp_path / "releases"
+    offered.mkdir()
 
-    def play(version: str, *options: str) -> tuple[str, set[str]]:
-        """Run the playbook. Return its output, and the numbers of changes."""
-        (package,) = (releases / "packages").glob(f"wesher_{version}+*.deb")
-        shutil.copy(package, packages)
-        variables = f"wesher_packages={packages} ansible_become=false"
+    def play(version: str, *options: str) -> tuple[str, list[int]]:
+        """Offer this version too, and run the playbook. Return its output, and each machine's number of changes."""
+        shutil.copy(releases / Path(SCRIPT.locate(version)).relative_to("/srv"), offered)
+        variables = f"wesher_releases={offered} ansible_become=false"
         output = run(tmp_path, ANSIBLE, "-i", "inventory", "-e", variables, *options, "site.yml")
-        return output, set(re.findall(r"changed=(\d+)", output.rpartition("PLAY RECAP")[2]))
+        return output, [*map(int, re.findall(r"changed=(\d+)", output.rpartition("PLAY RECAP")[2]))]
 
-    play(NOW, "--check")
+    assert play(NOW, "--check")[1] == [1, 1, 1]
     assert all(machine.run("test", "-e", "/etc/default/wesher").status != 0 for machine in fleet.values())
     output, _ = play(NOW, "-vvv")
     assert_mesh(fleet)
     token = fleet["db1"].run_ok("wesher", "invite").split()[-1]
     assert token not in output
-    assert play(NOW)[1] == play(NOW, "--check")[1] == {"0"}
-    assert "0" not in play(LATER)[1]
+    assert play(NOW)[1] == play(NOW, "--check")[1] == [0, 0, 0]
+    fleet["web2"].run_ok("systemctl", "stop", "wesher")
+    assert play(NOW)[1] == [0, 0, 1]
+    assert play(LATER)[1] == [2, 2, 2]  # the copy and the installation
     assert {machine.run_ok("wesher", "--version").strip() for machine in fleet.values()} == {f"v{LATER}"}
     assert_mesh(fleet)

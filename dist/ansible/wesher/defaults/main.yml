@@ -1,12 +1,14 @@
 # wesher_first: the machine that begins the mesh
 wesher_at: "" # public address of `wesher_first`, if a cloud translates it and other machines are elsewhere
 wesher_options: {} # lines of /etc/default/wesher, such as {WESHER_METRICS: "overlay:17946"}
-wesher_packages: "{{ role_path }}/../../out" # directory on the controller, where dist/build.sh puts the Debian packages
+wesher_releases: "{{ role_path }}/../../out" # directory on the controller with the .run files
 
-# The newest package for the Debian release and the architecture of the machine.
-wesher_package: >-
-  {{ query('fileglob', wesher_packages ~ '/wesher_*+deb' ~ ansible_facts.distribution_major_version ~ '_'
-     ~ {'x86_64': 'amd64', 'aarch64': 'arm64'}[ansible_facts.architecture] ~ '.deb') | sort | last }}
+# The newest one for the machine's architecture. Its numbers are compared as such, so that build 10 comes after 9.
+wesher_installer: >-
+  {% set architecture = {'x86_64': 'amd64', 'aarch64': 'arm64'}.get(ansible_facts.architecture) -%}
+  {% set files = query('fileglob', wesher_releases ~ '/wesher-*-' ~ architecture ~ '.run') -%}
+  {% set numbers = files | map('regex_findall', '[0-9]+') | map('map', 'int') | map('list') -%}
+  {{ (numbers | zip(files) | max | last) if files else '' }}
 
 # Any member gives the token. If this run reaches none, it is `wesher_first`, also outside of --limit.
 wesher_inviter: >-

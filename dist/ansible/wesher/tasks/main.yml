@@ -4,22 +4,28 @@
     path: /var/lib/wesher/wgoverlay.json
   register: wesher_state
 
-- name: Copy the package
+- name: Look for an installed release
+  ansible.builtin.stat:
+    path: /opt/wesher/current
+  register: wesher_current
+
+- name: Copy the installer
   ansible.builtin.copy:
-    src: "{{ wesher_package }}"
-    dest: /var/cache/wesher.deb
+    src: "{{ wesher_installer or undef('no .run file for this architecture in ' ~ wesher_releases) }}"
+    dest: /var/cache/wesher.run
     mode: "644"
   register: wesher_copied
 
-- name: End here in check mode, because the next steps need the installed package
+- name: End here in check mode, because the next steps need the new release
   ansible.builtin.meta: end_host
   when: ansible_check_mode and wesher_copied is changed
 
-- name: Install wesher
-  ansible.builtin.apt:
-    deb: /var/cache/wesher.deb
-    cache_valid_time: 86400
-    lock_timeout: 600 # on its first boot, a machine installs updates
+- name: Install wesher # every time, because that also completes an interrupted upgrade
+  ansible.builtin.command: sh /var/cache/wesher.run
+  register: wesher_installed
+  changed_when: >-
+    'wesher ' ~ wesher_current.stat.lnk_target | default('') ~ ' is installed' not in wesher_installed.stdout
+    or 'Restarting' in wesher_installed.stdout
 
 - name: Write the options
   ansible.builtin.lineinfile:
@@ -45,10 +51,12 @@
   failed_when: false
   no_log: true
 
-- name: Join the mesh # on a member, the command changes nothing
-  ansible.builtin.command: {cmd: wesher join, stdin: "{{ wesher_token.stdout }}"}
+- name: Join the mesh # this only changes something if it also starts or restarts the service
+  ansible.builtin.shell:
+    cmd: systemctl show -p InvocationID wesher && wesher join && systemctl show -p InvocationID wesher
+    stdin: "{{ wesher_token.stdout }}"
   register: wesher_joined
-  changed_when: not wesher_state.stat.exists
+  changed_when: wesher_joined.stdout_lines[:1] != wesher_joined.stdout_lines[-1:]
   failed_when: false
   no_log: true
   when: inventory_hostname != wesher_inviter and wesher_token.rc | default(1) == 0
