@@ -65,7 +65,7 @@ read_arguments() {
 }
 
 check_host() {
-  local needed=(patchelf python3-venv ca-certificates debian-archive-keyring) missing
+  local needed=(patchelf python3-venv xz-utils ca-certificates debian-archive-keyring) missing
   command -v apt-get >/dev/null || fail "this needs Debian or Ubuntu; docs/install.md has a command for a container"
   ! wants rpm || needed+=(rpm)
   missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
@@ -89,12 +89,11 @@ name_release() {
 
 # apt_for ARCH ARGUMENTS: run apt-get on package lists of our own. It checks Debian's signatures.
 apt_for() {
-  local state=$work/apt-$1 options
+  local state=$work/apt-$1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg options
   options=(
     -qq -o Dir::State::Lists="$state" -o Dir::State::Status=/dev/null -o Dir::Cache="$state"
     -o Dir::Etc::SourceList="$state.list" -o Dir::Etc::SourceParts=- -o Dir::Etc::PreferencesParts="$state/partial"
-    -o Dir::Etc::Trusted=/usr/share/keyrings/debian-archive-keyring.gpg -o APT::Sandbox::User=root
-    -o APT::Architecture="$1" -o APT::Architectures="$1" -o Acquire::Languages=none
+    -o APT::Architecture="$1" -o APT::Architectures="$1" -o Acquire::Languages=none -o APT::Sandbox::User=root
   )
   if [[ ! -d $state ]]; then
     mkdir -p "$state/partial"
@@ -102,7 +101,7 @@ apt_for() {
       printf 'deb %s main\n' "$mirror $suite" "${mirror%/}-security $suite-security"
     else
       debian_sources "$suite" || fail "apt knows no Debian mirror; run sudo apt-get update, or on Ubuntu pass --mirror URL"
-    fi | sed 'p; s/^deb /deb-src /' >"$state.list"
+    fi | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
     apt-get "${options[@]}" --error-on=any update
   fi
   apt-get "${options[@]}" "${@:2}" >/dev/null
@@ -139,10 +138,10 @@ add_runtime() {
   cp "$debian/usr/bin/$python" "$tree/bin/python"
   cp "$debian/usr/bin/wireguard-go" "$tree/bin"
   # Unlike a RUNPATH, an RPATH also applies to the modules that Python loads. $ORIGIN would need readlink(2), which
-  # wireguard-go's sandbox forbids.
+  # wireguard-go's sandbox forbids. In any other order, patchelf 0.18 gives Python overlapping segments, and it crashes.
   for file in "$tree"/bin/*; do
-    patchelf --set-interpreter "$home/lib/$loader" "$file"
     patchelf --force-rpath --set-rpath "$home/lib" "$file"
+    patchelf --set-interpreter "$home/lib/$loader" "$file"
   done
   cp -r "$debian/usr/lib/$python" "$tree/lib"
   # shellcheck disable=SC2048,SC2086 # patterns
