@@ -93,8 +93,10 @@ class Core:
             is_same_node=is_same_node,
         )
         self.gossip = GossipTransport(self.node, *sockets, on_event)
+        is_choosing = config.is_advertised_addr_automatic and not config.bind_iface
+        chosen = None if is_choosing else saved.local_node.gossip_addr if saved.local_node else ""
         self.local_node = LocalNode(
-            self.node, self.gossip, file, self.known_nodes, session, keys, meta_format, ownership, fetch_key
+            self.node, self.gossip, file, self.known_nodes, session, keys, meta_format, ownership, fetch_key, chosen
         )
 
     async def save_new_claim(self) -> None:

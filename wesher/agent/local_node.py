@@ -88,6 +88,9 @@ class LocalNode:
     subnets      the subnets that this node is a gateway for
 
     In a mesh with an owner, `fetch_key` asks a node for the newest cluster key and returns whether it got one.
+
+    While an option sets the advertised address, `chosen_address` is the one that the node last chose by itself, or "".
+    That stays in the state file, so that removing the option also undoes its effect.
     """
 
     def __init__(
@@ -101,6 +104,7 @@ class LocalNode:
         meta_format: MetaFormatSelector,
         ownership: Ownership,
         fetch_key: Callable[[Endpoint], Awaitable[bool]],
+        chosen_address: str | None = None,
     ) -> None:
         self.session = session
         self.ownership = ownership
@@ -112,6 +116,7 @@ class LocalNode:
         self._gossip = gossip
         self._file = file
         self._fetch_key = fetch_key
+        self._chosen_address = chosen_address
         self._known_nodes = known_nodes
         self._recorded: set[tuple[str, Address]] = set()
         self._changed = asyncio.Event()
@@ -184,6 +189,8 @@ class LocalNode:
         me, claim = self._node.me, self.session.claim
         identity = self._node.identity
         address = str(me.endpoint.ip) if identity.is_reached and identity.local_ip is None else ""
+        if self._chosen_address is not None:
+            address = self._chosen_address
         translated = "" if identity.local_ip is None or identity.is_hidden else str(identity.endpoint.ip)
         own = SavedLocalNode(
             me.name, me.incarnation, claim.attempt, claim.claim_time, address, translated, identity.is_hidden
