@@ -35,22 +35,71 @@ HEAD: Final = """\
 
 <!-- Written by `python3 -m dist.configuration`. Change the options' texts in wesher/options.py. -->
 
+## Change a setting
+
+On an installed node, `wesher set` takes the options below without their dashes:
+
+```
+$ sudo wesher set accept-routes=192.168.7.0/24 metrics=overlay:17946
+done; other nodes answer
+$ sudo wesher set metrics=          # back to the default
+done; other nodes answer
+$ sudo wesher set                   # what differs from the defaults
+accept-routes=192.168.7.0/24
+$ sudo wesher set wireguard-port=51999
+wesher: error: with these settings, no other node answers. The previous ones are back, and work. To keep the new \
+ones, add --force
+```
+
+A switch is `1` or `0`, and a list has commas but no spaces. For a second mesh, add `--unit wesher@lab`.
+
+The command checks the values, writes `/etc/default/wesher`, and restarts the service, which keeps the tunnels up. If \
+the service is stopped, or the host has no systemd, it only writes the file. A second command waits for the first.
+
+**It is safe to run over the mesh.** The previous settings come back, and the exit status is 1, unless all of this \
+holds within 20 seconds of the start:
+
+- Both of wesher's processes are running.
+- If another node answered before, one answers both gossip and through its tunnel, and there is no new problem or \
+refused node in `wesher status`. After a change of the advertised address, the other nodes get 75 seconds to follow.
+- Everyone who had a TCP connection to this host, such as an ssh login, still has the same route. If it leads through \
+a tunnel, that tunnel works, and after a change of `mtu` it carries packets of that size.
+
+Your login may freeze for up to a few minutes meanwhile. If it drops, the command carries on. If the command is killed, \
+the previous settings come back at once, and after a power cut, they do when the service next starts.
+
+`--force` skips these tests and never goes back. You need it for a change that has to cut the node off until the \
+others follow, such as a new `overlay-net` or port, so log in from outside the mesh for that.
+
+The tests have limits:
+
+- They only know the TCP connections that end on this host. They miss mosh, someone who logs in later, and traffic \
+that this node only relays or forwards, which `no-relay=1` or `routes=` can cut off.
+- A wrong `advertise-addr` can pass, because nodes that already know this one fall back on its last working address. \
+New nodes don't have that.
+- The MTU can only be tested with a peer that answers pings.
+- The way back is the file as it was. If it has hand-made changes that were never applied, they take effect either way.
+- In the boot after a power cut, [the early blocking](services.md#boot-and-shutdown) still follows the abandoned \
+settings. Anything you write into the file before the service has started is lost along with them.
+
+`wesher set` refuses [keys](keys.md), `init`, `interface`, users, sockets, and the options for files and directories, \
+including `no-etc-hosts`, which [need a drop-in](services.md#options-that-need-a-drop-in). It also refuses a setting \
+that a unit or a drop-in already makes.
+
+## Environment variables
+
 Each option is also an environment variable. For example, `--bind-addr` is `WESHER_BIND_ADDR`. If both are set, \
 the command line wins.
 
-- **Services** read the variables from `/etc/default/wesher`, which also has a comment on each. The service \
-`wesher@lab` reads `/etc/default/wesher-lab`.
+- **Services** read the variables from `/etc/default/wesher`, and `wesher@lab` from `/etc/default/wesher-lab`.
 - **A switch**, such as `--static-addresses`, has the value `1` or `0` as a variable.
 - **A time** is a number of seconds, or a number with `s`, `m`, `h` or `d`, such as `5m`.
 - **An empty variable** counts as unset.
 - **Quotes** around a variable's value are removed.
 - **An unknown variable** whose name begins with `WESHER_` is ignored with a warning.
 
-After a change, `sudo wesher check --unit wesher` shows whether the service can start with its options.
-
-## Apply a change
-
-Run `sudo systemctl restart wesher`. The tunnels stay up, unless the interface, the overlay address or WireGuard's port \
+If you edit the file yourself, test it with `sudo wesher check --unit wesher`, and apply it with \
+`sudo systemctl restart wesher`. The tunnels stay up, unless the interface, the overlay address or WireGuard's port \
 changes. A new interface name renames the node's files too, so it stays in its mesh. In containers, restart the \
 process that the last column of each table names.
 

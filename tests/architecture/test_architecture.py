@@ -17,7 +17,7 @@ LAYERS = tuple(  # each may import only those before it
     for name in """
     version text faults bounded_json messages
     wire swim mesh options
-    host control gateway agent launcher owner diagnosis check joining installer cli __main__
+    host control gateway agent launcher owner diagnosis check settings joining installer cli __main__
     """.split()
 )
 CORE_WITHOUT_HELPER = ("wesher.wire", "wesher.swim")  # these packages need no module of privhelper
@@ -60,6 +60,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.owner": {"addressing", "policy", "protocol", "signatures"},
     "wesher.diagnosis": {"addressing", "sandbox"},
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
+    "wesher.settings": {"addressing"},
     "wesher.joining": {"addressing", "policy"},
     "wesher.cli": {"addressing", "policy"},
 }

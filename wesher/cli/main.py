@@ -49,6 +49,7 @@ _COMMANDS: Final = {
     "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
     "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
     "service": _Entry("service", ""),
+    "set": _Entry("set", "Show or change the settings of this node."),
     "status": _Entry("status", "Show this node, its tunnels and any problems."),
     "uninstall": _Entry("service", "Leave the mesh and remove wesher from this host."),
     "why": _Entry("why", "Explain why this node cannot reach another."),

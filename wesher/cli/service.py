@@ -13,6 +13,8 @@ import click
 from wesher.host.release import find_release
 from wesher.joining.units import block_known_addresses, refresh_helper
 from wesher.messages import UserError
+from wesher.settings.file import SettingsFile
+from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
 
 
 @click.group(hidden=True)
@@ -30,7 +32,17 @@ def block() -> None:
 @click.argument("unit")
 def refresh(unit: str) -> None:
     """Restart UNIT's helper if its settings have changed."""
+    undo_abandoned_trial_at_start(unit, click.echo)
     refresh_helper(unit, click.echo)
+
+
+@service.command()
+@click.argument("unit")
+def guard(unit: str) -> None:
+    """Undo the change to UNIT if `wesher set` exits too early."""
+    file = SettingsFile.of_service(unit)
+    with file.locked(on_wait=lambda: None):
+        undo_abandoned_trial(unit, file, click.echo)
 
 
 @service.command()

@@ -35,8 +35,8 @@ from wesher.version import VERSION
 _OPTIONS: Final = (*HELPER_OPTIONS, *LOG_OPTIONS)
 
 # The same values that click accepts for the agent's switches.
-_TRUE_VALUES: Final = ("1", "true", "t", "yes", "y", "on")
-_FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
+TRUE_VALUES: Final = ("1", "true", "t", "yes", "y", "on")
+FALSE_VALUES: Final = ("", "0", "false", "f", "no", "n", "off")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,9 +118,9 @@ def _add_option(
 
     from_environment = environment.get(option.env_var, "")
     if option.metavar is None:
-        if from_environment.lower() not in (*_TRUE_VALUES, *_FALSE_VALUES):
+        if from_environment.lower() not in (*TRUE_VALUES, *FALSE_VALUES):
             parser.error(f"{option.env_var}: '{from_environment}' is not a valid boolean; use 1 or 0")
-        is_on = from_environment.lower() in _TRUE_VALUES
+        is_on = from_environment.lower() in TRUE_VALUES
         add_argument(f"--{option.name}", action="store_true", default=is_on, help=option.help_text)
     else:
         default = from_environment or option.default or None

@@ -1,0 +1,79 @@
+"""What `wesher set` accepts, what it writes, and what it prints."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from wesher.host.systemd import read_variables
+from wesher.joining.settings import merge_settings, strip_join_settings
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
+from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["acept-routes=10.1.0.0/16"], "there is no setting 'acept-routes'; did you mean accept-routes"),
+        (["WESHER_LOG_LEVEL=debug"], "did you mean log-level"),
+        (["zzz=1"], "`wesher set --help` lists them"),
+        (["mtu", "1300"], "mtu needs a value; write mtu=BYTES, or mtu= for the default"),
+        (["join=a", "join=b"], "join is given twice"),
+        (["mtu=large"], "mtu: 'large' is out of range"),
+        (["no-relay=maybe"], "no-relay: 'maybe' is not a valid boolean"),
+        (["peers=db*"], "--peers requires --owner"),
+        (["address=10.0.0.7"], "set --static-addresses"),
+        (["overlay-net=fd00::/64", "mtu=1000"], "too small for the IPv6 overlay"),
+        (["routes=fd00:7::/64"], "differ in IP version"),
+        (["bind-addr=192.0.2.1", "bind-iface=eth0"], "set only one of them"),
+        (["metrics=overlay:7946"], "--metrics and gossip both use port 7946"),
+        *(([f"node-name=a{one}b"], "leave out spaces, quotes") for one in " \t\n\r'\"$`\\;#é"),
+    ],
+)
+def test_a_mistake_is_named(words: list[str], error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        check_settings(parse_changes(words))
+
+
+def test_keys_users_sockets_and_files_are_refused_without_repeating_the_value() -> None:
+    names = {option.name for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
+    refused = {"cluster-key", "init", "interface", "user", "agent-uid", "listen", "helper-socket", "ip-as-name"}
+    refused |= {"no-etc-hosts", *(name for name in names if name.endswith(("-dir", "-file")))}
+    assert names - SETTABLE.keys() == refused
+    for name in refused:
+        with pytest.raises(ValueError, match=f"^{name} cannot be set with this command") as caught:
+            parse_changes([f"{name}=secret"])
+        assert "secret" not in str(caught.value)
+
+
+def test_the_printed_settings_are_those_that_differ_from_the_defaults_and_can_be_pasted() -> None:
+    kept = {"WESHER_JOIN": "a,[fd00::1]:7946", "WESHER_NO_RELAY": "yes", "WESHER_PEERS": "db*"}
+    defaults = {"WESHER_MTU": "1420", "WESHER_STATIC_ADDRESSES": "0", "WESHER_ROUTES": ""}
+    words = [*list_settings(kept | defaults | {"WESHER_JOIN": "a, [fd00::1]:7946", "WESHER_CLUSTER_KEY": "secret"})]
+    assert words == ["join='a,[fd00::1]:7946'", "no-relay=yes", "peers='db*'"]
+    assert parse_changes(shlex.split(" ".join(words))) == kept
+
+
+@pytest.mark.parametrize(
+    ("text", "rest"),
+    [
+        ("", ""),
+        ("# mine\n#WESHER_JOIN=old\nWESHER_JOIN_X=1", "# mine\n#WESHER_JOIN=old\nWESHER_JOIN_X=1"),
+        ("WESHER_JOIN=a\nWESHER_MTU=1300\n  WESHER_JOIN = 'b'\r\n", "WESHER_MTU=1300\n"),
+        ("WESHER_JOIN=a,\\\nb\nWESHER_MTU=1300\n", "WESHER_MTU=1300\n"),
+        ("WESHER_MTU=1300\\\n", "WESHER_MTU=1300\\\n"),
+    ],
+)
+def test_a_change_replaces_every_line_of_its_variable_and_no_other(text: str, rest: str) -> None:
+    assert apply_changes(text, {"WESHER_JOIN": ""}) == rest
+    changed = apply_changes(text, {"WESHER_JOIN": "new"})
+    assert changed.startswith(rest)
+    assert read_variables(changed) == read_variables(rest) | {"WESHER_JOIN": "new"}
+
+
+def test_a_line_of_wesher_join_keeps_its_mark_until_it_is_changed() -> None:
+    joined = merge_settings("file", "", {"WESHER_JOIN": "db1.example", "WESHER_CLUSTER_PORT": "7947"}, {})
+    changed = apply_changes(joined, {"WESHER_JOIN": "db2.example"})
+    assert read_variables(changed) == {"WESHER_JOIN": "db2.example", "WESHER_CLUSTER_PORT": "7947"}
+    assert strip_join_settings(changed) == "WESHER_JOIN=db2.example\n"

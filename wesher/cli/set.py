@@ -1,0 +1,166 @@
+"""`wesher set`: show the settings of the installed service, or change them without cutting the node off."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+import click
+
+from wesher.cli.gateway import gateway
+from wesher.cli.options import complete_service
+from wesher.control.daemon import Daemon
+from wesher.faults import use_interface, use_service
+from wesher.host.files import read_text
+from wesher.host.systemd import (
+    NoUnit,
+    Service,
+    can_run_services,
+    extract_option,
+    is_installed,
+    read_command,
+    read_service,
+    read_variables,
+)
+from wesher.launcher.start_options import StartOptions
+from wesher.messages import CommandError, warn
+from wesher.options import OPTIONS_BY_NAME
+from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
+from wesher.settings.clients import list_clients
+from wesher.settings.file import SettingsFile
+from wesher.settings.service import GATEWAY_UNIT, list_units, read_messages, restart, undo_abandoned_trial
+from wesher.settings.trial import Trial, ignore_signals, observe_baseline
+
+_note = partial(click.echo, err=True)
+
+
+def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    return [name for name in sorted(SETTABLE) if name.startswith(incomplete)]
+
+
+@click.command(epilog=f"Settings: {', '.join(sorted(SETTABLE))}.")
+@click.argument("words", nargs=-1, metavar="[NAME=VALUE]...", shell_complete=_complete_setting)
+@click.option("--force", is_flag=True, help="Keep the new settings even if they cut this node off.")
+@click.option(
+    "--unit",
+    default="wesher",
+    show_default=True,
+    metavar="NAME",
+    help="The installed service to change.",
+    shell_complete=complete_service,
+)
+def set(words: Sequence[str], force: bool, unit: str) -> None:
+    """NAME is one of the daemon's options without its dashes, and an empty VALUE restores its default. Without
+    arguments, prints the settings that differ from the defaults.
+
+    If the service is running, it is restarted, which keeps the tunnels up. Should it then fail, lose the mesh, report a
+    new problem or cut off anyone who is connected to this host, the previous settings come back and the command exits
+    with status 1. They also come back if the command is killed or the power fails. Needs root.
+    """
+    unit = unit.removesuffix(".service")
+    file = SettingsFile.of_service(unit)
+    try:
+        changes = parse_changes(words)
+        if not changes:
+            for word in list_settings(_read_settings(_find_service(unit), file)):
+                click.echo(word)
+            return
+        if os.geteuid() != 0:
+            raise CommandError("only root can change the settings; use sudo")
+        with file.locked(partial(_note, "waiting for another `wesher set` to finish")):
+            undo_abandoned_trial(unit, file, _note)
+            _change(unit, file, changes, force=force)
+    except (ValueError, NoUnit) as error:
+        raise CommandError(str(error)) from None
+    except OSError as error:
+        raise CommandError(f"cannot change {file.path}: {error.strerror}; fix that and try again") from None
+
+
+def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force: bool) -> None:
+    service, previous = _find_service(unit), file.read()
+    if service is not None:
+        _refuse_overridden(service, file, changes)
+    settings = _read_settings(service, file)
+    options = check_settings({**settings, **changes})
+    text = apply_changes(previous, changes)
+    if all(settings.get(variable, "") == value for variable, value in changes.items()):
+        click.echo("nothing has changed")
+    elif service is None:
+        file.write(text)
+        click.echo(
+            f"saved in {file.path}; systemd doesn't run wesher here, so restart it yourself with these variables"
+        )
+    elif service.settings["ActiveState"] in ("inactive", "failed"):
+        file.write(text)
+        click.echo(f"saved; {unit}.service is not running, and will use the settings when it starts")
+    else:
+        has_new_routes, began = "WESHER_ROUTES" in changes, time.time()
+        other_units = [GATEWAY_UNIT] if has_new_routes else []
+        if force:
+            _force(unit, file, text, other_units)
+        else:
+            _try(unit, file, text, other_units, settings, options)
+        for name in list_units(unit):  # a service carries on without its metrics, for example
+            for warning in read_messages(name, "warning", began):
+                warn(f"{name} logs: {warning}")
+        if has_new_routes:  # the restart has set up forwarding, but only this shows the result and any warnings
+            click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
+
+
+def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:
+    ignore_signals()
+    file.write(text)
+    if fault := restart(unit, other_units):
+        raise CommandError(f"the settings are saved, but {fault}")
+    click.echo("done")
+
+
+def _try(
+    unit: str, file: SettingsFile, text: str, other_units: Sequence[str], old: Mapping[str, str], new: StartOptions
+) -> None:
+    def get_old(name: str) -> str:
+        return old.get(OPTIONS_BY_NAME[name].env_var) or OPTIONS_BY_NAME[name].default
+
+    daemon = Daemon(get_old("runtime-dir"), get_old("interface"))
+    use_interface(daemon.interface)
+    use_service(unit)
+    clients = [client for client in list_clients() if str(client.port) != get_old("cluster-port")]
+    before = observe_baseline(daemon, clients)
+    Trial(unit, file, daemon, clients, before).run(text, other_units, 0 if str(new.mtu) == get_old("mtu") else new.mtu)
+    click.echo("done; other nodes answer" if before.has_tunnel else "done")
+
+
+def _find_service(unit: str) -> Service | None:
+    """Return None if wesher has to be started by hand on this host."""
+    return read_service(unit) if can_run_services() and is_installed(unit) else None
+
+
+def _read_settings(service: Service | None, file: SettingsFile) -> dict[str, str]:
+    """Return the variables that the service would start with, including those that stand for its arguments."""
+    return read_variables(file.read()) if service is None else {**service.variables, **_read_arguments(service)}
+
+
+def _read_arguments(service: Service) -> dict[str, str]:
+    words = [*service.words, *(read_command(service.helper)[0] if service.helper else ())]
+    found = {
+        option.env_var: extract_option(f"--{name}", words)[0] if option.metavar else "1" * (f"--{name}" in words)
+        for name, option in SETTABLE.items()
+    }
+    return {variable: value for variable, value in found.items() if value}
+
+
+def _refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:
+    """Raise CommandError unless `file` alone decides the changed settings."""
+    elsewhere = [*_read_arguments(service)]
+    for unit in filter(None, (service.settings, service.helper)):
+        paths = [os.path.realpath(path) for path, _ in unit["EnvironmentFiles"]]
+        if file.path not in paths:
+            raise CommandError(f"{unit['Id']} does not read {file.path}; see: systemctl cat {unit['Id']}")
+        elsewhere += [assignment.partition("=")[0] for assignment in unit["Environment"]]
+        elsewhere += [variable for path in paths if path != file.path for variable in read_variables(read_text(path))]
+    for name, option in SETTABLE.items():
+        if option.env_var in changes and option.env_var in elsewhere:
+            units = " ".join(unit["Id"] for unit in (service.settings, service.helper) if unit)
+            raise CommandError(f"{name} is set in a unit or a drop-in; remove it there first: systemctl cat {units}")

@@ -1,0 +1,98 @@
+"""Turn words such as `mtu=1380` into the new text of a settings file, or refuse them.
+
+Settings and changes map variables to their text. As in the file, an empty text stands for the default.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from difflib import get_close_matches
+from typing import Any, Final
+
+from wesher.launcher.helper_arguments import FALSE_VALUES, TRUE_VALUES
+from wesher.launcher.plan import OptionConflict, check_option_conflicts
+from wesher.launcher.start_options import StartOptions, build_pinned
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, check_subnets
+from wesher.settings.file import JOIN_MARK
+
+_NEEDS_DROP_IN: Final = "it needs a drop-in for the service; see docs/services.md"
+
+_REFUSALS: Final = {
+    **dict.fromkeys(("cluster-key", "cluster-key-file"), "keys don't belong in the settings; see docs/keys.md"),
+    **dict.fromkeys(("state-dir", "runtime-dir", "key-dir", "hosts-file", "no-etc-hosts"), _NEEDS_DROP_IN),
+    **dict.fromkeys(("user", "agent-uid", "listen", "helper-socket"), "the units decide that; see docs/services.md"),
+    "init": "every start would create a new mesh; to leave this one, run: sudo wesher leave",
+    "interface": "it renames the node's files, which can't be undone safely; see docs/configuration.md",
+    "ip-as-name": "a service doesn't support it; set node-name instead",
+}
+
+SETTABLE: Final = {one.name: one for one in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if one.name not in _REFUSALS}
+
+_PLAIN_VALUE: Final = re.compile(r"[\w%*+,./:=@\[\]-]*", re.ASCII)
+"""What systemd, a shell and `docker run --env-file` all read the same way without quotes."""
+
+
+def parse_changes(words: Iterable[str]) -> dict[str, str]:
+    """Return the changes that NAME=VALUE words ask for. Raises ValueError, but leaves values to `check_settings`."""
+    changes: dict[str, str] = {}
+    for name, equals, value in (word.partition("=") for word in words):
+        if name in _REFUSALS:
+            raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
+        if name not in SETTABLE:
+            similar = get_close_matches(name.lower().removeprefix("wesher_").replace("_", "-"), SETTABLE, 1)
+            fix = f"did you mean {similar[0]}?" if similar else "`wesher set --help` lists them"
+            raise ValueError(f"there is no setting {name!r}; {fix}")
+        option = SETTABLE[name]
+        if not equals:
+            raise ValueError(f"{name} needs a value; write {name}={option.metavar or 1}, or {name}= for the default")
+        if not _PLAIN_VALUE.fullmatch(value):
+            raise ValueError(f"{name} cannot be {value!r}; leave out spaces, quotes and other special characters")
+        if changes.setdefault(option.env_var, value) != value:
+            raise ValueError(f"{name} is given twice; separate the items of a list with commas")
+    return changes
+
+
+def check_settings(settings: Mapping[str, str]) -> StartOptions:
+    """Parse and cross-check `settings` as the agent and the helper would at their start. Raises ValueError."""
+    values = {option.field_name: _parse(option, settings.get(option.env_var, "")) for option in SETTABLE.values()}
+    options = StartOptions.from_values(values)
+    try:
+        check_option_conflicts(options)
+    except OptionConflict as error:
+        raise ValueError(str(error)) from None
+    check_subnets("routes", [route.network for route in options.routes], options.overlay_net)
+    build_pinned("unused", options)
+    return options
+
+
+def _parse(option: Option, text: str) -> Any:
+    if option.metavar is None:
+        if text.lower() not in (*TRUE_VALUES, *FALSE_VALUES):
+            raise ValueError(f"{option.name}: '{text}' is not a valid boolean; use 1 or 0")
+        return text.lower() in TRUE_VALUES
+    try:
+        return option.parse(text) if text else None
+    except ValueError as error:
+        raise ValueError(f"{option.name}: {error}") from None
+
+
+def list_settings(settings: Mapping[str, str]) -> Iterator[str]:
+    """Yield what differs from the defaults, as shell words that `parse_changes` accepts. Keys are never among them."""
+    for name, option in sorted(SETTABLE.items()):
+        text = settings.get(option.env_var, "").replace(" ", "")  # a hand-written list may have spaces
+        if text not in ("", option.default) and (option.metavar or text.lower() not in FALSE_VALUES):
+            yield f"{name}={shlex.quote(text)}"
+
+
+def apply_changes(text: str, changes: Mapping[str, str]) -> str:
+    """Return the settings file `text` with one line for each changed variable, or none if it returns to its default.
+    All other lines stay. A line of `wesher join` loses its mark, because it is now the administrator's own."""
+    for variable, value in changes.items():
+        text = re.sub(rf"(?m)^(?:{JOIN_MARK}{variable}=|[ \t]*{variable}[ \t]*=(?:.*\\\n)*).*\n?", "", text)
+        if value:
+            ending = "" if not text or text.endswith("\n") else "\n"
+            gap = "\n" if f"{text}{ending}".endswith("\\\n") else ""  # or the last line would swallow ours
+            text += f"{ending}{gap}{variable}={value}\n"
+    return text

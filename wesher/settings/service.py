@@ -1,0 +1,102 @@
+"""Restart a service, see how its start went, and clean up after a trial that was abandoned.
+
+Every start of the service imports this module, so keep its imports light.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from wesher.host.programs import run_program
+from wesher.host.systemd import systemctl
+from wesher.messages import CommandError
+from wesher.settings.file import SettingsFile
+from wesher.text import replace_unprintable
+
+GATEWAY_UNIT: Final = "wesher-gateway.service"
+
+START_TIMEOUT_S: Final = 60.0
+"""The agent waits up to 30 s for an address and 10 s for another node before it reports that it is ready."""
+
+_POLL_INTERVAL_S: Final = 0.3
+
+
+def list_units(unit: str) -> list[str]:
+    """Return the helper's and the agent's units. Restarting both applies any setting, and keeps the tunnels."""
+    return [f"{name}.service" for name in (unit.replace("wesher", "wesher-privhelper", 1), unit)]
+
+
+def restart(unit: str, others: Sequence[str] = ()) -> str:
+    """Restart `unit` and its helper, and wait until both are ready. Return "", or why they or `others`, which their
+    start pulls in, have failed. Raises UserError."""
+    units, since = list_units(unit), time.time()
+    previous = {name: _show(name)["InvocationID"] for name in (*units, *others)}
+    systemctl("restart", "--no-block", *units)
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < deadline:
+        time.sleep(_POLL_INTERVAL_S)
+        # Until a unit has a new invocation, its state is that of the previous settings.
+        started = {name: now for name in previous if (now := _show(name))["InvocationID"] not in ("", previous[name])}
+        if failed := [name for name, now in started.items() if now["Result"] != "success"]:
+            return f"{failed[0]} fails: {_read_error(failed[0], since)}"
+        if all(name in started and started[name]["ActiveState"] == "active" for name in units):
+            return ""
+    return f"{unit}.service does not start within {START_TIMEOUT_S:.0f} s: {_read_error(unit, since)}"
+
+
+def _show(unit: str) -> dict[str, str]:
+    done = run_program("systemctl", "show", "--property=InvocationID,ActiveState,Result", unit)
+    if done.returncode != 0:
+        raise CommandError(f"systemctl show {unit} failed: {done.stderr.strip()}")
+    return dict(line.split("=", 1) for line in done.stdout.splitlines())
+
+
+def _read_error(unit: str, since: float) -> str:
+    return next(iter(read_messages(unit, "error", since)), f"see `sudo journalctl -u {unit}`")
+
+
+def read_messages(unit: str, kind: str, since: float) -> list[str]:
+    """Return the errors or warnings that `unit` has printed while starting, since a Unix time. Their fixes are dropped,
+    because they are worded for a start by hand."""
+    run_program("journalctl", "--sync")
+    log = run_program("journalctl", "--quiet", "--output=cat", f"--since=@{since:.6f}", f"--unit={unit}").stdout
+    return [*map(replace_unprintable, re.findall(rf"^wesher: {kind}: (.*?)(?:; |$)", log, re.MULTILINE))]
+
+
+def start_guard(unit: str) -> None:
+    """Start `wesher service guard` as a unit of its own, which outlives this process and its login session. The caller
+    must hold the lock. Raises CommandError."""
+    options = ("--quiet", "--collect", "--service-type=exec", "--description=wesher: undo an interrupted wesher set")
+    done = run_program("systemd-run", *options, sys.executable, "-I", "-m", "wesher", "service", "guard", unit)
+    if done.returncode != 0:
+        raise CommandError(f"systemd-run failed: {done.stderr.strip()}; nothing was changed")
+
+
+def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:
+    """If a trial was left open, go back to the previous settings. The caller must hold the lock."""
+    if file.is_on_trial:
+        _restore(file, report)
+        systemctl("try-restart", "--no-block", *list_units(unit))
+        file.end_trial()
+
+
+def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
+    """The same from within the start of `unit`, which needs no restart: systemd rereads the file for each step."""
+    with suppress(BlockingIOError, CommandError):  # the trial is still running, or this is the administrator's own unit
+        file = SettingsFile.of_service(unit)
+        if file.is_on_trial:
+            with file.locked(None):
+                if file.is_on_trial:
+                    _restore(file, report)
+                    systemctl("start", "--no-block", GATEWAY_UNIT)  # it has already run, with the wrong settings
+                    file.end_trial()
+
+
+def _restore(file: SettingsFile, report: Callable[[str], None]) -> None:
+    file.restore()
+    report(f"restored {file.path}, because `wesher set` was interrupted before it had checked its change")

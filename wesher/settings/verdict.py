@@ -1,0 +1,143 @@
+"""Does the node work as well with its new settings as it did before?
+
+`observe` gathers the facts, once before the restart and repeatedly after it, and `find_regression` compares them. What
+was seen to be broken before may stay broken, so that a broken node can still be repaired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.control.answers import ListedPeer, NodeStatus, TunnelEnds
+from wesher.control.daemon import Daemon
+from wesher.diagnosis.echo import measure_round_trip
+from wesher.diagnosis.health import list_expected_tunnels
+from wesher.diagnosis.proof import prove_tunnels
+from wesher.faults import Fault
+from wesher.messages import UserError
+from wesher.settings.clients import Client, find_route
+from wesher.swim.io import Endpoint
+
+NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.NAME_SHARED))
+"""What a node reports while the others still know it at its previous address."""
+
+_TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED,))
+"""No setting fixes these, and their fix can only be shown while the new settings are in place."""
+
+_MAX_WITNESSES: Final = 5  # the peers that are tested in addition to those with clients
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observation:
+    """The defaults describe a node whose agent doesn't answer.
+
+    routes        for each client that has one, the source address of the route to it
+    stranded      the clients that are routed through the mesh, but have no working tunnel
+    advertised    the clients that come through the mesh to an address in a subnet for which this node is a gateway
+    has_tunnel    whether another node answers through its tunnel
+    has_gossip    whether such a node also answers gossip; tunnels outlive a broken gossip by minutes
+    problems      the cause of each problem, by its fault
+    """
+
+    routes: Mapping[Client, Address] = field(default_factory=dict)
+    stranded: Collection[Client] = ()
+    advertised: Collection[Client] = ()
+    has_tunnel: bool = False
+    has_gossip: bool = False
+    problems: Mapping[Fault, str] = field(default_factory=dict)
+    gossip_addr: Endpoint | None = None
+
+
+def find_regression(before: Observation, after: Observation) -> str:
+    """Return what has stopped working, or "" if nothing has."""
+    if after.gossip_addr is None:
+        return "the agent does not answer"
+    new_faults = list_new_faults(before, after) if before.has_tunnel else []
+    if new_faults:
+        return f"there is a new problem: {after.problems[new_faults[0]]}"
+    if before.has_tunnel and not after.has_gossip:
+        has_moved = after.gossip_addr != before.gossip_addr
+        return f"no other node reaches this one at {after.gossip_addr}" if has_moved else "no other node answers"
+    lost = (
+        *(client for client, source in before.routes.items() if after.routes.get(client) != source),
+        *(client for client in after.stranded if client not in before.stranded),
+        *(client for client in before.advertised if client not in after.advertised),
+    )
+    return f"{lost[0]} is cut off" if lost else ""
+
+
+def list_new_faults(before: Observation, after: Observation) -> list[Fault]:
+    return [fault for fault in after.problems if fault not in before.problems and fault not in _TOLERATED_FAULTS]
+
+
+def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | None = None, mtu: int = 0) -> Observation:
+    """Test the node, which takes some seconds if a tunnel is silent. With `mtu`, a tunnel only counts as working if it
+    carries packets of that size. If the node has moved since `before`, it only counts if its peer has followed."""
+    routes = {client: source for client in clients if (source := find_route(client)) is not None}
+    try:
+        status = daemon.get(NodeStatus)
+        inside = [client for client, source in routes.items() if source == status.node.overlay_addr]
+        carriers = {client: peer for client in inside if (peer := _find_carrier(status, client.address)) is not None}
+        tested = {peer.name: peer for peer in (*_choose_witnesses(status), *carriers.values())}
+        proofs = prove_tunnels(tested.values(), daemon)
+        working = {name: tested[name] for name, proof in proofs.items() if proof.works and _carries(tested[name], mtu)}
+        if before is not None and before.gossip_addr != status.node.gossip_addr:
+            working = {name: peer for name, peer in working.items() if _calls_back(daemon, peer)}
+    except UserError:
+        return Observation(routes=routes)
+    return Observation(
+        routes=routes,
+        stranded=[client for client in inside if client not in carriers or carriers[client].name not in working],
+        advertised=[client for client in inside if any(client.local in one.network for one in status.routes)],
+        has_tunnel=bool(working),
+        has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
+        problems=_list_problems(status),
+        gossip_addr=status.node.gossip_addr,
+    )
+
+
+def _list_problems(status: NodeStatus) -> dict[Fault, str]:
+    """Include the nodes that get no tunnel against the settings' intent, and the subnets without a gateway, which the
+    agent only reports after a while."""
+    problems = {problem.fault: problem.cause for problem in status.problems}
+    for one in status.refused:
+        if one.peer_reason and one.peer_reason.fault is not Fault.PEER_NOT_IN_PEERS:
+            problems.setdefault(one.peer_reason.fault, f"no tunnel to {one.name}: {one.peer_reason}")
+    for subnet in status.networks:
+        if subnet.gateway is None and not any(subnet.network.overlaps(own.network) for own in status.routes):
+            problems.setdefault(Fault.NETWORK_MISSING, Fault.NETWORK_MISSING(address=subnet.network).cause)
+    return problems
+
+
+def _find_carrier(status: NodeStatus, address: Address) -> ListedPeer | None:
+    """Return the peer whose tunnel leads to `address`: the node itself, or the gateway of its subnet."""
+    gateways = [subnet.gateway for subnet in status.networks if address in subnet.network]
+    peers = (peer for peer in status.peers if peer.state != "left")
+    return next((peer for peer in peers if peer.overlay_addr == address or peer.name in gateways), None)
+
+
+def _choose_witnesses(status: NodeStatus) -> list[ListedPeer]:
+    """Return the peers that are most likely to answer. In a large mesh, gossip has only pinged a few since a start."""
+
+    def rank(peer: ListedPeer) -> tuple[bool, float]:
+        return peer.rtt_ms is None, inf if peer.last_handshake_s is None else peer.last_handshake_s
+
+    return sorted(list_expected_tunnels(status).values(), key=rank)[:_MAX_WITNESSES]
+
+
+def _carries(peer: ListedPeer, mtu: int) -> bool:
+    """Return False if `peer` answers small pings, but none of `mtu` bytes."""
+    if not mtu or peer.overlay_addr is None:
+        return True
+    return measure_round_trip(peer.overlay_addr, mtu) is not None or measure_round_trip(peer.overlay_addr) is None
+
+
+def _calls_back(daemon: Daemon, peer: ListedPeer) -> bool:
+    """Return whether `peer` can connect to this node. Its answers to our pings don't show that, because they go to
+    wherever the pings came from. A Go node can't be asked, and gets the benefit of the doubt."""
+    far = daemon.post(TunnelEnds, {"name": peer.name.raw}).ends[1].tunnel
+    return (peer.version or "").startswith("go ") if far is None else far.is_tcp_open is True
