@@ -60,7 +60,7 @@ Start every other node. The second command waits for the cluster key:
 .PP
 .nf
 .RS
-echo WESHER_JOIN=192.0.2.11 >>/etc/default/wesher
+wesher set join=192.0.2.11
 install \-D \-m 600 /dev/stdin /etc/credstore/wesher.cluster\-key
 systemctl enable \-\-now wesher
 .RE

@@ -6,7 +6,8 @@ a command to run. `read_fault` accepts only values of the expected form, and non
 Square brackets in a fix mark a step that depends on how wesher runs, by hand or as a systemd service:
 
     [start], [restart]    start or restart wesher
-    [--mtu 1340]          restart it with this option
+    [--mtu 1340]          set this option: with `wesher set`, or by restarting wesher with it
+    [without --no-relay]  return these options to their defaults
     [wireguard-go]        start wireguard-go
     [unit]                the --unit option of `wesher check`, if there is a service
 
@@ -42,10 +43,10 @@ _START: Final = "on {name}, [start]"
 _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` there, and `sudo wesher join` here"
 _SHOWS_COMMAND: Final = "`sudo wesher check[unit]` there shows the command"
 _MAKE_WRITABLE: Final = "free up space on its disk, or make it writable"
-_COPY_OWNER: Final = "look up the KEY in WESHER_OWNER on another node, then [--owner KEY] on this one"
+_COPY_OWNER: Final = "look up the KEY in another node's --owner, then [--owner KEY] on this one"
+_NO_FIXED_ADDRESS: Final = "[without --advertise-addr --bind-addr --bind-iface]"
 _ENABLE_NAT_TRAVERSAL: Final = (
-    "without --advertise-addr, --bind-addr and --bind-iface, which turn off NAT traversal; Go nodes have none, and "
-    "must be replaced"
+    f"{_NO_FIXED_ADDRESS}, because these options turn off NAT traversal; Go nodes have none, and must be replaced"
 )
 
 _NOT_APPROVED: Final = "the other nodes ignore this one, because no owner has approved it"
@@ -89,18 +90,17 @@ class Fault(Enum):
         "overlay address {address} belongs to {name}, which claimed it first, and this node has no alternative left",
         "use a larger --overlay-net, or rename one of the two")
     ADDRESS_LOST = ("this host has lost address {address}, and has no other that this node may use",
-        "connect it to a network, or correct --bind-addr or --advertise-addr")
+        f"connect it to a network, or {_NO_FIXED_ADDRESS}")
     NOT_REACHED = ("other nodes cannot reach this node at {address}",
-        "open the gossip port here for TCP and UDP, or remove --advertise-addr, --bind-addr and --bind-iface, and "
-        "[restart]")
+        f"open the gossip port here for TCP and UDP, or {_NO_FIXED_ADDRESS}")
     TUNNELS_SILENT = ("other nodes cannot reach this node through its tunnels",
         "run `sudo wesher status --check` to see why")
     NO_PUBLIC_MEMBER = ("no public node answers, so nodes behind NAT in different networks cannot reach each other",
         f"start one, or check this host's network; if the public node has a new ADDRESS, {_JOIN_AGAIN}")
     NO_PUBLIC_PEER = ("this node is behind NAT and --peers names no public node, so gossip cannot reach it",
-        "add the names of the public nodes to --peers, and [restart]")
+        "add the names of the public nodes to the LIST in --peers, then [--peers LIST]")
     NO_RELAY = ("{names} and {other_name} are behind NAT, and no public node relays",
-        "on a public node that is not a Go node, remove --no-relay and --bind-addr, and [restart]")
+        "on a public node that is not a Go node, [without --no-relay --bind-addr]")
     CLOCK_AHEAD = "this node ignores {names}, whose clock is more than a day ahead", "correct whichever clock is wrong"
     CLOCK_BEHIND = ("the clock is {number} minutes behind the last run, so other nodes may refuse this node's tunnels",
         "set the clock")
@@ -113,11 +113,11 @@ class Fault(Enum):
     EVICTED_WITH_KEY = (_REVOKED,
         "to let this node back in, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
     UNSIGNED_IGNORED = ("this node ignores {names}, because none of its owners has approved them",
-        "if they are yours, `sudo wesher status` there shows the command for the owner; WESHER_OWNER and "
-        "WESHER_OVERLAY_NET must be the same on both sides")
+        "if they are yours, `sudo wesher status` there shows the command for the owner; --owner and --overlay-net "
+        "must be the same on both sides")
     OWNER_MISSING = "the other nodes have an owner, but this node has none", _COPY_OWNER
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
-        "add the public key to WESHER_OWNER on each node, or pass the right --owner-key")
+        "pass the right --owner-key, or add its public key to the LIST in --owner, and on each node [--owner LIST]")
     KEY_BEFORE_EVICTION = ("a revoked node may still have the current cluster key", "run: sudo wesher key rotate")
     KEY_UNUSED = "the new cluster key {key} is not in use yet", "to continue, run: sudo wesher key rotate"
 
@@ -143,11 +143,11 @@ class Fault(Enum):
         "on a node attached to it, [--routes NET], where NET is exactly this subnet")
     NETWORK_DIFFERS = "{address}: {name} advertises {other_address} instead", "use exactly the same subnet on both"
     NETWORK_NOT_TRUSTED = ("{address}: the route through {names} is not used, because --accept-routes names other "
-        "gateways", "if that is a mistake, add the name to that option, and [restart]")
+        "gateways", "if that is a mistake, add the name to the LIST in that option, then [--accept-routes LIST]")
     NETWORK_WITHOUT_TUNNEL = ("{address}: {name} is its gateway, but this node has no tunnel to it",
         "run `sudo wesher why {name}` to see why")
     NETWORK_NOT_ACCEPTED = ("{name} advertises {address}, but this node does not accept the route",
-        "if you trust {name}, [--accept-routes {address}]; separate multiple subnets with commas")
+        "if you trust {name}, [--accept-routes {address}]; to keep other subnets, list them too, with commas")
     NETWORK_HOST_SILENT = ("{address} does not answer through {name}",
         "check that the host is up; if it is, run on {name}: sudo wesher check[unit]")
 
@@ -227,9 +227,9 @@ class Fault(Enum):
     PEER_REVOKED = ("an owner has revoked its key",
         "to let it back in, run `sudo wesher status` on that node, which shows how to get a new one")
     PEER_NOT_IN_PEERS = ("name is not in --peers",
-        "if the two may talk, add the name to --peers of the node that has no tunnel, then [restart] on it")
+        "if the two may talk, add the name to --peers of the node that has no tunnel: with that LIST, [--peers LIST]")
     IN_ACCEPTED_NETWORK = ("overlay address lies in a subnet of --accept-routes",
-        "set the same --accept-routes on that node, so that it picks another address")
+        "on that node, [--accept-routes LIST], using the same LIST as here, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay's own link", "remove that route"
     COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; if {{name}} was renamed, try again in a minute"
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
@@ -241,7 +241,7 @@ class Fault(Enum):
     NOT_A_MEMBER = "it is not in this node's member list", "check the status of both nodes again in a moment"
     CLOCK = "its clock is more than a day ahead", "compare `date` on both hosts, and correct whichever clock is wrong"
     METADATA_UNREAD = ("it cannot read this node's metadata",
-        "start this node without --meta-format; if the Go nodes run different versions, put them all on the same one")
+        "[without --meta-format]; if the Go nodes run different versions, put them all on the same one")
     NO_TUNNEL_YET = "there is no tunnel yet", "if this persists, see that node's log"
 
     # why a node has no entry in the hosts file: verdicts of the helper's policy
@@ -295,7 +295,7 @@ class Fault(Enum):
     LEFT = ("{name} left the mesh{since}",  # as a node also does at every shutdown
         f"{_START}; if it is running again, but has a new public ADDRESS, {_JOIN_AGAIN}")
     HIDDEN = ("{name} advertises {ip}, where it does not answer, but its packets come from {source}",
-        f"on {{name}}, run wesher {_ENABLE_NAT_TRAVERSAL}")
+        f"on {{name}}, {_ENABLE_NAT_TRAVERSAL}")
     HIDDEN_SILENT = ("{name} is behind NAT or a firewall, and has not opened its tunnel to {other}",
         f"{_START}; if it is already running, run there: sudo wesher why {{other.argument}}")
     HIDDEN_BLOCKED = ("no packets from {hidden} arrive through the tunnel at {name}",
@@ -338,7 +338,7 @@ class Fault(Enum):
     FEW_ANSWERS = ("this node gets too few answers (health score {number})",
         "check whether it is short of CPU time, or its network is losing packets")
     SHARED_ADDRESS = ("{names} advertise the same address, {endpoint}, so other nodes reach only one of them",
-        f"if they are different hosts, run wesher on each {_ENABLE_NAT_TRAVERSAL}")
+        f"if they are different hosts, on each {_ENABLE_NAT_TRAVERSAL}")
     NO_HANDSHAKE = "no recent handshake with {names}", "to see why, run: sudo wesher status --check"
     RENAMED = "{name} failed{since}, and {other} has its address now", f"if the host was renamed, {_FORGET}"
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
@@ -362,7 +362,7 @@ class Fault(Enum):
     NAMESAKE = ("the node at {ip} has the same name, {name}",
         "choose another NAME for this host, run `sudo hostnamectl set-hostname NAME`, and try again")
     NAMESAKE_BY_OPTION = ("the node at {ip} has the same name, {name}",
-        "choose another WESHER_NODE_NAME in {path}, and try again")
+        "choose another NAME, run `sudo wesher set node-name=NAME`, and try again")
     IN_OTHER_MESH = ("this host is already in another mesh",
         "to leave that one for good, run this and try again: sudo wesher leave --interface {interface}; sudo mv {path} "
         "{path}.left")
@@ -399,8 +399,7 @@ class Diagnosis(NamedTuple):
     def remedy(self) -> str:
         """The fix, worded for the service and the mesh that `use_service` and `use_interface` have selected."""
         text = self.fault.remedy.format_map(self.values)
-        text = re.sub(r"\[(start|restart|wireguard-go|unit|--[^\]]+)\]", lambda found: _expand_step(found[1]), text)
-        return qualify_commands(text)
+        return qualify_commands(_STEP.sub(lambda found: _expand_step(found[1]), text))
 
     def __str__(self) -> str:
         return "; ".join(filter(None, (self.cause, self.remedy)))
@@ -420,9 +419,14 @@ _DEFAULT_INTERFACE: Final = "wgoverlay"
 
 _HOST: Final = {"service": "", "interface": _DEFAULT_INTERFACE}
 
+_STEP: Final = re.compile(r"\[(start|restart|wireguard-go|unit|(?:without )?--[^\]]+)\]")
+
+_MESH_WIDE_OPTIONS: Final = ("--overlay-net", "--cluster-port", "--wireguard-port")
+"""Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
+
 _UNQUALIFIED_COMMAND: Final = re.compile(
-    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|revoke|status|why"
-    r"|wireguard-go)\b(?! --interface| --unit)"
+    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|revoke|set|status"
+    r"|why|wireguard-go)\b(?! --interface| --unit)"
 )
 
 
@@ -439,7 +443,8 @@ def get_interface_option() -> str:
 def qualify_commands(text: str) -> str:
     """Return `text` with the option that selects this mesh added to each `sudo wesher COMMAND` that lacks it."""
     option, unit = get_interface_option(), _expand_step("unit")
-    special = {"check": unit or option, "join": unit or f" --unit wesher@{_HOST['interface']}"}
+    instance = unit or f" --unit wesher@{_HOST['interface']}"
+    special = {"check": unit or option, "join": instance, "set": instance}
     return _UNQUALIFIED_COMMAND.sub(lambda found: found[0] + special.get(found[1], option), text) if option else text
 
 
@@ -451,19 +456,24 @@ def use_service(name: str) -> None:
 
 def _expand_step(step: str) -> str:
     """Spell out a step that a fix has in square brackets."""
-    action, options = ("restart", step) if step.startswith("--") else (step, "")
     base, at, instance = _HOST["service"].partition("@")
-    if action == "unit":  # without it, `wesher check` would miss the ports in the service's settings
-        return f" --unit {base.removesuffix('-privhelper')}{at}{instance}" if base else ""
-    if not base:
-        by_hand = "run `sudo wesher wireguard-go`" if action == "wireguard-go" else f"{action} wesher"
-        return f"{by_hand} with {options}" if options else by_hand
-    if action == "wireguard-go":
-        return f"run `sudo systemctl enable --now wesher-wireguard-go{at}{instance}`"
-    command = f"run `sudo systemctl {action} {base.removesuffix('-privhelper')}{at}{instance}`"
-    found = re.findall(r"--(\S+)(?: (?!--)(\S+))?", options)
-    settings = " and ".join(f"WESHER_{option.upper().replace('-', '_')}={value or 1}" for option, value in found)
-    return f"set {settings} in /etc/default/wesher{at and '-'}{instance} and {command}" if options else command
+    unit = f"{base.removesuffix('-privhelper')}{at}{instance}"
+    match step.split():
+        case ["unit"]:  # without it, `wesher check` would miss the ports in the service's settings
+            return f" --unit {unit}" if unit else ""
+        case ["start" | "restart"]:
+            return f"run `sudo systemctl {step} {unit}`" if unit else f"{step} wesher"
+        case ["wireguard-go"]:
+            command = f"systemctl enable --now wesher-wireguard-go{at}{instance}" if unit else "wesher wireguard-go"
+            return f"run `sudo {command}`"
+        case ["without", *options]:
+            by_hand, words = f"without {', '.join(options)}", [f"{option[2:]}=" for option in options]
+        case _:
+            option, value = step.split()
+            by_hand, words = f"with {step}", [*["--force"] * (option in _MESH_WIDE_OPTIONS), f"{option[2:]}={value}"]
+    if not unit:
+        return f"restart wesher {by_hand}"
+    return f"run `sudo wesher set{at and f' --unit {unit}'} {' '.join(words)}`"
 
 
 _FORMS: Final = {

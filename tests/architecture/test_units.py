@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from tests.lab.ci import skip_but_in_ci
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
 
 SHIPPED = Path(__file__).parent.parent.parent / "dist" / "systemd"
 UNITS = sorted(path.name for path in SHIPPED.iterdir() if path.suffix in (".service", ".socket"))
@@ -107,16 +106,6 @@ def test_only_an_administrator_causes_the_signal_that_opens_addresses() -> None:
         lines = (SHIPPED / name).read_text().splitlines()
         if "WatchdogSec=60" in lines and "CapabilityBoundingSet=" not in lines:  # it has the helper
             assert {"RestartKillSignal=SIGUSR2", "TimeoutStartFailureMode=kill"} <= set(lines), name
-
-
-def test_the_file_of_defaults_has_each_option() -> None:
-    """It has each variable with its default. Variables that only the units set are left out."""
-    lines = (SHIPPED / "default").read_text().splitlines()
-    variables = dict(line.removeprefix("#").split("=", 1) for line in lines if line.startswith("#WESHER_"))
-    given_by_units = {"helper-socket", "listen", "agent-uid", "user"}
-    options = {option.name: option for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if not option.hidden}
-    expected = {option.env_var: option.default for name, option in options.items() if name not in given_by_units}
-    assert variables == expected
 
 
 def test_each_drop_in_names_the_directory_of_an_existing_unit(analyze: None) -> None:

@@ -51,9 +51,7 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     until(lambda: [line.startswith(expected) for line in findings(desk)] == [True], 30, "the relay is missing")
     assert findings(web) == []
     found = find(desk, laptop, "are behind NAT, and no public node relays")
-    assert (
-        found.remedy == "on a public node that is not a Go node, remove --no-relay and --bind-addr, and restart wesher"
-    )
+    assert found.remedy == "on a public node that is not a Go node, restart wesher without --no-relay, --bind-addr"
 
     frugal.kill()
     begins = ["no public node answers, ", f"{web.name} failed "]

@@ -65,8 +65,8 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     daemon = start(second, "--join", first.address, "--routes", f"{NETWORK}=172.20.7.2,{office}")
     wrong = [
         f"{OFFICE}: {second.name} advertises {office} instead; use exactly the same subnet on both",
-        f"no tunnel to {second.name}: overlay address lies in a subnet of --accept-routes; set the same "
-        "--accept-routes on that node, so that it picks another address",
+        f"no tunnel to {second.name}: overlay address lies in a subnet of --accept-routes; on that node, restart "
+        "wesher with --accept-routes LIST, using the same LIST as here, so that it picks another address",
     ]
     until(lambda: findings(member) == wrong, 30, "both faults are named")
     assert f"if you trust {second.name}, " in (remedy := why(first, "10.42.0.9").remedy)

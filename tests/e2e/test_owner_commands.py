@@ -133,7 +133,7 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
 
     assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher, and ssh-agent cannot sign; ")
     assert refuse("approve", node.name, key, "--owner-key", "/run/other").startswith(
-        "/run/other.pub is not in this node's --owner; pass the right --owner-key, or add it to WESHER_OWNER"
+        "/run/other.pub is not in this node's --owner; pass the right --owner-key, or add it to the LIST"
     )
     node.run("sh", "-c", "mount -t tmpfs -o size=4k tmpfs /tmp && ! cat /dev/zero >/tmp/full 2>/dev/null")
     assert refuse("approve", node.name, key, "--owner-key", KEY).startswith(

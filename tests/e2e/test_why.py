@@ -230,7 +230,7 @@ def test_a_go_member_that_cannot_read_our_metadata_is_named(make_lab: Callable[[
     until(lambda: states(first).get("go") == "alive", 20, "it is a member")
     found = why(first, "go")
     assert (found.link, found.text) == ("peers", "node1 has no tunnel to go: it cannot read this node's metadata")
-    assert found.remedy.startswith("start this node without --meta-format")
+    assert found.remedy.startswith("restart wesher without --meta-format")
     running.kill()
     start(first, "--overlay-net", str(NET), "--join", f"{go.address}:17000")
     until(lambda: states(first).get("go") == "alive", 20, "it is a member again")

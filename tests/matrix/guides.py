@@ -30,7 +30,7 @@ class Guide:
 
 def follow_quick_start(world: World) -> None:
     first, *others = world.computers.values()
-    first.run(find_commands(README, "echo WESHER_OVERLAY_NET="))
+    first.run(find_commands(README, "sudo wesher set overlay-net="))
     first.run(find_commands(README, "sudo systemctl enable --now wesher"))
     token = _invite(world, first, "sudo wesher invite")
     for computer in others:
@@ -61,9 +61,9 @@ def follow_owner_page(world: World) -> None:
     """The machines have no sshd, so the owner's key is on the first one, and has no passphrase."""
     page = "docs/owner.md"
     first, *others = world.computers.values()
-    first.run(find_commands(README, "echo WESHER_OVERLAY_NET="))
+    first.run(find_commands(README, "sudo wesher set overlay-net="))
     first.run(find_commands(page, "ssh-keygen"), piped="\n\n")
-    first.run_on_terminal(find_commands(page, 'echo "WESHER_OWNER='), typed="y\n")
+    first.run_on_terminal(find_commands(page, "sudo wesher set owner="), typed="y\n")
     token = _invite(world, first, find_commands(page, "sudo wesher invite"))
     for computer in others:
         approval = computer.run(find_commands(page, "sudo wesher join"), piped=token).splitlines()[-1]
@@ -82,8 +82,8 @@ def _add_subnet(world: World, page: str, subnet: str, host: str) -> None:
     follow_quick_start(world)
     _, *gateways, laptop = world.computers.values()
     for gateway in gateways:
-        gateway.run(find_commands(page, f"echo WESHER_ROUTES={subnet}"))
-    laptop.run(find_commands(page, f"echo WESHER_ACCEPT_ROUTES={subnet}"))
+        gateway.run(find_commands(page, f"sudo wesher set routes={subnet}"))
+    laptop.run(find_commands(page, f"sudo wesher set accept-routes={subnet}"))
     world.expect_subnet(laptop, subnet, host, *gateways)
 
 

@@ -10,6 +10,7 @@ from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.status_answers import peer, status
 from wesher.cli.main import CommandTable
 from wesher.faults import Fault, encode_names, read_fault, read_reason, use_interface, use_service
+from wesher.settings.changes import parse_changes
 from wesher.text import Name
 
 
@@ -53,18 +54,31 @@ def test_an_empty_text_is_no_fault() -> None:
 
 
 @pytest.mark.parametrize(
-    ("service", "file", "restarted"),
+    ("service", "setting", "unsetting"),
     [
-        ("wesher-privhelper", "wesher", "wesher"),
-        ("wesher-privhelper@a", "wesher-a", "wesher@a"),
+        ("", "restart wesher with --mtu 1340", "restart wesher without --no-relay, --bind-addr"),
+        ("wesher-privhelper", "run `sudo wesher set mtu=1340`", "run `sudo wesher set no-relay= bind-addr=`"),
+        (
+            "wesher-privhelper@a",
+            "run `sudo wesher set --unit wesher@a mtu=1340`",
+            "run `sudo wesher set --unit wesher@a no-relay= bind-addr=`",
+        ),
     ],
 )
-def test_a_remedy_names_the_service_that_has_to_be_restarted(service: str, file: str, restarted: str) -> None:
-    fault = Fault.LARGE_PACKETS_LOST(mtu=1340)
-    assert fault.remedy == "on both nodes, restart wesher with --mtu 1340"
+def test_a_fix_changes_a_setting_in_the_way_that_fits_the_service(service: str, setting: str, unsetting: str) -> None:
     use_service(service)
-    settings = f"set WESHER_MTU=1340 in /etc/default/{file}"
-    assert fault.remedy == f"on both nodes, {settings} and run `sudo systemctl restart {restarted}`"
+    assert Fault.LARGE_PACKETS_LOST(mtu=1340).remedy == f"on both nodes, {setting}"
+    assert Fault.NO_RELAY().remedy.endswith(unsetting)
+
+
+def test_wesher_set_knows_every_setting_that_a_fix_names() -> None:
+    use_service("wesher-privhelper")
+    fixes = " ".join(fault(**dict.fromkeys(fault.fields, Name("x"))).remedy for fault in Fault)
+    commands = re.findall(r"`sudo wesher set (?:--force )?([^`]+)`", fixes)
+    assert len(commands) > 20
+    assert all(parse_changes(command.split()) for command in commands)
+    assert "wesher set --force overlay-net=NET" in fixes
+    assert "WESHER_" not in fixes
 
 
 def test_a_start_of_the_agent_also_starts_its_helper() -> None:

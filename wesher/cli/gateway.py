@@ -38,9 +38,9 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
     """Turns IP forwarding on, replaces the nftables table `wesher`, and reports anything else that keeps packets from
     being forwarded, such as another firewall. If there is nothing to forward, the table is removed. Needs root.
 
-    You normally just set WESHER_ROUTES in /etc/default/wesher: wesher-gateway.service runs this command whenever wesher
-    starts, and `wesher guest` does the same after each change. wesher-gateway-watch.service runs it with only --watch,
-    which maintains whatever the latest run has set up.
+    You normally just run `sudo wesher set routes=NET`: wesher-gateway.service runs this command whenever wesher starts,
+    and `wesher guest` does the same after each change. wesher-gateway-watch.service runs it with only --watch, which
+    maintains whatever the latest run has set up.
     """
     mistakes: list[UserError] = []  # one mesh's typo must not leave the others without their rules
     if not watch or remove or routes is not None or interface is not None or not os.path.exists(PLAN_FILE):

@@ -62,7 +62,7 @@ def probe_mesh(
         _refuse_to_join(_diagnose_silence(contacts, view.failures))
     if view.namesake is not None:
         fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
-        _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name, path=service.settings_file))
+        _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name))
     if not view.contacts:
         _refuse_to_join(Fault.ONLY_MEMBER())
     if view.unreached is not None:

@@ -15,13 +15,13 @@ from typing import Final
 from wesher.host.systemd import read_variables
 from wesher.joining.token import Invitation
 from wesher.messages import CommandError
-from wesher.options import DAEMON_OPTIONS, describe_value
+from wesher.options import DAEMON_OPTIONS, OPTIONS_BY_NAME, describe_value
+from wesher.settings.file import JOIN_MARK
 
 _OPTIONS: Final = {option.env_var: option for option in DAEMON_OPTIONS}
 
-_MARK: Final = "# Written by wesher join: "
-_PAIR: Final = re.compile(rf"^{_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
-_HEAD: Final = rf"\A(?:(?!{_MARK})#.*\n)*"
+_PAIR: Final = re.compile(rf"^{JOIN_MARK}((\w+)=.*)\n\1(?:\n|\Z)", re.MULTILINE)
+_HEAD: Final = rf"\A(?:(?!{JOIN_MARK})#.*\n)*"
 """The leading comments stay on top, because a purge recognises the packaged file by its first line."""
 
 _PRIVATE_NETS: Final = tuple(
@@ -71,13 +71,13 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
     if net and not _is_private_net(net):
         raise CommandError(
             f"the token has the public overlay net {net}, which would divert traffic for servers in that range to the "
-            f"mesh; nothing was changed. To accept it, add WESHER_OVERLAY_NET={net} to {path} and try again"
+            f"mesh; nothing was changed. To accept it, {_suggest_setting(path, 'overlay-net', net)} and try again"
         )
     suffix = wanted.get("WESHER_HOSTS_SUFFIX")
     if suffix and suffix.lower().rpartition(".")[2] not in _UNUSED_DOMAINS:
         raise CommandError(
             f"the token has the hosts suffix {suffix}, which would let nodes impersonate servers in that domain; "
-            f"nothing was changed. To accept it, add WESHER_HOSTS_SUFFIX={suffix} to {path} and try again"
+            f"nothing was changed. To accept it, {_suggest_setting(path, 'hosts-suffix', suffix)} and try again"
         )
     text = _PAIR.sub(lambda pair: "" if pair[2] in values else pair[0], text)
     lines = [f"{name}={value}\n" for name, value in wanted.items() if value != _OPTIONS[name].default]
@@ -87,7 +87,7 @@ def merge_settings(path: str, text: str, values: Mapping[str, str], others: Mapp
     before = rf"{_HEAD}|^[ \t]*(?:{'|'.join(wanted)})[ \t]*=.*(?:\n|\Z)"
     end = [found.end() for found in re.finditer(before, text, re.MULTILINE)][-1]
     head = text[:end] + ("" if text[:end].endswith("\n") or not end else "\n")
-    return head + "".join(f"{_MARK}{line}{line}" for line in lines) + text[end:]
+    return head + "".join(f"{JOIN_MARK}{line}{line}" for line in lines) + text[end:]
 
 
 def check_owner(place: str, text: str, invited: str) -> None:
@@ -98,6 +98,13 @@ def check_owner(place: str, text: str, invited: str) -> None:
             f"the token has {'a different' if invited else 'no'} owner, but {place} has WESHER_OWNER={text}; nothing "
             "was changed. If you trust the token, remove that setting and try again"
         )
+
+
+def _suggest_setting(path: str, name: str, value: str) -> str:
+    """`path` may also be a container's file, which `wesher set` doesn't know."""
+    if path.startswith("/etc/default/wesher"):
+        return f"run `sudo wesher set {name}={value}`"
+    return f"add {OPTIONS_BY_NAME[name].env_var}={value} to {path}"
 
 
 def _parse_to_same_value(name: str, text: str, value: str) -> bool:

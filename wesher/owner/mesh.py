@@ -114,8 +114,8 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
     key = find_owner_key(owner_key, parse_owners(owners))
     if key.public_key not in parse_owners(owners):
         raise CommandError(
-            f"{key.path}.pub is not in this node's --owner; pass the right --owner-key, or add it to WESHER_OWNER on "
-            "every node and restart wesher"
+            f"{key.path}.pub is not in this node's --owner; pass the right --owner-key, or add it to the LIST in "
+            "--owner, and run on every node: sudo wesher set owner=LIST"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")

@@ -18,7 +18,7 @@ from wesher.diagnosis.proof import Proof
 from wesher.faults import Fault
 from wesher.text import Name, escape_name
 
-SHARING = Fault.SHARED_ADDRESS.remedy
+SHARING = Fault.SHARED_ADDRESS().remedy
 LAPTOP: Any = {"name": "laptop", "gossip_addr": "10.1.2.5:7946", "overlay_addr": "10.1.2.5"}
 
 

@@ -49,7 +49,6 @@ def given(values: Mapping[str, str]) -> dict[str, str]:
 
 @pytest.mark.parametrize("text", [*FILES, "WESHER_CLUSTER_PORT='7946'\n"])
 def test_nothing_changes_if_the_settings_are_right(text: str) -> None:
-    """The packaged file shows the defaults in comments."""
     assert merge(text, DEFAULTS) == text
 
 
@@ -122,7 +121,6 @@ def test_each_setting_that_contradicts_is_named(name: str, own: str) -> None:
     "edit",
     [
         lambda text: text.replace("\nWESHER_HOSTS_SUFFIX=lab", "\nWESHER_HOSTS_SUFFIX=corp"),  # another value
-        lambda text: text.replace("#WESHER_HOSTS_SUFFIX=", "WESHER_HOSTS_SUFFIX=corp"),  # in the place for it
         lambda text: text + "WESHER_HOSTS_SUFFIX=corp",
         lambda text: re.sub("#.*\n", "", text).replace("=lab", "=corp"),
     ],
