@@ -112,7 +112,7 @@ def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machin
 def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     fleet: Mapping[str, Machine], releases: Path, tmp_path: Path
 ) -> None:
-    """All machines are new, also the first member. Later, the role installs a newer release."""
+    """All machines are new, also the first member. Later, the role changes a setting and installs a newer release."""
     if not ANSIBLE.exists():
         skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
     playbook = next(block for block in read_blocks() if block.startswith("- hosts:"))
@@ -138,6 +138,9 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     assert play(NOW)[1] == play(NOW, "--check")[1] == [0, 0, 0]
     fleet["web2"].run_ok("systemctl", "stop", "wesher")
     assert play(NOW)[1] == [0, 0, 1]
+    (tmp_path / "site.yml").write_text(playbook.replace("overlay:17946", "overlay:17947"))
+    assert play(NOW)[1] == [1, 1, 1]
+    assert all(":17947" in machine.run_ok("ss", "--listening", "--tcp", "--numeric") for machine in fleet.values())
     assert play(LATER)[1] == [2, 2, 2]  # the copy and the installation
     assert {machine.run_ok("wesher", "--version").strip() for machine in fleet.values()} == {f"v{LATER}"}
     assert_mesh(fleet)

@@ -27,13 +27,12 @@
     'wesher ' ~ wesher_current.stat.lnk_target | default('') ~ ' is installed' not in wesher_installed.stdout
     or 'Restarting' in wesher_installed.stdout
 
-- name: Write the options
-  ansible.builtin.lineinfile:
-    path: /etc/default/wesher
-    regexp: "^{{ item.key }}="
-    line: "{{ item.key }}={{ item.value }}"
-  loop: "{{ wesher_options | dict2items }}"
-  notify: Restart wesher
+- name: Apply the options
+  ansible.builtin.command:
+    argv: "{{ ['wesher', 'set'] + wesher_options.items() | map('join', '=') | list }}"
+  register: wesher_set
+  changed_when: wesher_set.stdout != 'nothing has changed'
+  when: wesher_options | length > 0
 
 - name: Start the member that gives the token
   ansible.builtin.systemd:

@@ -1,2 +1,0 @@
-- name: Restart wesher
-  ansible.builtin.command: systemctl try-restart wesher
