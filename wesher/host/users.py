@@ -51,11 +51,14 @@ class Credentials:
         """Become this user permanently, keeping only `capabilities`, which survive exec. There must be only one thread.
 
         The bounding set is emptied too, so file capabilities grant a later program nothing. Without CAP_SETUID, the
-        process must already have this uid, and only drops capabilities. Raises OSError.
+        process must already have this uid, and only drops capabilities, from the bounding set too if it can. Raises
+        OSError.
         """
         if not has_capability(SETUID):
             if self.uid != os.getuid():
                 raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+            if has_capability(SETPCAP):
+                _limit_bounding_set(capabilities)
             set_capabilities(capabilities, capabilities)
             _set_ambient(capabilities)
             return
@@ -64,7 +67,7 @@ class Credentials:
         os.setgroups([])
         os.setresgid(self.gid, self.gid, self.gid)
         set_capabilities({*capabilities, SETPCAP, SETUID}, capabilities)
-        _empty_bounding_set()
+        _limit_bounding_set(())
         prctl.set_keepcaps(True)
         os.setresuid(self.uid, self.uid, self.uid)
         set_capabilities({*capabilities, SETPCAP}, capabilities)
@@ -122,11 +125,12 @@ def _set_ambient(capabilities: Collection[int]) -> None:
         check_libc_result(LIBC.prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_RAISE, capability, 0, 0))
 
 
-def _empty_bounding_set() -> None:
+def _limit_bounding_set(kept: Collection[int]) -> None:
     with open("/proc/sys/kernel/cap_last_cap", encoding="ascii") as file:
         last = int(file.read())
     for capability in range(min(last, prctl.CAP_LAST_CAP) + 1):
-        prctl.capbset_drop(capability)
+        if capability not in kept:
+            prctl.capbset_drop(capability)
 
 
 class BadUsers(Exception):

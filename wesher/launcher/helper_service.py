@@ -1,7 +1,8 @@
 """`wesher-privhelper`: start the helper as a service of its own, which waits for agents on a socket.
 
 The service manager may have opened the socket and the hosts file. If not, they are opened only after every check has
-passed, so a refused start leaves nothing behind.
+passed, so a refused start leaves nothing behind. The exception is a helper that has been lent a capability to open the
+hosts file (dist/systemd/drop-ins/selinux.conf): it opens the file first, so as to do nothing else with the capability.
 """
 
 from __future__ import annotations
@@ -15,11 +16,20 @@ from contextlib import closing, suppress
 from typing import NoReturn
 
 from privhelper import log as logs
+from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from wesher import messages
 from wesher.faults import Fault, use_interface
 from wesher.host.files import umask
-from wesher.host.users import CHOWN, SETUID, BadUsers, Credentials, has_capability, resolve_helper_service_users
+from wesher.host.users import (
+    CHOWN,
+    DAC_OVERRIDE,
+    SETUID,
+    BadUsers,
+    Credentials,
+    has_capability,
+    resolve_helper_service_users,
+)
 from wesher.launcher import helper_process, sockets, spawn
 from wesher.launcher.directories import open_hosts_file_or_warn
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
@@ -59,14 +69,18 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         raise LaunchError(str(Fault.NEEDS_NET_ADMIN()))
     check_kernel_support(arguments.sandbox)
     agent, user = _resolve_agent_and_helper_users(arguments)
+    pinned = arguments.pinned
     listener, hosts = _take_inherited_fds()
+    has_lent_capability = user.uid == os.getuid() != 0 and has_capability(DAC_OVERRIDE)
+    if has_lent_capability:
+        hosts = hosts or _open_hosts_file(pinned)
+        user.assume([NET_ADMIN])
     if listener is None:
         if arguments.listen is None:
             raise LaunchError(
                 "no socket to listen on; pass --listen PATH, or run `wesher`, which starts the helper itself"
             )
         _check_no_other_helper(arguments.listen)
-    pinned = arguments.pinned
     with closing(Preflight(pinned)) as preflight:
         uapi = _connect_wireguard_go(arguments, preflight)
         if (warning := preflight.check_overlay()) is not None:
@@ -75,8 +89,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
         has_successor = listener is not None  # the service manager will start another helper for its socket
         if listener is None and arguments.listen is not None:
             listener = _listen(arguments.listen, agent.uid)
-        if hosts is None and pinned.etc_hosts:
-            hosts = sockets.take_hosts_file_from_stdin(pinned.hosts_file) or open_hosts_file_or_warn(pinned)
+        if not has_lent_capability:
+            hosts = hosts or _open_hosts_file(pinned)
         spawn.block_signals()  # from here on, a signal must not kill us and leave the link behind
     if wireguard is None:
         from wesher.launcher.wireguard import link_setup  # noqa: PLC0415 - slow, and not needed by every start
@@ -163,6 +177,12 @@ def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
             raise LaunchError("the service manager's socket has the wrong type; use ListenSequentialPacket=")
         refuse_passed_fds(listener)
     return listener, hosts
+
+
+def _open_hosts_file(pinned: Pinned) -> int | None:
+    if not pinned.etc_hosts:
+        return None
+    return sockets.take_hosts_file_from_stdin(pinned.hosts_file) or open_hosts_file_or_warn(pinned)
 
 
 def _check_no_other_helper(path: str) -> None:
