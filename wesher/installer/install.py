@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -38,7 +37,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
         previous = os.path.realpath(layout.CURRENT)
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
         try:
-            _put_in_place(release, is_packaged=is_packaged, take_over=take_over)
+            _put_in_place(release, take_over=take_over)
         except OSError as error:
             raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
         if can_run_services():
@@ -92,14 +91,13 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
     return go_files
 
 
-def _put_in_place(release: str, *, is_packaged: bool, take_over: bool) -> None:
+def _put_in_place(release: str, *, take_over: bool) -> None:
     settings = read_text(SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default")
     lacks_landlock = landlock.get_abi_version() == 0 and "WESHER_SANDBOX" not in read_variables(settings)
     if lacks_landlock:
         settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
     os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
-    files = nullcontext(lambda: None) if is_packaged else layout.prepare_switch(release)
-    with prepare_file(SETTINGS_FILE, settings) as write_settings, files as switch:
+    with prepare_file(SETTINGS_FILE, settings) as write_settings, layout.prepare_switch(release) as switch:
         create_users(release)
         if take_over:
             run_take_over(release, "--aside")

@@ -50,6 +50,9 @@ def prepare_switch(release: str) -> Iterator[Callable[[], None]]:
 
     That function needs no free space, so a full disk leaves the previous version as it was. Raises OSError.
     """
+    if get_package_format():
+        yield lambda: None  # the package manager has done it all
+        return
     system = Path(release, "system")
     copies = {f"/{path.relative_to(system)}": str(path) for path in system.rglob("*") if path.is_file()}
     links = {**COMMANDS, CURRENT: os.path.basename(release)}
