@@ -31,7 +31,7 @@ from wesher.text import Name
 
 @click.command()
 @click.option("--at", metavar="HOST", default="", help="Put this host's public address or DNS name in the token.")
-@click.option("--installer", is_flag=True, help="Print an installer that also joins, for: | ssh HOST sudo sh")
+@click.option("--installer", is_flag=True, help="Print wesher with the token, to pipe into `ssh HOST sudo sh`.")
 @pass_daemon
 def invite(daemon: Daemon, at: str, installer: bool) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as

@@ -46,7 +46,7 @@ def guard(unit: str) -> None:
 
 
 @service.command()
-@click.option("--package", is_flag=True, help="dpkg or rpm has unpacked the release.")
+@click.option("--package", is_flag=True, help="The release was unpacked by dpkg or rpm.")
 @click.option("--take-over", is_flag=True, help="Replace an installed Go wesher.")
 @click.option("--quiet", is_flag=True, help="Print only warnings and errors.")
 def install(package: bool, take_over: bool, quiet: bool) -> None:
