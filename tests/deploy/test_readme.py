@@ -93,7 +93,7 @@ def test_the_installer_leaves_the_token_on_no_command_line_and_in_no_file(machin
 def test_an_installer_that_nobody_reads_adds_no_error_of_its_own(machines: list[Machine]) -> None:
     first = machines[0]
     run(first, "".join(read_quick_start()[:-1]))
-    done = first.run("sh", "-c", "wesher invite --installer --at 203.0.113.7 | ssh web1 sh")
+    done = first.run("sh", "-c", "wesher invite --installer --at db1.example.org | ssh web1 sh")
     assert done.err == "wesher: error: installing needs root; use sudo\n"
     done = first.run("script", "--quiet", "--return", "--command", "wesher invite --installer", "/dev/null")
     assert (done.status, len(done.out.splitlines())) == (2, 1)
