@@ -13,8 +13,9 @@ from typing import Final
 from wesher.faults import Fault
 from wesher.host.files import prepare_file, read_text, umask
 from wesher.host.programs import make_start_command, run_program
+from wesher.host.release import ROOT
 from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services, read_variables, systemctl
-from wesher.installer import layout, services
+from wesher.installer import layout, selinux, services
 from wesher.installer.accounts import create_users
 from wesher.installer.take_over import run_take_over
 from wesher.launcher.sandbox import landlock
@@ -97,12 +98,15 @@ def _put_in_place(release: str, *, take_over: bool) -> None:
     if lacks_landlock:
         settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
     os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
+    selinux.restore_labels(ROOT)
     with prepare_file(SETTINGS_FILE, settings) as write_settings, layout.prepare_switch(release) as switch:
         create_users(release)
         if take_over:
             run_take_over(release, "--aside")
         write_settings()
         switch()
+    selinux.add_drop_ins(release)
+    selinux.restore_labels(SETTINGS_FILE, *layout.COMMANDS, *map(str, Path("/usr/lib/systemd/system").glob("wesher*")))
     if lacks_landlock:
         warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
 

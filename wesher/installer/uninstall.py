@@ -11,7 +11,7 @@ from typing import Final
 from wesher.host.files import read_text
 from wesher.host.programs import run_program
 from wesher.host.systemd import has_systemd, systemctl
-from wesher.installer import layout, services
+from wesher.installer import layout, selinux, services
 from wesher.installer.take_over import run_take_over
 from wesher.messages import UserError
 
@@ -37,6 +37,7 @@ def shut_down(release: str) -> None:
     """Do all that must happen while the program is still there, which includes restoring a Go wesher."""
     run_take_over(release, "--back")
     services.stop_everything()
+    selinux.remove_drop_ins()
     for directory in ("/run/wesher", "/run/wesher-priv"):
         shutil.rmtree(directory, ignore_errors=True)
     with suppress(OSError):  # other tunnels may have their sockets here
