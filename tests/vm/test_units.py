@@ -327,11 +327,11 @@ def test_a_second_instance_has_its_own_users_ports_and_state(peer: Node) -> None
 def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) -> None:
     """The link has a key and a peer, so no helper would replace it. If a Go wesher runs outside its unit, the script
     refuses."""
-    take_over, installed_command = str(services.SHIPPED.parent / "take-over.sh"), Path(services.BIN) / "wesher"
-    installed = Path("/usr/local/lib/wesher/current/bin/wesher")
+    take_over, installed_command = str(services.SHIPPED.parent / "release/take-over.sh"), Path(services.BIN) / "wesher"
+    installed = Path("/opt/wesher/current/bin/wesher")
     installed.parent.mkdir(parents=True)
     installed_command.rename(installed)
-    installed_command.symlink_to("../lib/wesher/current/bin/wesher")  # the link of install.sh; the Go wesher has none
+    installed_command.symlink_to(installed)  # like the installer's link; the Go wesher has none
     run("systemctl", "stop", HELPER, AGENT, SOCKET)
     key = run("wg", "genkey")
     Path("/run/key").write_text(key)
@@ -347,7 +347,7 @@ def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) 
 
     by_hand = subprocess.Popen([str(go), "infinity"])
     refused = subprocess.run([take_over], capture_output=True, text=True, check=False)
-    assert (1, f"take-over.sh: a Go wesher runs that its unit has not started: kill {by_hand.pid}") == (
+    assert (1, f"wesher: error: a Go wesher runs that its unit has not started: kill {by_hand.pid}") == (
         refused.returncode,
         refused.stderr.partition(",")[0],
     )
