@@ -57,11 +57,25 @@ TOOLS: Final = {
 """Programs and their Debian packages."""
 
 KERNEL_ARGUMENTS: Final = (
-    "console=ttyS0 quiet panic=-1 systemd.unit=job.service systemd.show_status=0 audit=0 cryptomgr.notests "
+    "console=ttyS0 quiet systemd.unit=job.service systemd.show_status=0 cryptomgr.notests "
     "mitigations=off tsc=reliable no_timer_check rcupdate.rcu_expedited=1 random.trust_cpu=on "
     "norandmaps init_on_alloc=0"
 )
 """Chosen for speed under emulation. The last two alone save about a quarter of the CPU time."""
+
+
+@dataclass(frozen=True)
+class Variant:
+    """A kind of guest: its name for image/build.sh, and what it adds to the kernel's and QEMU's arguments."""
+
+    name: str
+    kernel_arguments: str
+    qemu_options: tuple[str, ...] = ()
+
+
+PLAIN: Final = Variant("plain", "panic=-1 audit=0", ("-no-reboot",))
+SELINUX: Final = Variant("selinux", "security=selinux sysctl.kernel.printk_ratelimit=0 systemd.wants=multi-user.target")
+"""SELinux enforces, and logs every denial. The job may reboot, and then runs again, alongside the enabled services."""
 
 
 @dataclass(frozen=True)
@@ -91,36 +105,39 @@ class Guest:
     Raise RuntimeError if the image cannot be built.
     """
 
+    def __init__(self, variant: Variant = PLAIN) -> None:
+        self._variant = variant
+
     def __enter__(self) -> Guest:
         CACHE.mkdir(parents=True, exist_ok=True)
         self._lock = open_lock("vm")
-        wanted = _fingerprint()
-        self._image = CACHE / wanted
+        self._image = CACHE / f"{_fingerprint()}.{self._variant.name}"
         fcntl.flock(self._lock, fcntl.LOCK_SH)
         while not self._image.is_dir():
             fcntl.flock(self._lock, fcntl.LOCK_EX)
             if not self._image.is_dir():
-                _build_image(self._image)
+                _build_image(self._image, self._variant)
             fcntl.flock(self._lock, fcntl.LOCK_SH)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._lock.close()
 
-    def run(self, script: str, longest_silence: float) -> Result:
-        """Start the guest, run `script` with sh as root in the checkout, and switch the guest off.
+    def run(self, script: str, longest_silence: float, files: Sequence[Path] = ()) -> Result:
+        """Start the guest, run `script` with sh as root in the checkout, and switch the guest off. `files` are in
+        the checkout's parent directory.
 
         A job may take any time as long as it writes something. After `longest_silence` seconds without output, the
         guest is killed. On a busy machine, each job is slow, but only a stuck job is silent.
         """
         with tempfile.TemporaryDirectory(prefix="wesher-guest-") as directory:
             work = Path(directory)
-            _write_job(work / "job.tar", script)
+            _write_job(work / "job.tar", script, files)
             for name in ("output", "status", "console", "errors"):
                 (work / name).touch()
             with (work / "errors").open("w") as errors:
                 # With PDEATHSIG, the guest ends when the tests end, whatever the reason is.
-                command = ["setpriv", "--pdeathsig", "KILL", "--", *_qemu(self._image, work)]
+                command = ["setpriv", "--pdeathsig", "KILL", "--", *_qemu(self._image, self._variant, work)]
                 # Linux shares the CPUs fairly among sessions, and a run cannot finish before the guest does.
                 qemu = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=errors, stderr=errors, start_new_session=True
@@ -150,7 +167,7 @@ def wait_while_it_writes(process: subprocess.Popen[bytes], files: Sequence[Path]
     return False
 
 
-def _qemu(image: Path, work: Path) -> list[str]:
+def _qemu(image: Path, variant: Variant, work: Path) -> list[str]:
     def drive(name: str, path: Path, options: str) -> list[str]:
         file = f"file={path},format=raw,if=none,id={name},{options}"
         return ["-drive", file, "-device", f"virtio-blk-pci,drive={name}"]
@@ -164,10 +181,12 @@ def _qemu(image: Path, work: Path) -> list[str]:
         ]
 
     return [
-        *("qemu-system-x86_64", "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot"),
+        *("qemu-system-x86_64", "-nodefaults", "-no-user-config", "-display", "none", "-nic", "none"),
+        *variant.qemu_options,
         *("-M", "q35,usb=off,vmport=off,hpet=off,sata=off,smbus=off", "-accel", "tcg,thread=multi,tb-size=512"),
         *("-cpu", "Nehalem", "-smp", "2", "-m", "2048"),  # with later CPU models, programs in the guest failed
-        *("-kernel", str(image / "vmlinuz"), "-initrd", str(image / "initrd.img"), "-append", KERNEL_ARGUMENTS),
+        *("-kernel", str(image / "vmlinuz"), "-initrd", str(image / "initrd.img")),
+        *("-append", f"{KERNEL_ARGUMENTS} {variant.kernel_arguments}"),
         *drive("root", image / "root.img", "snapshot=on,cache=unsafe"),
         *drive("job", work / "job.tar", "readonly=on"),
         *("-serial", f"file:{work / 'console'}", "-device", "virtio-serial-pci"),
@@ -176,13 +195,15 @@ def _qemu(image: Path, work: Path) -> list[str]:
     ]
 
 
-def _write_job(path: Path, script: str) -> None:
+def _write_job(path: Path, script: str, files: Sequence[Path]) -> None:
     """Write the archive of a job. It has the bytecode of wesher, because the guest would need half a minute for it."""
     with tarfile.open(path, "w") as tar:
         encoded = script.encode()
         entry = tarfile.TarInfo("run.sh")
         entry.size = len(encoded)
         tar.addfile(entry, io.BytesIO(encoded))
+        for file in files:
+            tar.add(file, file.name, filter=_make_readable)
         for name in JOB_FILES:
             tar.add(CHECKOUT / name, f"checkout/{name}", filter=_make_readable)
         for source in (*CHECKOUT.glob("wesher/**/*.py"), *CHECKOUT.glob("privhelper/*.py")):
@@ -208,9 +229,9 @@ def _fingerprint() -> str:
     return hashlib.sha256(b"\0".join([*sources, *map(str.encode, versions)])).hexdigest()[:16]
 
 
-def _build_image(image: Path) -> None:
+def _build_image(image: Path, variant: Variant) -> None:
     for old in CACHE.iterdir():
-        if old.is_dir() and old.name != "archives":
+        if old.is_dir() and old.stem not in ("archives", image.stem):
             shutil.rmtree(old)
     building = CACHE / "building"
     building.mkdir()
@@ -222,9 +243,8 @@ def _build_image(image: Path) -> None:
                 target = building / "site-packages" / file
                 target.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(source, target)
-    build = subprocess.run(
-        [IMAGE / "build.sh", building], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
-    )
+    command = [str(IMAGE / "build.sh"), str(building), variant.name]
+    build = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if build.returncode != 0:
         raise RuntimeError(f"cannot make a guest: build.sh ended with {build.returncode}: {build.stderr[-4000:]}")
     building.rename(image)

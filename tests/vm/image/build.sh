@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# build.sh DIRECTORY: build a guest in DIRECTORY, as three files: vmlinuz, initrd.img and root.img.
+# build.sh DIRECTORY [selinux]: build a guest in DIRECTORY, as three files: vmlinuz, initrd.img and root.img.
 #
 # The guest is a Debian of the same release as this host, from the same sources. It has systemd and the kernel's
 # WireGuard. If DIRECTORY/site-packages exists, it becomes a part of the guest. DIRECTORY/../archives keeps the packages.
+# With `selinux`, the guest also has Debian's policy, and its files have labels.
 # The script needs root, and Debian bookworm on amd64.
 #
 # Debian's "cloud" kernel starts fastest, needs no firmware, and has all that a mesh needs. Its driver for virtio disks
@@ -14,6 +15,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 # shellcheck source=dist/debian.sh
 source "$here/../../../dist/debian.sh"
 directory=$(cd "$1" && pwd)
+variant=${2-}
 archives=$directory/../archives
 root=$directory/root
 suite=bookworm
@@ -27,6 +29,7 @@ packages=(
   libseccomp2                                      # loaded by pyseccomp
   podman crun                                      # run containers from the guest's root file system
 )
+[[ $variant != selinux ]] || packages+=(selinux-policy-default)
 
 # This package is empty, and depends on the newest kernel.
 download_kernel="apt-get -qq download \$(apt-cache depends linux-image-cloud-amd64 | sed -n 's/^ *Depends: //p')"
@@ -78,6 +81,14 @@ add_python() {
   chmod 755 "$root"/usr/local/bin/wesher*
 }
 
+# Debian's policy lets systemd write any file. Fedora's keeps it from writing /etc/hosts, and so does this constraint.
+add_selinux() {
+  echo '(constrain (file (write)) (or (neq t1 init_t) (neq t2 net_conf_t)))' >"$root/root/like-fedora.cil"
+  chroot "$root" semodule --noreload --install /root/like-fedora.cil
+  sed -i 's/^SELINUX=.*/SELINUX=enforcing/' "$root/etc/selinux/config"
+  unshare --root="$root" --mount-proc setfiles -F -e /proc /etc/selinux/default/contexts/files/file_contexts /
+}
+
 make_images() {
   local modules=$root/usr/lib/modules/$version/kernel/drivers initrd=$directory/initrd size
   mkdir -p "$initrd"/{bin,dev,modules,root}
@@ -98,4 +109,5 @@ make_debian "$suite" "$root" "$archives" "$(IFS=, && echo "${packages[*]}")" \
 add_kernel
 configure
 add_python
+[[ $variant != selinux ]] || add_selinux
 make_images
