@@ -183,7 +183,8 @@ add_licenses() {
     done
     for file in "$work/$1"/lib/packages/*.dist-info; do
       IFS=- read -r name version < <(basename "$file" .dist-info)
-      find "$file" -type f -iname 'LICEN[CS]E*' -print0 | sort -z | xargs -0r cat >"$licenses/$name"
+      find "$file" -type f \( -iname 'LICEN[CS]E*' -o -name 'COPYING*' \) -print0 | sort -z | xargs -0r cat >"$licenses/$name"
+      [[ -s $licenses/$name ]] || fail "the wheel of $name has no license file"
       echo "$name $version $name $version"
     done
   } >"$licenses/PACKAGES"
@@ -279,9 +280,9 @@ Description: $summary
  This package is distributed under the GPL 3; see its copyright file.
 TEXT
   script() { printf '#!/bin/sh\nset -e\n%s\n' "$2" | install /dev/stdin "DEBIAN/$1"; }
-  script preinst "$(<"$checkout/dist/release/preinst.sh")"
+  script preinst "$(sed s/@FORMAT@/deb/ "$checkout/dist/release/preinst.sh")"
   script postinst "[ \$1 != configure ] || $home/bin/wesher service install --package"
-  script prerm "[ \$1 != remove ] || $home/bin/wesher service remove"
+  script prerm "[ \$1 != remove ] || [ ! -e $home/bin/wesher ] || $home/bin/wesher service remove"
   # No package owns /opt, so dpkg deletes it along with the last file there.
   script postrm "mkdir -p /opt
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
@@ -305,17 +306,16 @@ $(<"$checkout/dist/release/copyright")
 %install
 cp -a $work/root/. %{buildroot}
 %pre
-$(<"$checkout/dist/release/preinst.sh")
+$(sed s/@FORMAT@/rpm/ "$checkout/dist/release/preinst.sh")
 %post
 $home/bin/wesher service install --package
 %preun
-[ \$1 != 0 ] || $home/bin/wesher service remove
+[ \$1 != 0 ] || [ ! -e $home/bin/wesher ] || $home/bin/wesher service remove
 %postun
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 %files
 /opt/wesher
-%dir /usr/share/doc/wesher
-%dir /usr/share/doc/wesher/examples
+$(find usr/share/{doc/wesher,bash-completion,fish,zsh} -type d -printf '%%dir /%p\n' | sort)
 $(find usr ! -type d -printf '/%p\n' | sort)
 TEXT
   rpmbuild --quiet -bb --target "${machines[$1]}-linux" -D "_topdir $work/rpm" -D "_dbpath $work/rpm" \

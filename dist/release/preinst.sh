@@ -4,8 +4,9 @@ refuse() {
   echo "wesher: error: $*" >&2
   exit 1
 }
-if [ ! -e /opt/wesher/package ]; then
-  [ ! -e /opt/wesher/current ] || refuse "wesher is already installed from a .run file; remove it first: sudo wesher uninstall"
+if [ "$(cat /opt/wesher/package 2>/dev/null)" != @FORMAT@ ]; then
+  [ ! -e /opt/wesher/current ] ||
+    refuse "wesher is already installed from another kind of file; remove it first: sudo wesher uninstall"
   [ ! -e /usr/local/lib/wesher/current ] ||
     refuse "wesher is already installed in /usr/local; remove it first: sudo /usr/local/lib/wesher/current/uninstall.sh"
   for file in /usr/bin/wesher /usr/lib/systemd/system/wesher.service; do

@@ -167,18 +167,24 @@ def test_a_purge_of_a_running_wesher_leaves_only_a_user_that_existed_before(fres
     assert {} == differences(before, fresh.snapshot())
 
 
-@pytest.mark.parametrize("package", [DEB, RPM], ids=lambda way: way.suffix)
-def test_the_run_file_and_a_package_refuse_to_replace_each_other(fresh: Machine, package: Way) -> None:
+def test_the_release_files_refuse_to_replace_each_other(fresh: Machine) -> None:
     """Each names the command that makes room, and that command works."""
-    for first, second in itertools.permutations((SCRIPT, package)):
+    for first in (SCRIPT, DEB, RPM):
         assert first.install(fresh).status == 0
         before = fresh.snapshot()
-        for version in (NOW, LATER):
+        for second, version in itertools.product({SCRIPT, DEB, RPM} - {first}, (NOW, LATER)):
             done = second.install(fresh, version)
             assert done.status != 0
             assert "sudo wesher uninstall\n" in done.err
             assert {} == differences(before, fresh.snapshot())
         fresh.run_ok("wesher", "uninstall")
+
+
+@pytest.mark.parametrize("package", [DEB, RPM], ids=lambda way: way.suffix)
+def test_a_package_can_be_removed_after_its_files_were_deleted(fresh: Machine, package: Way) -> None:
+    assert package.install(fresh).status == 0
+    fresh.run_ok("rm", "-r", ROOT)
+    assert package.uninstall(fresh).status == 0
 
 
 def test_a_package_that_is_only_unpacked_starts_after_a_reboot(factory: MachineFactory, fresh: Machine) -> None:
