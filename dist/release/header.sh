@@ -57,6 +57,20 @@ clean_up() {
   rmdir /opt/wesher 2>/dev/null || true
 }
 
+# An invitation must not replace it: the inviting node may well run an older version.
+has_other_installation() {
+  [ -e /opt/wesher/package ] || { [ -e /opt/wesher/current ] && [ "$(readlink /opt/wesher/current)" != "${home##*/}" ]; }
+}
+
+install() {
+  umask 022
+  trap clean_up EXIT
+  trap 'exit 1' HUP INT TERM
+  if is_read_from_file; then unpack <"$0"; else unpack; fi
+  "$home/bin/wesher" service install ${take_over:+--take-over} ${token:+--no-hints} ${1:+--no-hints} </dev/null || exit
+  clean_up
+}
+
 main() {
   PATH=/usr/sbin:/usr/bin:/sbin:/bin new=/opt/wesher/.new.$$ take_over=
   case ${1-} in
@@ -64,12 +78,12 @@ main() {
     --take-over) take_over=$1 && shift ;;
   esac
   check_host
-  umask 022
-  trap clean_up EXIT
-  trap 'exit 1' HUP INT TERM
-  if is_read_from_file; then unpack <"$0"; else unpack; fi
-  "$home/bin/wesher" service install ${take_over:+--take-over} ${token:+--quiet} ${1:+--quiet} </dev/null || exit
-  clean_up
+  if [ "$token" ] && has_other_installation; then
+    cat >/dev/null
+    echo "Keeping the wesher that is already installed, $(readlink /opt/wesher/current)."
+  else
+    install "$@"
+  fi
   if [ "$token" ]; then
     echo "$token" | /usr/bin/wesher join # echo is a builtin, so the token is on no command line
   elif [ $# != 0 ]; then

@@ -167,6 +167,24 @@ def test_a_purge_of_a_running_wesher_leaves_only_a_user_that_existed_before(fres
     assert {} == differences(before, fresh.snapshot())
 
 
+def test_an_upgrade_does_not_restart_a_node_whose_settings_have_a_mistake(installed: Machine, way: Way) -> None:
+    """The node is healthy, because nobody has restarted it since the edit."""
+    start_pair(installed)
+    installed.run_ok("sh", "-c", "echo WESHER_MTU=abc >>/etc/default/wesher")
+    done = way.install(installed, LATER)
+    assert done.status == (1 if way is SCRIPT else 0)
+    assert "wesher.service would not start again (mtu: " in done.err
+    assert status(installed)["version"] == NOW
+
+
+def test_the_installer_says_how_to_rejoin_after_an_uninstall(machine: Machine) -> None:
+    start_pair(machine)
+    assert "sudo" not in SCRIPT.install(machine).out
+    machine.run_ok("wesher", "uninstall")
+    machine.run_ok("sh", "-c", SCRIPT.install(machine).out.splitlines()[-1].partition(":")[2])
+    assert status(machine)["version"] == NOW
+
+
 def test_the_release_files_refuse_to_replace_each_other(fresh: Machine) -> None:
     """Each names the command that makes room, and that command works."""
     for first in (SCRIPT, DEB, RPM):

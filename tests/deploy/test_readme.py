@@ -13,7 +13,7 @@ import pytest
 from tests.deploy.lan import BRIDGE
 from tests.deploy.machine import Machine, MachineFactory, differences
 from tests.deploy.quick_start import NETWORKS, has_members, pings, read_quick_start, run
-from tests.deploy.releases import on_each_debian
+from tests.deploy.releases import LATER, SCRIPT, on_each_debian
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -88,6 +88,19 @@ def test_the_installer_leaves_the_token_on_no_command_line_and_in_no_file(machin
     places = ("/run/seen", "/opt", "/tmp", "/var", "/etc", "/home", "/root")
     assert second.run("grep", "-rlF", "-f", "-", *places, stdin=token).out == ""
     assert token not in second.run_ok("sh", "-c", "find / -xdev; journalctl")
+
+
+def test_an_invitation_keeps_the_version_that_a_host_already_has(machines: list[Machine]) -> None:
+    """During a rolling upgrade, it would otherwise undo one."""
+    first, second, _ = machines
+    *start, add = read_quick_start()
+    run(first, f"ssh web1 sudo sh <{SCRIPT.locate(LATER)}")
+    assert first.run("sh", "-c", f"{start[0].replace('wesher-*.run', SCRIPT.locate())}{add}").status == 1  # not running
+    run(first, "".join(start))
+    output = run(first, add)
+    assert f"already installed, {LATER}-1" in output
+    assert "web1 is in the mesh" in output
+    assert second.run_ok("wesher", "--version") == f"v{LATER}\n"
 
 
 def test_an_installer_that_nobody_reads_adds_no_error_of_its_own(machines: list[Machine]) -> None:

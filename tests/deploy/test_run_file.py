@@ -91,7 +91,7 @@ def test_a_killed_upgrade_leaves_a_working_version_and_the_next_run_completes_it
 
 def test_a_half_deleted_version_can_be_installed_again(machine: Machine) -> None:
     machine.run_ok("mkdir", "-p", f"{ROOT}/{LATER}-1/lib")
-    assert SCRIPT.install(machine, LATER, "--version").out == f"v{LATER}\n"
+    assert SCRIPT.install(machine, LATER, "--version").out.endswith(f"v{LATER}\n")
 
 
 def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None:
@@ -158,7 +158,7 @@ def test_python_has_the_codecs_that_it_needs_to_start_in_an_east_asian_locale(ma
 def test_the_file_explains_itself_and_passes_arguments_on(fresh: Machine) -> None:
     assert "--take-over" in SCRIPT.install(fresh, NOW, "--help").out
     assert fresh.run("test", "-e", ROOT).status == 1
-    assert SCRIPT.install(fresh, NOW, "--version") == Result(0, f"v{NOW}\n", "")
+    assert SCRIPT.install(fresh, NOW, "--version") == Result(0, f"wesher {NOW}-1 is installed.\nv{NOW}\n", "")
 
 
 def test_a_restrictive_umask_does_not_keep_the_services_from_starting(fresh: Machine) -> None:

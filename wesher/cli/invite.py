@@ -49,7 +49,19 @@ def invite(daemon: Daemon, at: str, installer: bool) -> None:
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
-    release = _find_release_to_send() if installer else None
+    if not installer:
+        _invite(daemon, at, None)
+        return
+    if os.isatty(1):
+        raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
+    try:
+        _invite(daemon, at, _get_release())
+    except (UserError, click.UsageError):
+        click.echo("exit 1")  # a pipeline has the status of its last command, and an empty script succeeds
+        raise
+
+
+def _invite(daemon: Daemon, at: str, release: str | None) -> None:
     answer = daemon.get(InvitationData)
     use_service(find_helper_service(daemon.interface))
     configured = daemon.settings
@@ -89,12 +101,10 @@ def invite(daemon: Daemon, at: str, installer: bool) -> None:
         write_installer(release, encode_token(invitation), sys.stdout.buffer)
 
 
-def _find_release_to_send() -> str:
+def _get_release() -> str:
     release = find_release()
     if release is None:
         raise UserError("--installer needs a wesher that was installed from a release file; use a plain invite instead")
-    if os.isatty(1):
-        raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     return release
 
 

@@ -7,6 +7,7 @@ Every start of the service imports this module, so the installer is only importe
 from __future__ import annotations
 
 import os
+import signal
 
 import click
 
@@ -48,17 +49,14 @@ def guard(unit: str) -> None:
 @service.command()
 @click.option("--package", is_flag=True, help="The release was unpacked by dpkg or rpm.")
 @click.option("--take-over", is_flag=True, help="Replace an installed Go wesher.")
-@click.option("--quiet", is_flag=True, help="Print only warnings and errors.")
-def install(package: bool, take_over: bool, quiet: bool) -> None:
+@click.option("--no-hints", is_flag=True, help="Do not print the commands to run next.")
+def install(package: bool, take_over: bool, no_hints: bool) -> None:
     """Make this release the installed one."""
-    from wesher.installer.install import describe_next_steps, install  # noqa: PLC0415
+    from wesher.installer.install import install, list_next_steps  # noqa: PLC0415
 
-    def say(text: str) -> None:
-        if text and not quiet:
-            click.echo(text)
-
-    install(_get_release(), is_packaged=package, take_over=take_over, say=say)
-    say(describe_next_steps())
+    install(_get_release(), is_packaged=package, take_over=take_over, say=click.echo)
+    for line in () if no_hints else list_next_steps():
+        click.echo(line)
 
 
 @service.command()
@@ -77,7 +75,10 @@ def uninstall(purge: bool) -> None:
     """
     from wesher.installer.uninstall import uninstall  # noqa: PLC0415
 
-    uninstall(_get_release(), purge=purge)
+    release = _get_release()
+    click.echo("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    uninstall(release, purge=purge)
     click.echo("wesher is removed." if purge else "wesher is removed. Its state, keys, settings and users were kept.")
 
 

@@ -32,7 +32,7 @@ _Settings = Mapping[str, Any]
 _SHOW_TIMEOUT_S: Final = 2.0
 
 _STATES: Final = {
-    "new": "is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl start {name}",
+    "new": "is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl enable --now {name}",
     "inactive": "is inactive; start it with: sudo systemctl start {name}",
     "failed": "has failed; see sudo journalctl -u {name}, then start it with: sudo systemctl start {name}",
 }

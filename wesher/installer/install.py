@@ -37,12 +37,18 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     with layout.lock(), umask(0o022):
         previous = os.path.realpath(layout.CURRENT)
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
+        outdated = services.list_outdated(release) if can_run_services() else []
+        if mistake := services.find_mistake_in_settings(outdated):
+            if not is_packaged:
+                raise UserError(f"{mistake}, and try again; nothing was changed")
+            warn(f"{mistake}. Until then, the previous version keeps running")
+            outdated = []
         try:
             _put_in_place(release, take_over=take_over)
         except OSError as error:
             raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
         if can_run_services():
-            _restart_services(release, previous, say)
+            _restart_services(outdated, release, previous, say)
             if take_over or not go_files:
                 _provide_wireguard(start=not go_files)
         if not is_packaged:
@@ -54,14 +60,16 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     say(f"wesher {os.path.basename(release)} is installed.")
 
 
-def describe_next_steps() -> str:
-    """Return the commands that put a new node into a mesh, or "" if this one has been in a mesh before."""
-    if any(Path("/var/lib").glob("wesher*/*.json")):
-        return ""
-    first = "sudo systemctl enable --now wesher"
+def list_next_steps() -> list[str]:
+    """Return the commands that put this node into a mesh, or nothing if it is running or enabled."""
+    start = "sudo systemctl enable --now wesher"
     if not can_run_services():
-        first = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
-    return f"To start a new mesh:      {first}\nTo join an existing one:  sudo wesher join"
+        start = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
+    elif services.is_in_use():
+        return []
+    if any(Path("/var/lib/wesher").glob("*.json")):
+        return [f"To rejoin the mesh, if wesher isn't running:  {start}"]
+    return [f"To start a new mesh:      {start}", "To join an existing one:  sudo wesher join"]
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
@@ -111,10 +119,9 @@ def _put_in_place(release: str, *, take_over: bool) -> None:
         warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
 
 
-def _restart_services(release: str, previous: str, say: Callable[[str], None]) -> None:
+def _restart_services(units: list[str], release: str, previous: str, say: Callable[[str], None]) -> None:
     run_program("systemd-tmpfiles", "--create", "wesher.conf")
     systemctl("daemon-reload")
-    units = services.list_outdated(release)
     if units:
         say("Restarting wesher. This node's own tunnels stay up; any traffic that it relays for others pauses briefly.")
     failed = services.restart(units)

@@ -12,8 +12,11 @@ from typing import Final
 from wesher.host.files import read_text
 from wesher.host.programs import find_program, run_program
 from wesher.host.release import ROOT
-from wesher.host.systemd import has_systemd, systemctl
+from wesher.host.systemd import NoUnit, has_systemd, read_service, systemctl
+from wesher.settings.changes import check_settings
+from wesher.settings.file import SettingsFile
 
+_AGENT: Final = re.compile(r"wesher(@.+)?\.service")
 _HELPERS: Final = ("wesher-privhelper*",)
 _OTHERS: Final = ("wesher@*", "wesher-wireguard-go*", "wesher-block*", "wesher-gateway*", "wg-quick@wesher-guests.*")
 
@@ -34,6 +37,24 @@ def _is_outdated(pid: str, release: str) -> bool:
     with suppress(OSError):
         return not os.path.samefile(f"/proc/{pid}/exe", f"{release}/bin/python")
     return True
+
+
+def find_mistake_in_settings(units: list[str]) -> str:
+    """Return why one of the running units would fail to restart, or "". A file may have been edited since the start."""
+    for unit in filter(_AGENT.fullmatch, units):
+        try:
+            check_settings(read_service(unit).variables)
+        except NoUnit:
+            continue
+        except ValueError as error:
+            return f"{unit} would not start again ({error}); correct that in {SettingsFile.of_service(unit).path}"
+    return ""
+
+
+def is_in_use() -> bool:
+    """Return whether an agent is running, or will be after the next boot."""
+    links = (link.name for link in Path("/etc/systemd/system").glob("*.wants/wesher*.service"))
+    return any(_AGENT.fullmatch(unit) for unit in (*links, *_list_active("wesher*")))
 
 
 def restart(units: list[str]) -> list[str]:

@@ -38,7 +38,7 @@ def shut_down(release: str) -> None:
     run_take_over(release, "--back")
     services.stop_everything()
     selinux.remove_drop_ins()
-    for directory in ("/run/wesher", "/run/wesher-priv"):
+    for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway"):
         shutil.rmtree(directory, ignore_errors=True)
     with suppress(OSError):  # other tunnels may have their sockets here
         os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it

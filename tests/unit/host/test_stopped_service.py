@@ -29,7 +29,8 @@ def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_
         ),
         (
             unit("wesher"),
-            "wesher.service is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl start wesher",
+            "wesher.service is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl enable "
+            "--now wesher",
         ),
         (unit("wesher", "active", "enabled"), ""),
         (unit("wesher", load_state="not-found", file_state=""), ""),
