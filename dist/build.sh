@@ -126,6 +126,22 @@ download() {
   cd "$work" && mv "$new" "$inputs/$1"
 }
 
+download_sources() {
+  local new=$inputs/sources.new architecture file sources=()
+  [[ ! -d $inputs/sources ]] || return 0
+  for architecture in "${architectures[@]}"; do
+    mapfile -tO "${#sources[@]}" sources < <(list_go_sources "$inputs/$architecture")
+    for file in "$inputs/$architecture"/*.deb; do
+      # shellcheck disable=SC2016 # dpkg's variables
+      sources+=("$(dpkg-deb --show --showformat '${source:Package}=${source:Version}' "$file")")
+    done
+  done
+  mkdir -p "$new" && cd "$new"
+  apt_for "$host_architecture" source --only-source --download-only "${sources[@]}" ||
+    fail "the mirror lacks some sources; pass another --mirror, or name the formats: $0 run deb rpm"
+  cd "$work" && mv "$new" "$inputs/sources"
+}
+
 # --- the directory of a release, which is $work/ARCH until it is packed
 
 add_runtime() {
@@ -324,22 +340,16 @@ TEXT
     -D 'clamp_mtime_to_source_date_epoch 1' "$work/spec" &>"$work/log" || fail "rpmbuild failed: $(<"$work/log")"
 }
 
-# The GPL and LGPL oblige us to offer sources. The inputs are included because Debian deletes superseded packages.
+# The GPL and LGPL oblige us to offer sources. The other inputs are included because Debian deletes old packages.
 pack_sources() {
-  local top=$work/wesher-$release-sources architecture
-  mkdir -p "$top"/{wesher,inputs,debian} && cd "$checkout"
+  local top=$work/wesher-$release-sources
+  mkdir -p "$top"/{wesher,inputs} && cd "$checkout"
   if is_clone; then git ls-files -z; else find . -type f ! -path './dist/out/*' ! -name '*.pyc' -print0; fi |
     xargs -0 cp --parents -t "$top/wesher"
-  cd "$top/debian"
-  for architecture in "${architectures[@]}"; do
-    cp -r "$inputs/$architecture" "$top/inputs"
-    # shellcheck disable=SC2016,SC2046 # dpkg's variables; one word for each package
-    apt_for "$host_architecture" source --only-source --download-only $(list_go_sources "$inputs/$architecture") \
-      $(printf '%s\0' "$inputs/$architecture"/*.deb | xargs -0n 1 dpkg-deb --show --showformat '${source:Package}=${source:Version}\n')
-  done
-  echo "To reproduce this release, run: wesher/dist/build.sh --inputs inputs --number $number" \
-    "${architectures[*]} run deb rpm" >"$top/README"
-  archive --mode=a+rX,go-w -C "$work" "${top##*/}" >"$1"
+  cp -r "${architectures[@]/#/$inputs/}" "$inputs/sources" "$top/inputs"
+  echo "To reproduce this release, run: wesher/dist/build.sh --inputs inputs --number $number ${architectures[*]}" \
+    >"$top/README"
+  archive --mode=a+rX,u+w,go-w -C "$work" "${top##*/}" >"$1"
 }
 
 main() {
@@ -354,6 +364,7 @@ main() {
     download "$architecture"
     wants inputs || add_runtime "$architecture"
   done
+  ! wants sources || download_sources
   ! wants inputs || exit 0
   for architecture in "${architectures[@]}"; do
     add_licenses "$architecture"

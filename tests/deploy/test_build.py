@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import shlex
+import shutil
 import subprocess
 import tarfile
 import tempfile
@@ -21,23 +22,25 @@ OWN_FILES = ("./lib/packages/wesher/", "./lib/packages/privhelper/", "./bin/wesh
 
 
 def test_another_user_gets_the_same_bytes_from_the_archive_of_sources(factory: MachineFactory) -> None:
-    """The second build follows the archive's README, in another directory and without a network."""
+    """The second build follows the archive's README, in another directory and without a network. A stand-in replaces
+    Debian's source packages, which are large, and which the build only copies."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as work:
-        first = Path(work, "first")
-        subprocess.run([CHECKOUT / "dist/build.sh", "--output", first, ARCHITECTURE], check=True)
+        first, inputs = Path(work, "first"), Path(work, "inputs")
+        shutil.copytree(get_inputs(factory), inputs)
+        (inputs / "sources").mkdir()
+        (inputs / "sources/glibc.dsc").write_text("stand-in")
+        subprocess.run([CHECKOUT / "dist/build.sh", "--inputs", inputs, "--output", first, ARCHITECTURE], check=True)
         subprocess.run(["sha256sum", "--check", "--strict", "SHA256SUMS"], cwd=first, check=True)
         subprocess.run(["tar", "-xf", *first.glob("*-sources.tar"), "-C", work], check=True)
         (top,) = Path(work).glob("*-sources")
-        assert {"glibc", "python-prctl", "libseccomp"} <= {
-            path.name.split("_")[0] for path in top.glob("debian/*.orig*")
-        }
+        assert (top / "inputs/sources/glibc.dsc").exists()
         subprocess.run(["chown", "-R", "nobody:", work], check=True)
         command = shlex.split((top / "README").read_text().partition("run: ")[2])
         offline = ["unshare", "--net", "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i"]
         subprocess.run([*offline, "PATH=/usr/bin", *command], cwd=top, check=True)
-        again = set((top / "wesher/dist/out/SHA256SUMS").read_text().splitlines())
-        assert len(again) == 3
-        assert again < set((first / "SHA256SUMS").read_text().splitlines())
+        again = (top / "wesher/dist/out/SHA256SUMS").read_text().splitlines()
+        assert len(again) == 4
+        assert again == (first / "SHA256SUMS").read_text().splitlines()
 
 
 def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: MachineFactory, releases: Path) -> None:
