@@ -81,6 +81,7 @@ def _add_subnet(world: World, page: str, subnet: str, host: str) -> None:
     """Make a mesh of a server, some gateways and a laptop, and let the laptop reach `host` through the gateways."""
     follow_quick_start(world)
     _, *gateways, laptop = world.computers.values()
+    world.add_host(host, gateways[0])
     for gateway in gateways:
         gateway.run(find_commands(page, f"sudo wesher set routes={subnet}"))
     laptop.run(find_commands(page, f"sudo wesher set accept-routes={subnet}"))

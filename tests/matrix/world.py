@@ -94,12 +94,15 @@ class World:
         address = self.overlay_addresses[name]
         until(lambda: address in computer.machine.run_ok("cat", "/etc/hosts").split(), 30, f"{name} is known")
 
-    def expect_subnet(self, source: Computer, subnet: str, address: str, *gateways: Computer) -> None:
-        """Put a host with `address` next to the gateways. From now on, `source` must reach it through one of them."""
-        site, host = self.sites[gateways[0].name], self._lab.add_node()
+    def add_host(self, address: str, neighbour: Computer) -> None:
+        """Put a host without wesher on the neighbour's network."""
+        site, host = self.sites[neighbour.name], self._lab.add_node()
         assert isinstance(site, Home)
         site.router.plug_in(host, address, 24)
         self.traffic.attach(address, host.inside.pid)
+
+    def expect_subnet(self, source: Computer, subnet: str, address: str, *gateways: Computer) -> None:
+        """From now on, `source` must reach the host at `address` through one of the gateways."""
         self.traffic.flows.append(Flow(source.name, address, address, tuple(gateway.name for gateway in gateways)))
         self.capture.protect(source.name, source.port, subnet)
 
