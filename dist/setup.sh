@@ -12,7 +12,7 @@ python=/usr/bin/python3 # not the one in PATH, which other users may not be allo
 packages=(
   wireguard-go wireguard-tools iproute2 iputils-ping procps util-linux # programs for wesher and the tests
   openssh-client sudo                                                  # for the commands of an owner
-  python3 python3-venv ca-certificates                                 # for the virtual environment
+  python3 python3-venv ca-certificates xz-utils                        # for the virtual environment, and build.sh
   python3-prctl libseccomp2                                            # linked there, and loaded by pyseccomp
 )
 

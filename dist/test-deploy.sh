@@ -2,7 +2,7 @@
 # sudo dist/test-deploy.sh [pytest arguments]: run tests/deploy, which installs wesher as an operator does: from each
 # release file, and in containers. Debian 11, 12 and 13 run in systemd-nspawn, with their own systemd and network,
 # and with wireguard-go. Their files and the releases stay in /var/cache/wesher/deploy. Without arguments, it runs the
-# level `deploy`, one file at a time on each processor.
+# level `deploy`, two files at a time on each CPU.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
@@ -29,5 +29,5 @@ if [[ ! -x $kubernetes/bin/kube-apiserver ]] && command -v micromamba >/dev/null
     kubernetes-server kubernetes-node kubernetes-client etcd
 fi
 export PATH=$PATH:$kubernetes/bin
-(($#)) || set -- tests/deploy --level deploy --numprocesses "$(nproc)"
+(($#)) || set -- tests/deploy --level deploy --numprocesses $(($(nproc) * 2))
 exec "$checkout/dist/test.sh" "$@"
