@@ -78,6 +78,7 @@ that this node only relays or forwards, which `no-relay=1` or `routes=` can cut 
 - A wrong `advertise-addr` can pass, because nodes that already know this one fall back on its last working address. \
 New nodes don't have that.
 - The MTU can only be tested with a peer that answers pings.
+- After a `node-name` is taken back, the other nodes list that name as failed until you `sudo wesher forget` it.
 - The way back is the file as it was. If it has hand-made changes that were never applied, they take effect either way.
 - In the boot after a power cut, [the early blocking](services.md#boot-and-shutdown) still follows the abandoned \
 settings. Anything you write into the file before the service has started is lost along with them.
