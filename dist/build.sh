@@ -331,7 +331,7 @@ $home/bin/wesher service install --package
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 %files
 /opt/wesher
-$(find usr/share/{doc/wesher,bash-completion,fish,zsh} -type d -printf '%%dir /%p\n' | sort)
+$(find usr/lib/* usr/share/{doc/wesher,bash-completion,fish,zsh} -type d -printf '%%dir /%p\n' | sort)
 $(find usr ! -type d -printf '/%p\n' | sort)
 TEXT
   rpmbuild --quiet -bb --target "${machines[$1]}-linux" -D "_topdir $work/rpm" -D "_dbpath $work/rpm" \
