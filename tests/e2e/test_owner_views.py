@@ -131,7 +131,7 @@ def test_a_node_without_the_right_owner_finds_out(make_lab: Callable[[int], Lab]
 
     statement = OTHER_OWNER.approve("later", bytes(range(32)))
     with pytest.raises(
-        CommandError, match="the signature is not from one of this node's owners; add the public key to"
+        CommandError, match="the signature is not from one of this node's owners; pass the right --owner-key"
     ):
         publish(other, statement)
     machine.options["--owner"] = f"{OTHER_OWNER.option},{OWNER.option}"
