@@ -133,6 +133,8 @@ def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way)
 def test_a_removal_keeps_only_state_and_settings_and_a_purge_keeps_nothing(fresh: Machine, way: Way) -> None:
     """The test compares all files of the machine. wesher runs when it is removed. The mesh has an owner, so a node key
     belongs to the state."""
+    if way is RPM:  # it would delete this empty directory, not knowing that it belongs to Debian's systemd
+        fresh.run("rmdir", "/usr/lib/modules-load.d")
     before = fresh.snapshot()
     assert way.install(fresh, NOW).status == 0
     fresh.run_ok("sh", "-c", f"echo WESHER_OWNER={Owner().option} >>/etc/default/wesher")
