@@ -22,6 +22,7 @@ trap 'rm -rf "$work"' EXIT
 home=$(sed -n '/^home=/ { s///p; q }' "$work"/*.run)
 mkdir -p "$work$home"
 sed '1,/^#archive$/d' "$work"/*.run | tar -xz -C "$work$home"
+ln -s "${home##*/}" "$work/opt/wesher/current"
 
 # shellcheck disable=SC2016 # the inner shell's arguments
 WESHER_TEST_RELEASE=$home unshare --mount --propagation private \
