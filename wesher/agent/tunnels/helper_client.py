@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from errno import EPROTONOSUPPORT
+from errno import ENODEV, EPROTONOSUPPORT
 from ipaddress import ip_network
 from typing import Final, NamedTuple, Self
 
@@ -88,6 +88,7 @@ class HelperClient:
         self._status_lock = asyncio.Lock()
         self._sequence = 0
         self._has_owner = False
+        self._has_sent_bye = False
         self._pending_reply: asyncio.Future[_Reply] | None = None
         connection.setblocking(False)
         asyncio.get_running_loop().add_reader(connection, self._on_readable)
@@ -158,7 +159,7 @@ class HelperClient:
         await self._request(Op.REVOKE, protocol.REVOCATION.pack(public_key, signature))
 
     async def bye(self) -> None:
-        """Remove the link, its routes and the hosts lines. Only `close` may follow."""
+        """Remove the link, its routes and the hosts lines. Any later request is refused with ENODEV."""
         await self._request(Op.BYE)
 
     def close(self) -> None:
@@ -193,6 +194,9 @@ class HelperClient:
     async def _send_and_await_reply(self, request: _Request) -> _Reply:
         if self.gone.done():
             raise HelperGone(self.gone.result())
+        if self._has_sent_bye:  # `wesher status` can ask at any moment, but to the helper this would be a violation
+            raise HelperRefused(request.op, ENODEV)
+        self._has_sent_bye = request.op is Op.BYE
         self._sequence = (self._sequence + 1) & 0xFFFFFFFF
         data = protocol.encode_message(request.op, request.flags, self._sequence, request.records)
         self.request_count += 1

@@ -348,6 +348,21 @@ def test_two_readings_of_the_status_do_not_mix():
     run_scenario(scenario)
 
 
+def test_a_status_request_during_a_stop_never_reaches_the_helper():
+    """The helper would report a protocol violation and exit with status 1, so the service would count as failed."""
+
+    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
+        leaving = asyncio.create_task(client.bye())
+        assert await helper.receive() == (1, Bye())
+        status = asyncio.create_task(client.read_status())
+        helper.send_reply(1, ByeReply())
+        await leaving
+        await helper.expect_no_request()
+        assert await status == []
+
+    run_scenario(scenario)
+
+
 def test_the_helper_notices_that_the_client_has_closed():
     """This is the end of a graceful stop."""
 
