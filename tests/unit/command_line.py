@@ -39,8 +39,9 @@ def set_addresses(monkeypatch: pytest.MonkeyPatch, *found: InterfaceAddress) -> 
     """Give this host only these addresses, and no default route."""
     ours = [entry.address for entry in found]
     monkeypatch.setattr(plan, "find_guest_interfaces", dict)
+    reader = SimpleNamespace(read=lambda: list(found), close=lambda: None)
     for module in (plan, start):
-        monkeypatch.setattr(module, "InterfaceReader", lambda *_: SimpleNamespace(read=lambda: list(found)))
+        monkeypatch.setattr(module, "InterfaceReader", lambda *_: reader)
     monkeypatch.setattr(plan, "find_default_route_sources", list)
     monkeypatch.setattr(advertised, "find_default_route_sources", list)
     monkeypatch.setattr(advertised, "find_source_address", lambda _: None)

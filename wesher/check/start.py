@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from enum import Flag, StrEnum, auto
 from functools import cached_property
@@ -146,10 +147,9 @@ class PlannedStart:
         if isinstance(self.bind_address, START_FAILURES):
             return None, ""
         contacts = [endpoint for result in self.contact_results for endpoint in result.endpoints]
-        interfaces = InterfaceReader(self.config.guest_interfaces, self.config.interface)
-        advertised, why = find_fixed_address(self.config, interfaces, self.known_state) or choose_advertised_address(
-            self.config, interfaces, self.known_state, contacts
-        )
+        with closing(InterfaceReader(self.config.guest_interfaces, self.config.interface)) as interfaces:
+            fixed = find_fixed_address(self.config, interfaces, self.known_state)
+            advertised, why = fixed or choose_advertised_address(self.config, interfaces, self.known_state, contacts)
         return make_endpoint(advertised, self.config.cluster_port), why or self.bind_address.why
 
     @cached_property

@@ -21,7 +21,6 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
-from functools import cache
 from io import FileIO
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
@@ -160,9 +159,8 @@ def is_host_only(kind: str, ports: Collection[tuple[str, str]]) -> bool:
     )
 
 
-@cache
 def _open_ipv6_table() -> FileIO | None:
-    """Open the list of this host's IPv6 addresses, once. Return None if the host has no IPv6."""
+    """Open the list of this host's IPv6 addresses, or return None if the host has no IPv6."""
     with suppress(OSError):
         return FileIO("/proc/self/net/if_inet6")
     return None
@@ -176,7 +174,10 @@ def read_interface_index(interface: str) -> int:
 
 
 class InterfaceReader:
-    """Reads the addresses of all interfaces except `overlay`. `guests` is the result of `find_guest_interfaces`."""
+    """Reads the addresses of all interfaces except `overlay`. `guests` is the result of `find_guest_interfaces`.
+
+    It holds a file in /proc open until `close`, because the agent's sandbox would not let it be opened later.
+    """
 
     def __init__(self, guests: Mapping[str, bool], overlay: str) -> None:
         self._guests = guests
@@ -200,6 +201,10 @@ class InterfaceReader:
                     self._found = [*self._parse_ipv4(sock, ipv4_list), *self._parse_ipv6(sock, ipv6_list)]
                     self._before = ipv4_list, ipv6_list
         return self._found
+
+    def close(self) -> None:
+        if self._ipv6_table is not None:
+            self._ipv6_table.close()
 
     def _parse_ipv4(self, sock: socket.socket, entries: bytes) -> Iterator[InterfaceAddress]:
         for label, end, address in _IFREQ.iter_unpack(entries):

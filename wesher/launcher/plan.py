@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Collection
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from ipaddress import IPv4Address
@@ -197,7 +198,8 @@ def choose_bind_address(options: StartOptions) -> BindAddress:
         raise LaunchError(
             f"this host's addresses cannot be read: {error.strerror}; allow netlink sockets, or set --bind-addr"
         ) from None
-    found = InterfaceReader(guests, options.interface).read()
+    with closing(InterfaceReader(guests, options.interface)) as interfaces:
+        found = interfaces.read()
     try:
         bound = select_bind_address(named, options.bind_iface, found, find_default_route_sources())
     except NoAddress as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from contextlib import closing
 from ipaddress import IPv4Address
 
 import pytest
@@ -39,5 +40,7 @@ def test_the_addresses_of_this_host_are_read():
     """Every host has a loopback interface. The interface of the overlay is left out."""
     name = socket.if_indextoname(1)
     loopback = InterfaceAddress(name, IPv4Address("127.0.0.1"), 8, InterfaceKind.UNUSABLE)
-    assert loopback in InterfaceReader(find_guest_interfaces(), "").read()
-    assert loopback not in InterfaceReader({}, name).read()
+    with closing(InterfaceReader(find_guest_interfaces(), "")) as interfaces:
+        assert loopback in interfaces.read()
+    with closing(InterfaceReader({}, name)) as interfaces:
+        assert loopback not in interfaces.read()
