@@ -81,7 +81,6 @@ _OPTIONS: Final = {
     (socket.SOL_SOCKET, socket.SO_SNDBUF): "SO_SNDBUF",
     (socket.IPPROTO_TCP, socket.TCP_NODELAY): "TCP_NODELAY",
     (socket.IPPROTO_TCP, socket.TCP_QUICKACK): "TCP_QUICKACK",
-    (socket.IPPROTO_UDP, 104): "UDP_GRO",
     (socket.IPPROTO_IP, 8): "IP_PKTINFO",
     (socket.IPPROTO_IP, 11): "IP_RECVERR",
     (socket.IPPROTO_IPV6, 25): "IPV6_RECVERR",

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 
+from tests.e2e.firewall import dropping
 from tests.e2e.mesh import await_mesh, join_up, start, status
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
@@ -132,6 +133,17 @@ def have_moved(nodes: list[Node], prefix: str) -> bool:
     seen = [[peer["gossip_addr"] for peer in status(node)["peers"] if peer["state"] == "alive"] for node in nodes]
     everywhere = all(len(ips) == len(nodes) - 1 and all(prefix in str(ip) for ip in ips) for ips in seen)
     return everywhere and all(gossip_ip(node).startswith(prefix) for node in nodes)
+
+
+def test_wireguard_replies_from_the_address_at_which_it_was_reached(make_lab: Callable[[int], Lab]) -> None:
+    """A server advertises a floating address. Like a NAT, the client lets in only replies from where it has sent to."""
+    server, client = make_lab(2).nodes
+    floating = "192.168.77.100"
+    server.run("ip", "address", "add", f"{floating}/24", "dev", "eth0")
+    dropping(client, f"ip saddr != {floating} udp dport 51820")
+    start(server, "--bind-addr", floating)
+    start(client, "--join", floating)
+    until(lambda: client.ping(server.name), 20, "the client pings the server")
 
 
 def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Callable[[int], Lab]) -> None:

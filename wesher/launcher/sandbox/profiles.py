@@ -170,7 +170,6 @@ _CLONE_FLAGS: Final = 1 if os.uname().machine == "s390x" else 0  # the position 
 _NAMESPACES: Final = 0x7E020000  # CLONE_NEWNS, CLONE_NEWUSER and the others of clone(2)
 WRITE_FLAGS: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 """Flags of open(2) that are not needed to read a file."""
-_UDP_GRO: Final = 104
 
 TUNGETIFF: Final = 0x800454D2
 TUNSETOFFLOAD: Final = 0x400454D0
@@ -214,13 +213,14 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
         for protocol in protocols
         for row in _make_rules("socket", (0, "==", domain), (1, "==", kind | flags), (2, "==", protocol))
     ),
+    # UDP_GRO is left out on purpose. With it, wireguard-go 0.0.20231211 forgets at which address a packet arrived, so a
+    # host with several replies from the wrong one, and the peer's NAT drops that.
     *(
         row
         for level, options in (
             (socket.SOL_SOCKET, (socket.SO_BROADCAST, socket.SO_RCVBUF, socket.SO_SNDBUF)),
             (socket.IPPROTO_IP, (IP_PKTINFO,)),
             (socket.IPPROTO_IPV6, (socket.IPV6_V6ONLY, socket.IPV6_RECVPKTINFO)),
-            (socket.IPPROTO_UDP, (_UDP_GRO,)),
         )
         for option in options
         for row in _make_rules("setsockopt", (1, "==", level), (2, "==", option))
