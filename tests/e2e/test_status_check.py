@@ -103,7 +103,13 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         f"{MIN_MISSED_PINGS} pings are missed",
     )
     here = "no packets arrive through the tunnel from node1, node2; .* open UDP port 51820 on this host: .*"
-    until(lambda: re.fullmatch(here, "\n".join(findings(third))), 30, "the third node reports only its port")
+
+    def reports_only_its_port() -> bool:
+        found = "\n".join(findings(third))
+        assert re.fullmatch(here, found), found
+        return True
+
+    until(reports_only_its_port, 30, "the third node reports only its port")
     assert "open UDP port 51820 on this host: " in why(third, "node1").remedy
 
     rules(first, "")

@@ -390,6 +390,7 @@ def _try_next_path(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float) -> 
     untried = [path for path in paths if path not in tunnel.failed]
     if paths:
         tunnel.move((untried or paths)[0], is_reset=True)
+        tunnel.failed.add(tunnel.path)  # already now, since a handshake from the peer may pull WireGuard off this path
     if not untried:
         tunnel.failed.clear()
         tunnel.rests_until = now + REST_S

@@ -132,6 +132,16 @@ def test_when_every_path_has_failed_the_tunnel_waits_on_the_direct_one() -> None
     assert node.path == VIA_R1
 
 
+def test_the_tunnel_also_comes_to_rest_if_the_peers_handshakes_keep_arriving() -> None:
+    """The peer's port is closed, but it can send. Each of its handshakes moves WireGuard back to the direct path."""
+    node = Node(ANSWERING)
+    node.working -= {PUBLIC, R1.overlay_addr, R2.overlay_addr}
+    while node.now < REST_S:
+        node.run(5)
+        node.roam(PUBLIC)
+    assert node.resets == [VIA_R1, VIA_R2, Path(PUBLIC)]
+
+
 def test_a_relay_that_falls_silent_is_replaced_while_the_direct_path_is_not_due() -> None:
     node = Node(ANSWERING)
     node.working.remove(PUBLIC)
