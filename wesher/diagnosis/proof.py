@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from errno import ECONNREFUSED, EINPROGRESS
+from itertools import pairwise
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 from typing import Final, NamedTuple
 
@@ -153,11 +154,10 @@ def infer_packet_arrival(
     sender: Sequence[ListedPeer | Tunnel | None], receiver: Sequence[ListedPeer | Tunnel | None]
 ) -> bool | None:
     """Tell from successive byte counters of both ends whether packets arrive. Return None if they are inconclusive."""
-    first, last = receiver[0], receiver[-1]
-    if first is None or last is None:
+    if receiver[0] is None or receiver[-1] is None:
         return None
-    before = first.rx_bytes if first.rx_bytes <= last.rx_bytes else 0  # a new peer starts at 0
-    received = last.rx_bytes - before
+    counts = [report.rx_bytes for report in receiver if report is not None]
+    received = sum(new - old if new >= old else new for old, new in pairwise(counts))  # a reset starts again from 0
     if received > 0 and (sender[-1] is not None or received % _INITIATION_BYTES):
         return True
     sent = [report.tx_bytes for report in sender[:-1] if report is not None]  # later packets may still be in flight

@@ -90,6 +90,7 @@ def report(sent: int, received: int) -> Tunnel:
         ([None, None], [report(0, 0), report(0, 148 + 32)], True),
         ([None, None], [report(0, 5000), report(0, 0)], None),  # the helper has made the peer again
         ([report(0, 0), report(99, 0)], [report(0, 5000), report(0, 180)], True),
+        ([report(0, 0), report(296, 0), report(296, 0)], [report(0, 148), report(0, 0), report(0, 148)], True),
         ([report(0, 0), report(148, 0), report(148, 0)], [None] * 3, None),
     ],
 )
