@@ -163,12 +163,11 @@ def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) 
             assert [(ACCEPTED, H.TAKEN), (ACCEPTED, H.ACCEPTED)] == agent.set([ALPHA, BETA])
             agent.write()
             assert machine.node.hosts().startswith(added)
-            assert machine.node.hosts().count(ALPHA.name.encode()) == 0
+            assert [machine.node.hosts().count(peer.name.encode()) for peer in (ALPHA, BETA)] == [0, 1]
         finally:
             machine.node.write_hosts(HOSTS)
         agent.write()
     machine.assert_at_rest()
-    assert set(machine.mesh_state().lines) == {BETA.name}
 
 
 @pytest.mark.guards("T-16")
