@@ -16,7 +16,7 @@ HARMLESS = (
     # its own name as the accuser.
     r"Refuting a suspect message \(from: {name}\)",
     # The node has left and stops, while another part of it still sends.
-    r": use of closed network connection$",
+    r": use of closed network connection( from=\S+)?$",
     # wesher asks Go members for a ping into their tunnels (go_sessions.py), and most peers here have none.
     r"Failed to send indirect ping: .*:9: sendto: (network is unreachable|no route to host)",
     r"agent: Serf shutdown detected, quitting",  # serf writes this when it has left
