@@ -163,7 +163,8 @@ class MixedCluster:
             member.leave()
         else:
             member.signal(signal.SIGTERM)
-            assert member.wait(15) == 0
+            code = member.wait(15)
+            assert code == 0, f"{node.name} exited with status {code}:\n{member.stderr_text()}"
 
     def allow_unreachable(self, node: Node) -> None:
         """Allow the log lines that Go nodes write if they cannot reach `node`. Call this before a cut of the

@@ -43,6 +43,7 @@ class Shared:
         """Return a cluster of ten nodes that know each other."""
         if self._cluster is not None:
             try:
+                assert len(self._cluster.running) == len(self._cluster.lab.nodes)
                 self._cluster.await_whole(WHOLE_WITHIN, "the cluster is whole")
             except AssertionError:
                 self.close()
