@@ -18,9 +18,10 @@ checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 # shellcheck source=dist/debian.sh
 source "$checkout/dist/debian.sh"
 
-suite=trixie python=python3.13
+# Debian 13's wireguard-go (0.0.20231211) sends some IPv6 packets to the wrong peer if the host has IPv4 peers too.
+suite=trixie python=python3.13 wireguard_go_suite=bookworm
 debs=(
-  "$python-minimal" "lib$python-minimal" "lib$python-stdlib" python3-prctl wireguard-go
+  "$python-minimal" "lib$python-minimal" "lib$python-stdlib" python3-prctl "wireguard-go/$wireguard_go_suite"
   libc6 libgcc-s1 gcc-14-base libcap2 libexpat1 libffi8 libseccomp2 zlib1g
   libssl3t64 libzstd1 libsqlite3-0 # only because pyroute2 imports ssl and sqlite3
 )
@@ -89,7 +90,7 @@ name_release() {
 
 # apt_for ARCH ARGUMENTS: run apt-get on package lists of our own. It checks Debian's signatures.
 apt_for() {
-  local state=$work/apt-$1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg options
+  local state=$work/apt-$1 keyring=/usr/share/keyrings/debian-archive-keyring.gpg options name
   options=(
     -qq -o Dir::State::Lists="$state" -o Dir::State::Status=/dev/null -o Dir::Cache="$state"
     -o Dir::Etc::SourceList="$state.list" -o Dir::Etc::SourceParts=- -o Dir::Etc::PreferencesParts="$state/partial"
@@ -97,11 +98,14 @@ apt_for() {
   )
   if [[ ! -d $state ]]; then
     mkdir -p "$state/partial"
-    if [[ $mirror ]]; then
-      printf 'deb %s main\n' "$mirror $suite" "${mirror%/}-security $suite-security"
-    else
-      debian_sources "$suite" || fail "apt knows no Debian mirror; run sudo apt-get update, or on Ubuntu pass --mirror URL"
-    fi | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
+    # The main archive goes first, because the security archive also lists some sources that it may not serve.
+    for name in "$suite" "$wireguard_go_suite"; do
+      if [[ $mirror ]]; then
+        printf 'deb %s main\n' "$mirror $name" "${mirror%/}-security $name-security"
+      else
+        debian_sources "$name" || fail "apt knows no Debian mirror; run sudo apt-get update, or on Ubuntu pass --mirror URL"
+      fi
+    done | sort -k3 | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
     apt-get "${options[@]}" --error-on=any update
   fi
   apt-get "${options[@]}" "${@:2}" >/dev/null

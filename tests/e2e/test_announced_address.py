@@ -146,6 +146,22 @@ def test_wireguard_replies_from_the_address_at_which_it_was_reached(make_lab: Ca
     until(lambda: client.ping(server.name), 20, "the client pings the server")
 
 
+def test_a_node_with_peers_of_both_ip_versions_loses_no_packet(make_lab: Callable[[int], Lab]) -> None:
+    """After a packet over IPv4, wireguard-go 0.0.20231211 sends the next one over IPv6 to the previous IPv6 peer."""
+    server, old, *new = make_lab(4).nodes
+    for node in new:
+        node.run("ip", "address", "flush", "dev", "eth0", "scope", "global")
+    for number, node in enumerate((server, *new), start=1):
+        node.run("ip", "address", "add", f"2a01:4f8:1:1::{number}/64", "dev", "eth0", "nodad")
+    start(server)
+    start(old, "--join", server.address)
+    for node in new:
+        start(node, "--join", "2a01:4f8:1:1::1")
+    until(lambda: all(server.ping(node.name) for node in (old, *new)), 30, "the server pings all three")
+    pings = [Pinging(server.start_program, server.resolve(node.name)) for node in (old, *new)]
+    assert [ping.losses() for ping in pings] == [set()] * 3
+
+
 def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Callable[[int], Lab]) -> None:
     """Many providers give another prefix each day. For some time, the kernel has both, and calls the old one
     deprecated. Then the old one ends on all machines at once. wireguard-go can lose the packet that it sends at that
