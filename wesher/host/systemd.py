@@ -35,6 +35,7 @@ _STATES: Final = {
     "new": "is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl enable --now {name}",
     "inactive": "is inactive; start it with: sudo systemctl start {name}",
     "failed": "has failed; see sudo journalctl -u {name}, then start it with: sudo systemctl start {name}",
+    "restarting": "has failed, and systemd is about to start it again; see why: sudo journalctl -u {name}",
 }
 _IN_TRANSITION: Final = "is {state}; try again in a few seconds, or see: sudo journalctl -u {name}"
 
@@ -191,7 +192,7 @@ def describe_stopped_service(instance: str) -> str:
     if not has_systemd():
         return ""
     name = f"wesher@{instance}.service" if instance else "wesher.service"
-    command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,UnitFileState", "--", name]
+    command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,SubState,UnitFileState", "--", name]
     try:
         done = run_program(*command, timeout_s=_SHOW_TIMEOUT_S)
     except OSError:
@@ -205,6 +206,8 @@ def describe_service(properties: str) -> str:
     if service.get("LoadState") != "loaded" or service["ActiveState"] == "active":
         return ""
     name, state = service["Id"].removesuffix(".service"), service["ActiveState"]
+    if service.get("SubState") == "auto-restart":
+        state = "restarting"
     is_new = state == "inactive" and service["UnitFileState"] != "enabled"  # starting it would create a new mesh
     if is_new and "@" in name:  # systemd loads any instance, even a misspelled one
         return ""

@@ -28,6 +28,10 @@ def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_
             "wesher.service is activating; try again in a few seconds, or see: sudo journalctl -u wesher",
         ),
         (
+            unit("wesher", "activating", "enabled") + "SubState=auto-restart\n",
+            "wesher.service has failed, and systemd is about to start it again; see why: sudo journalctl -u wesher",
+        ),
+        (
             unit("wesher"),
             "wesher.service is inactive; to join a mesh, run: sudo wesher join; otherwise: sudo systemctl enable "
             "--now wesher",
