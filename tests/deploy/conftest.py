@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machine import SUITES, TOOLS, Machine, MachineFactory
-from tests.deploy.releases import DEB, NOW, SCRIPT, Layers, Way, make_releases
+from tests.deploy.releases import DEB, NOW, RUN, Layers, Way, make_releases
 from tests.lab.ci import skip_but_in_ci
 
 
@@ -44,7 +44,7 @@ def fresh(factory: MachineFactory, releases: Path) -> Iterator[Machine]:
         yield machine
 
 
-@pytest.fixture(params=[SCRIPT, DEB], ids=lambda way: way.suffix)
+@pytest.fixture(params=[RUN, DEB], ids=lambda way: way.suffix)
 def way(request: pytest.FixtureRequest) -> Way:
     """Return the .run file and the .deb in turn."""
     way: Way = request.param
@@ -71,7 +71,7 @@ def layers(factory: MachineFactory, releases: Path) -> Callable[[Way], Layers]:
 @pytest.fixture
 def machine(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Machine]:
     """Return a machine on which the .run file has installed this version, for tests to which the way doesn't matter."""
-    with factory.machine(releases, layers(SCRIPT)) as machine:
+    with factory.machine(releases, layers(RUN)) as machine:
         yield machine
 
 

@@ -87,7 +87,7 @@ class Way:
         return machine.run(*self.remover.split())
 
 
-SCRIPT: Final = Way("run", "sh", "wesher uninstall")
+RUN: Final = Way("run", "sh", "wesher uninstall")
 DEB: Final = Way("deb", "dpkg --install", "dpkg --remove wesher")
 # Debian's rpm knows of no package that provides /bin/sh.
 RPM: Final = Way("rpm", "rpm --upgrade --oldpackage --replacepkgs --nodeps", "rpm --erase wesher")

@@ -11,7 +11,7 @@ import pytest
 from tests.deploy.lan import ADDRESS, BRIDGE, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, public_key, status
-from tests.deploy.releases import SCRIPT, Layers, on_each_debian
+from tests.deploy.releases import RUN, Layers, on_each_debian
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, start, states
 from tests.lab import Lab, Node, until
 
@@ -92,7 +92,7 @@ def test_a_machine_with_dockers_bridge_announces_the_address_at_which_others_rea
 ) -> None:
     """It is the first node of the mesh, so no other node can correct it yet."""
     other = lan.nodes[1]
-    with factory.machine(releases, layers(SCRIPT)) as machine:
+    with factory.machine(releases, layers(RUN)) as machine:
         machine.run_ok("sh", "-ec", BRIDGE)
         plug_in(machine, lan, "port100")
         machine.run_ok("ip", "route", "add", "default", "via", other.address)
@@ -110,7 +110,7 @@ def test_a_machine_joins_the_mesh_after_each_boot(
 ) -> None:
     """At its first boot, address and name resolution come late. Before the second boot, its power fails. Then it is
     switched off properly, and leaves the mesh."""
-    with factory.machine(releases, layers(SCRIPT)) as machine:
+    with factory.machine(releases, layers(RUN)) as machine:
         machine.write("/etc/default/wesher", "WESHER_JOIN=member.example\n")
         machine.write("/etc/credstore/wesher.cluster-key", CLUSTER_KEY_TEXT, "600")
         machine.run_ok("systemctl", "enable", "wesher-wireguard-go", "wesher")
@@ -167,7 +167,7 @@ def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node, end: str
 ) -> None:
     units = {"late-link": LATE_LINK, "witness": WITNESS, "client": CLIENT.format(name=member.name)}
-    with factory.machine(releases, layers(SCRIPT)) as machine:
+    with factory.machine(releases, layers(RUN)) as machine:
         address = join(machine, lan, member)
         for name, text in units.items():
             machine.write(f"/etc/systemd/system/{name}.service", text)
@@ -193,7 +193,7 @@ def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered
 def test_a_reboot_with_mistakes_in_the_settings_blocks_the_rest_and_a_new_interface_keeps_the_mesh(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:
-    with factory.machine(releases, layers(SCRIPT)) as machine:
+    with factory.machine(releases, layers(RUN)) as machine:
         address = join(machine, lan, member)
         machine.run_ok("rm", "/etc/credstore/wesher.cluster-key")
         mistakes = f"WESHER_OVERLAY_NET=10.0.0/8\nWESHER_ACCEPT_ROUTES={SUBNET}=gw1,172.20.8.1/24\n"
@@ -211,7 +211,7 @@ def test_a_reboot_with_mistakes_in_the_settings_blocks_the_rest_and_a_new_interf
 def test_a_leave_outlasts_the_next_boot(
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:
-    with factory.machine(releases, layers(SCRIPT)) as machine:
+    with factory.machine(releases, layers(RUN)) as machine:
         join(machine, lan, member)
         assert "sudo systemctl enable --now wesher" in machine.run_ok("wesher", "leave")
         assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""

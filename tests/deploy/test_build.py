@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.machine import CHECKOUT, MachineFactory
-from tests.deploy.releases import ARCHITECTURE, NOW, SCRIPT, get_inputs
+from tests.deploy.releases import ARCHITECTURE, NOW, RUN, get_inputs
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -44,7 +44,7 @@ def test_another_user_gets_the_same_bytes_from_the_archive_of_sources(factory: M
 
 
 def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: MachineFactory, releases: Path) -> None:
-    script = (releases / SCRIPT.locate(NOW).removeprefix("/srv/")).read_bytes()
+    script = (releases / RUN.locate(NOW).removeprefix("/srv/")).read_bytes()
     with tarfile.open(fileobj=io.BytesIO(script.partition(b"\n#archive\n")[2])) as archive:
         files = {one.name: file.read() for one in archive if (file := archive.extractfile(one))}
     packages = {line.split()[0]: line.split()[2] for line in files["./licenses/PACKAGES"].decode().splitlines()}

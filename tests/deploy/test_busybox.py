@@ -10,12 +10,12 @@ import pytest
 
 from tests.deploy.busybox import ADD_USERS, make_busybox_system
 from tests.deploy.machine import MachineFactory, Result
-from tests.deploy.releases import ARCHITECTURE, NOW, ROOT, SCRIPT, assert_one_error
+from tests.deploy.releases import ARCHITECTURE, NOW, ROOT, RUN, assert_one_error
 from tests.lab import Daemon, Lab, Node, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-FILE = SCRIPT.locate()
+FILE = RUN.locate()
 CHROOT = "/var/lib/root"
 
 PREPARE = f"""

@@ -16,7 +16,7 @@ import pytest
 
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
 from tests.deploy.quick_start import NETWORKS, has_members, pings
-from tests.deploy.releases import LATER, NOW, SCRIPT
+from tests.deploy.releases import LATER, NOW, RUN
 from tests.lab import Lab, until
 from tests.lab.ci import skip_but_in_ci
 
@@ -96,12 +96,12 @@ def assert_mesh(machines: Mapping[str, Machine]) -> None:
 
 def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machine], tmp_path: Path) -> None:
     """cloud-init runs the commands of `runcmd` one after the other. curl gets the installer from a file here."""
-    assert SCRIPT.install(fleet["db1"]).status == 0
+    assert RUN.install(fleet["db1"]).status == 0
     fleet["db1"].run_ok("systemctl", "enable", "--now", "wesher")
     (by_ssh,) = (block for block in read_blocks() if block.startswith("ssh "))
     run(tmp_path, "bash", "-ec", by_ssh)
 
-    fleet["web2"].write("/usr/local/bin/curl", f"#!/bin/sh\ncat {SCRIPT.locate()}\n", "755")
+    fleet["web2"].write("/usr/local/bin/curl", f"#!/bin/sh\ncat {RUN.locate()}\n", "755")
     (user_data,) = (block for block in read_blocks() if block.startswith("#cloud-config"))
     token = fleet["db1"].run_ok("wesher", "invite").split()[-1]
     for command in re.findall(r"^  - (.*)$", user_data.replace("TOKEN", token), re.MULTILINE):
@@ -124,7 +124,7 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
 
     def play(version: str, *options: str) -> tuple[str, list[int]]:
         """Offer this version too, and run the playbook. Return its output, and each machine's number of changes."""
-        shutil.copy(releases / Path(SCRIPT.locate(version)).relative_to("/srv"), offered)
+        shutil.copy(releases / Path(RUN.locate(version)).relative_to("/srv"), offered)
         variables = f"wesher_releases={offered} ansible_become=false"
         output = run(tmp_path, ANSIBLE, "-i", "inventory", "-e", variables, *options, "site.yml")
         return output, [*map(int, re.findall(r"changed=(\d+)", output.rpartition("PLAY RECAP")[2]))]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.deploy.lan import ADDRESS, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.releases import SCRIPT, Layers
+from tests.deploy.releases import RUN, Layers
 from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
 from tests.lab import Lab, until
@@ -31,7 +31,7 @@ def test_guests_have_access_after_each_boot(
     """Until the last one is removed, systemd starts their link."""
     with Lab(2) as lan:
         laptop, member = lan.nodes
-        with factory.machine(releases, layers(SCRIPT)) as machine:
+        with factory.machine(releases, layers(RUN)) as machine:
             plug_in(machine, lan, "port100")
             machine.write("/etc/credstore/wesher.cluster-key", CLUSTER_KEY_TEXT, "600")
             machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go", "wesher")

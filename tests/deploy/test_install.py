@@ -22,7 +22,7 @@ from tests.deploy.mesh import (
     start_peer,
     status,
 )
-from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, SCRIPT, Way, on_each_debian
+from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, RUN, Way, on_each_debian
 from tests.lab import until
 from tests.lab.owner import Owner
 
@@ -34,7 +34,7 @@ USERS = ("/etc/passwd", "/etc/group", "/etc/shadow", "/etc/gshadow")
 
 in_each_way = pytest.mark.parametrize(
     ("factory", "way"),
-    [pytest.param(suite, way, id=f"{suite}-{way.suffix}") for suite in SUITES for way in (SCRIPT, DEB, RPM)],
+    [pytest.param(suite, way, id=f"{suite}-{way.suffix}") for suite in SUITES for way in (RUN, DEB, RPM)],
     indirect=True,
 )
 
@@ -101,7 +101,7 @@ def test_a_second_installation_changes_nothing(installed: Machine, way: Way) -> 
     done = way.install(installed, NOW)
     assert done.status == 0, done
     assert {} == differences(before, installed.snapshot("/var/lib/wesher"))
-    assert way is not SCRIPT or pids == [main_pid(installed, unit) for unit in PAIR]
+    assert way is not RUN or pids == [main_pid(installed, unit) for unit in PAIR]
 
 
 @in_each_way
@@ -174,25 +174,25 @@ def test_an_upgrade_does_not_restart_a_node_whose_settings_have_a_mistake(instal
     start_pair(installed)
     installed.run_ok("sh", "-c", "echo WESHER_MTU=abc >>/etc/default/wesher")
     done = way.install(installed, LATER)
-    assert done.status == (1 if way is SCRIPT else 0)
+    assert done.status == (1 if way is RUN else 0)
     assert "wesher.service would not start again (mtu: " in done.err
     assert status(installed)["version"] == NOW
 
 
 def test_the_installer_says_how_to_rejoin_after_an_uninstall(machine: Machine) -> None:
     start_pair(machine)
-    assert "sudo" not in SCRIPT.install(machine).out
+    assert "sudo" not in RUN.install(machine).out
     machine.run_ok("wesher", "uninstall")
-    machine.run_ok("sh", "-c", SCRIPT.install(machine).out.splitlines()[-1].partition(":")[2])
+    machine.run_ok("sh", "-c", RUN.install(machine).out.splitlines()[-1].partition(":")[2])
     assert status(machine)["version"] == NOW
 
 
 def test_the_release_files_refuse_to_replace_each_other(fresh: Machine) -> None:
     """Each names the command that makes room, and that command works."""
-    for first in (SCRIPT, DEB, RPM):
+    for first in (RUN, DEB, RPM):
         assert first.install(fresh).status == 0
         before = fresh.snapshot()
-        for second, version in itertools.product({SCRIPT, DEB, RPM} - {first}, (NOW, LATER)):
+        for second, version in itertools.product({RUN, DEB, RPM} - {first}, (NOW, LATER)):
             done = second.install(fresh, version)
             assert done.status != 0
             assert "sudo wesher uninstall\n" in done.err

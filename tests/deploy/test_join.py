@@ -16,7 +16,7 @@ import pytest
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, main_pid, public_key
 from tests.deploy.quick_start import NETWORKS, has_members, join, pings
-from tests.deploy.releases import SCRIPT, Layers, Way
+from tests.deploy.releases import RUN, Layers, Way
 from tests.lab import Lab, until
 from tests.lab.owner import Owner, as_argument
 from wesher.control import daemon as control
@@ -37,7 +37,7 @@ def machines(
     factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
 ) -> Iterator[tuple[Machine, Machine]]:
     """Two machines on one Ethernet, with wesher installed. The first runs, in an overlay net that the user chose."""
-    installed = layers(SCRIPT)
+    installed = layers(RUN)
     with Lab(1) as lan, factory.machine(releases, installed) as first, factory.machine(releases, installed) as second:
         for number, machine in enumerate((first, second), start=11):
             lan.lan.ip(

@@ -15,7 +15,7 @@ import pytest
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
 from tests.deploy.quick_start import join, pings
-from tests.deploy.releases import SCRIPT, Layers, Way
+from tests.deploy.releases import RUN, Layers, Way
 from tests.e2e.firewall import ONLY_ANSWERS
 from tests.lab import Cloud, Lab, Router, until
 from wesher.joining.token import decode_token
@@ -62,7 +62,7 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
     machines elsewhere. No machine takes the name of a hidden member. The firewall of a hidden machine needs a rule."""
     names = ("aws1", "aws2", "home", "office")
     with Lab(0) as lab, ExitStack() as stack:
-        machines = {name: stack.enter_context(factory.machine(releases, layers(SCRIPT))) for name in names}
+        machines = {name: stack.enter_context(factory.machine(releases, layers(RUN))) for name in names}
         ports: dict[str, Any] = {name: Port(lab, one, name, at) for at, (name, one) in enumerate(machines.items(), 1)}
         aws1, aws2, home, office = machines.values()
         cloud = Cloud(lab, [ports["aws1"], ports["aws2"]])
@@ -113,7 +113,7 @@ def test_the_fix_for_a_server_that_comes_back_at_another_address_works(
 ) -> None:
     """That is what a cloud does to a server that is stopped and started. The two at home still have each other."""
     with Lab(0) as lab, ExitStack() as stack:
-        server, home, nas = (stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in range(3))
+        server, home, nas = (stack.enter_context(factory.machine(releases, layers(RUN))) for _ in range(3))
         ports: list[Any] = [Port(lab, server, "server", 1), Port(lab, home, "home", 2), Port(lab, nas, "nas", 3)]
         cloud = Cloud(lab, ports[:1])
         Router(lab, ports[1:])
@@ -136,7 +136,7 @@ def test_a_machine_with_only_ipv6_joins_a_server_that_has_both_and_learns_its_dn
     factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
 ) -> None:
     with Lab(0) as lab, ExitStack() as stack:
-        server, six = (stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in range(2))
+        server, six = (stack.enter_context(factory.machine(releases, layers(RUN))) for _ in range(2))
         ports = Port(lab, server, "server", 1), Port(lab, six, "six", 2)
         lab.lan.ip(*(f"link set {port.port} master lan" for port in ports))
         ports[0].ip("address add 45.33.1.10/24 dev eth0", "route add default dev eth0")

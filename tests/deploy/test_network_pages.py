@@ -14,7 +14,7 @@ import pytest
 
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, pings, read_quick_start, run
-from tests.deploy.releases import SCRIPT, Layers, Way
+from tests.deploy.releases import RUN, Layers, Way
 from tests.lab import Lab, Router, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -41,7 +41,7 @@ def make_mesh(
         def make(lab: Lab, *hidden: tuple[str, str, str]) -> list[Machine]:
             made: list[Machine] = []
             for name, bridge, address in (("server", "lan", "45.33.9.10/32"), *hidden):
-                machine = stack.enter_context(factory.machine(releases, layers(SCRIPT)))
+                machine = stack.enter_context(factory.machine(releases, layers(RUN)))
                 lab.lan.ip(
                     f"link add name {name} type veth peer name host0 netns {machine.pid}",
                     f"link set {name} master {bridge} up",
@@ -139,7 +139,7 @@ def test_the_page_about_groups_of_servers_keeps_two_groups_apart(
     limit_web, limit_databases, look = read_blocks("server-groups.md")
     names = ("db1", "db2", "web1", "web2")
     with Lab(1) as lab, ExitStack() as stack:
-        servers = {name: stack.enter_context(factory.machine(releases, layers(SCRIPT))) for name in names}
+        servers = {name: stack.enter_context(factory.machine(releases, layers(RUN))) for name in names}
         for number, (name, server) in enumerate(servers.items(), start=11):
             lab.lan.ip(
                 f"link add name {name} type veth peer name host0 netns {server.pid}", f"link set {name} master lan up"

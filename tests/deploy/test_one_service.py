@@ -16,7 +16,7 @@ from tests.deploy.mesh import (
     start_peer,
     status,
 )
-from tests.deploy.releases import SCRIPT
+from tests.deploy.releases import RUN
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -146,6 +146,6 @@ def test_a_stop_ends_both_units_and_only_uninstalling_unblocks_the_addresses(mac
     machine.run_ok("systemctl", "stop", HELPER)
     assert (is_active(machine, AGENT), is_blocked(machine, address)) == (False, True)
 
-    assert SCRIPT.uninstall(machine).status == 0
+    assert RUN.uninstall(machine).status == 0
     assert not is_blocked(machine, address)
     assert machine.run_ok("find", "/var/lib", "-name", "*.blocked") == ""

@@ -13,7 +13,7 @@ import pytest
 from tests.deploy.lan import BRIDGE
 from tests.deploy.machine import Machine, MachineFactory, differences
 from tests.deploy.quick_start import NETWORKS, has_members, pings, read_quick_start, run
-from tests.deploy.releases import LATER, SCRIPT, on_each_debian
+from tests.deploy.releases import LATER, RUN, on_each_debian
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -94,8 +94,8 @@ def test_an_invitation_keeps_the_version_that_a_host_already_has(machines: list[
     """During a rolling upgrade, it would otherwise undo one."""
     first, second, _ = machines
     *start, add = read_quick_start()
-    run(first, f"ssh web1 sudo sh <{SCRIPT.locate(LATER)}")
-    assert first.run("sh", "-c", f"{start[0].replace('wesher-*.run', SCRIPT.locate())}{add}").status == 1  # not running
+    run(first, f"ssh web1 sudo sh <{RUN.locate(LATER)}")
+    assert first.run("sh", "-c", f"{start[0].replace('wesher-*.run', RUN.locate())}{add}").status == 1  # not running
     run(first, "".join(start))
     output = run(first, add)
     assert f"already installed, {LATER}-1" in output

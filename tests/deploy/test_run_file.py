@@ -9,12 +9,12 @@ import pytest
 
 from tests.deploy.machine import Machine, MachineFactory, Result, differences
 from tests.deploy.mesh import AGENT, PAIR, connect, main_pid, start_pair, status
-from tests.deploy.releases import LATER, NOW, ROOT, SCRIPT, assert_one_error
+from tests.deploy.releases import LATER, NOW, ROOT, RUN, assert_one_error
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-FILE = SCRIPT.locate(LATER)
+FILE = RUN.locate(LATER)
 STATE = ("/var/lib/wesher", "/var/lib/wesher-priv")
 AS_NOBODY = "setpriv --reuid=65534 --regid=65534 --clear-groups"
 FILL = "mount -t tmpfs -o size=1m full {0} && (cat /dev/zero >{0}/zeros 2>/dev/null || true)"
@@ -59,7 +59,7 @@ def test_a_full_disk_during_an_upgrade_leaves_the_previous_version_running(machi
     start_pair(machine)
     machine.run_ok("sh", "-ec", FILL.format("/usr/share/man"))
     before, pids = machine.snapshot(*STATE), [main_pid(machine, unit) for unit in PAIR]
-    assert_one_error(SCRIPT.install(machine, LATER), "No space left on device")
+    assert_one_error(RUN.install(machine, LATER), "No space left on device")
     assert {} == differences(before, machine.snapshot(*STATE))
     assert pids == [main_pid(machine, unit) for unit in PAIR]
 
@@ -67,7 +67,7 @@ def test_a_full_disk_during_an_upgrade_leaves_the_previous_version_running(machi
 def test_a_different_build_with_the_same_number_is_refused(machine: Machine) -> None:
     """Keeping the installed one would report an upgrade that didn't happen."""
     machine.write(f"{ROOT}/current/build-id", "other\n")
-    assert_one_error(SCRIPT.install(machine, NOW), "a different build with the same number")
+    assert_one_error(RUN.install(machine, NOW), "a different build with the same number")
     assert list_versions(machine) == [f"{ROOT}/{NOW}-1"]
 
 
@@ -84,14 +84,14 @@ def test_a_killed_upgrade_leaves_a_working_version_and_the_next_run_completes_it
     machine.run_ok("mv", f"{path}.real", path)
     assert status(machine)["version"] == NOW
     machine.run_ok("wesher", "check", "--unit", "wesher")
-    assert SCRIPT.install(machine, LATER).status == 0
+    assert RUN.install(machine, LATER).status == 0
     assert status(machine)["version"] == LATER
     assert list_versions(machine) == [f"{ROOT}/{LATER}-1"]
 
 
 def test_a_half_deleted_version_can_be_installed_again(machine: Machine) -> None:
     machine.run_ok("mkdir", "-p", f"{ROOT}/{LATER}-1/lib")
-    assert SCRIPT.install(machine, LATER, "--version").out.endswith(f"v{LATER}\n")
+    assert RUN.install(machine, LATER, "--version").out.endswith(f"v{LATER}\n")
 
 
 def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None:
@@ -99,7 +99,7 @@ def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None
     refuse_later = f"[Service]\nExecStartPre=sh -c '! readlink {ROOT}/current | grep -q {LATER}'\n"
     machine.write(f"/etc/systemd/system/{AGENT}.d/refuse.conf", refuse_later)
     before = machine.snapshot(*STATE)
-    done = SCRIPT.install(machine, LATER)
+    done = RUN.install(machine, LATER)
     assert done.status == 1
     assert f"{AGENT} does not start with wesher {LATER}-1. {NOW}-1 is running again" in done.err
     assert status(machine)["version"] == NOW
@@ -113,12 +113,12 @@ def test_an_old_version_stays_until_nothing_runs_from_it(machine: Machine) -> No
     with subprocess.Popen(program, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as command:
         assert command.stdout is not None
         command.stdout.readline()
-        assert SCRIPT.install(machine, LATER).status == 0
+        assert RUN.install(machine, LATER).status == 0
         assert f"{ROOT}/{NOW}-1" in list_versions(machine)
         command.communicate(b"\n")
-    assert SCRIPT.install(machine, LATER).status == 0
+    assert RUN.install(machine, LATER).status == 0
     assert list_versions(machine) == [f"{ROOT}/{LATER}-1", f"{ROOT}/notes"]
-    assert SCRIPT.uninstall(machine).status == 0
+    assert RUN.uninstall(machine).status == 0
     assert list_versions(machine) == [f"{ROOT}/notes"]
 
 
@@ -144,7 +144,7 @@ def test_without_landlock_the_installed_service_starts_and_warns(factory: Machin
 def test_without_systemd_sysusers_useradd_creates_the_users(fresh: Machine) -> None:
     fresh.run_ok("sh", "-c", "rm $(command -v systemd-sysusers)")
     before = fresh.snapshot()
-    done = SCRIPT.install(fresh)
+    done = RUN.install(fresh)
     assert (done.status, done.err) == (0, "")
     start_pair(fresh)
     fresh.run_ok("wesher", "uninstall", "--purge")
@@ -156,15 +156,15 @@ def test_python_has_the_codecs_that_it_needs_to_start_in_an_east_asian_locale(ma
 
 
 def test_the_file_explains_itself_and_passes_arguments_on(fresh: Machine) -> None:
-    assert "--take-over" in SCRIPT.install(fresh, NOW, "--help").out
+    assert "--take-over" in RUN.install(fresh, NOW, "--help").out
     assert fresh.run("test", "-e", ROOT).status == 1
-    assert SCRIPT.install(fresh, NOW, "--version") == Result(0, f"wesher {NOW}-1 is installed.\nv{NOW}\n", "")
+    assert RUN.install(fresh, NOW, "--version") == Result(0, f"wesher {NOW}-1 is installed.\nv{NOW}\n", "")
 
 
 def test_a_restrictive_umask_does_not_keep_the_services_from_starting(fresh: Machine) -> None:
     before = os.umask(0o077)
     try:
-        assert SCRIPT.install(fresh).status == 0
+        assert RUN.install(fresh).status == 0
     finally:
         os.umask(before)
     start_pair(fresh)

@@ -19,7 +19,7 @@ from tests.deploy.mesh import (
     start_peer,
 )
 from tests.deploy.quick_start import join, pings
-from tests.deploy.releases import DEB, RPM, SCRIPT, Way
+from tests.deploy.releases import DEB, RPM, RUN, Way
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -34,7 +34,7 @@ LIST_DROP_INS = ("find", "/usr/lib/systemd/system", "-path", "*/wesher*.d/*")
 def machine(machine: Machine) -> Machine:
     """Return a machine whose service runs with the drop-in, and has a peer."""
     machine.write(*CONFIGURATION)
-    assert SCRIPT.install(machine).status == 0
+    assert RUN.install(machine).status == 0
     start_pair(machine)
     start_peer(machine)
     until(lambda: pings(machine, "peer"), 10, "the peer answers by name")
@@ -55,7 +55,7 @@ def read_privileges(machine: Machine, unit: str) -> str:
     )
 
 
-@pytest.mark.parametrize("way", [SCRIPT, DEB, RPM], ids=lambda way: way.suffix)
+@pytest.mark.parametrize("way", [RUN, DEB, RPM], ids=lambda way: way.suffix)
 def test_the_drop_ins_are_installed_only_with_selinux_and_go_with_wesher(fresh: Machine, way: Way) -> None:
     before = fresh.snapshot()
     assert way.install(fresh).status == 0

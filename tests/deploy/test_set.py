@@ -19,7 +19,7 @@ from tests.deploy.lan import await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory, Result
 from tests.deploy.mesh import AGENT, HELPER, count_lost_packets, main_pid, start_pair, status
 from tests.deploy.quick_start import has_members, join, pings
-from tests.deploy.releases import SCRIPT, Layers, Way
+from tests.deploy.releases import RUN, Layers, Way
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, start
 from tests.lab import Lab, until
 
@@ -58,7 +58,7 @@ class Mesh(NamedTuple):
 @pytest.fixture(scope="module")
 def machines(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Mesh]:
     with Lab(1) as lab, ExitStack() as stack:
-        made = Mesh(*(stack.enter_context(factory.machine(releases, layers(SCRIPT))) for _ in Mesh._fields))
+        made = Mesh(*(stack.enter_context(factory.machine(releases, layers(RUN))) for _ in Mesh._fields))
         for number, (name, machine) in enumerate(made._asdict().items(), start=11):
             lab.lan.ip(
                 f"link add name m{number} type veth peer name host0 netns {machine.pid}",
@@ -249,7 +249,7 @@ def test_the_previous_settings_come_back_after_a_power_cut(
     with Lab(2) as lab:
         member = lab.nodes[1]
         start(member)
-        with factory.machine(releases, layers(SCRIPT)) as machine:
+        with factory.machine(releases, layers(RUN)) as machine:
             plug_in(machine, lab, "first")
             machine.write("/etc/credstore/wesher.cluster-key", CLUSTER_KEY_TEXT, "600")
             machine.run_ok("wesher", "set", f"join={member.address}")

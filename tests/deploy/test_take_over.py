@@ -9,7 +9,7 @@ import pytest
 
 from tests.deploy.machine import Machine, differences
 from tests.deploy.mesh import AGENT, connect, main_pid, start_pair, status
-from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, SCRIPT, Way, on_each_debian
+from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, RUN, Way, on_each_debian
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -49,7 +49,7 @@ def go_machine(fresh: Machine) -> Machine:
 def test_a_go_wesher_is_replaced_only_on_request(go_machine: Machine) -> None:
     """Otherwise the error names its files, and it keeps running."""
     before, pid = go_machine.snapshot(), main_pid(go_machine, AGENT)
-    done = SCRIPT.install(go_machine, NOW)
+    done = RUN.install(go_machine, NOW)
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert "/etc/systemd/system/wesher.service /usr/local/sbin/wesher" in done.err
     assert "--take-over" in done.err
@@ -74,10 +74,10 @@ def test_a_unit_that_the_administrator_has_changed_is_not_mistaken_for_a_go_wesh
     machine.write(f"{units}/wesher.service.d/override.conf", "[Service]\nNice=5\n")
     machine.run_ok("cp", "/usr/lib/systemd/system/wesher.service", units)
     start_pair(machine)
-    done = SCRIPT.install(machine, LATER)
+    done = RUN.install(machine, LATER)
     assert done.status == 0, done
     assert LATER == status(machine)["version"]
-    assert SCRIPT.uninstall(machine).status == 0
+    assert RUN.uninstall(machine).status == 0
     assert "inactive" == machine.run("systemctl", "is-active", AGENT).out.strip()
     for name in ("wesher.service", "wesher.service.d/override.conf"):
         assert machine.run("test", "-e", f"{units}/{name}").status == 0
@@ -87,8 +87,8 @@ def test_a_unit_that_the_administrator_has_changed_is_not_mistaken_for_a_go_wesh
 def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine, way: Way) -> None:
     """Key, state and options stay the same. At the end, everything is as before, and the Go wesher runs."""
     before = go_machine.snapshot("/var/lib/wesher")
-    if way is SCRIPT:
-        done = SCRIPT.install(go_machine, NOW, "--take-over")
+    if way is RUN:
+        done = RUN.install(go_machine, NOW, "--take-over")
     else:
         done = go_machine.run(way.install(go_machine).err.split("to replace it, run: ")[1].strip())
     assert done.status == 0, done
@@ -127,7 +127,7 @@ def test_a_take_over_is_refused_if_the_go_weshers_unit_has_options(
     go_machine.write("/usr/local/sbin/start-mesh", "#!/bin/sh\nexec wesher --init\n", "755")
     go_machine.write(path, unit)
     before, pid = go_machine.snapshot(), main_pid(go_machine, AGENT)
-    done = SCRIPT.install(go_machine, NOW, "--take-over")
+    done = RUN.install(go_machine, NOW, "--take-over")
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert named in done.err
     assert "write them into /etc/default/wesher" in done.err
@@ -139,10 +139,10 @@ def test_a_take_over_is_refused_if_the_go_weshers_unit_has_options(
 def assert_go_wesher_returns(go_machine: Machine) -> None:
     """Replace the Go wesher, and remove wesher again. Assert that the Go wesher runs, and that nothing is lost."""
     before = go_machine.snapshot("/var/lib/wesher")
-    done = SCRIPT.install(go_machine, NOW, "--take-over")
+    done = RUN.install(go_machine, NOW, "--take-over")
     assert done.status == 0, done
     until(lambda: status(go_machine), 20, "wesher runs")
-    assert SCRIPT.uninstall(go_machine).status == 0
+    assert RUN.uninstall(go_machine).status == 0
     assert "sleep" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
     users = {f"/etc/{name}" for name in ("passwd", "group", "shadow", "gshadow")}
     assert differences(before, go_machine.snapshot("/var/lib/wesher")).keys() <= users
@@ -182,7 +182,7 @@ trap 'case $BASH_COMMAND in mv*|rm*|systemctl\\ --quiet*|systemctl\\ st*|systemc
 def test_an_interrupted_take_over_can_continue_or_go_back(go_machine: Machine, there: str) -> None:
     """This is true for every step. Afterwards, the right program runs, and is enabled for the next boot."""
     go_machine.write("/run/kill", KILL)
-    assert SCRIPT.install(go_machine, NOW, "--take-over").status == 0
+    assert RUN.install(go_machine, NOW, "--take-over").status == 0
     script = f"{ROOT}/current/take-over.sh"
     if not there:
         go_machine.run_ok(script, "--back")
