@@ -49,10 +49,11 @@ class UserspaceDevice:
         return self._connection.fileno()
 
     def reset(self, private_key: bytes) -> None:
-        """Give the device its port and `private_key`, and remove all peers. An all-zero key removes the key."""
+        """Remove all peers, and give the device its port and `private_key`. An all-zero key removes the key."""
         self._key_hash = None
         port = self._pinned.wireguard_port
-        self._set([f"private_key={private_key.hex()}", f"listen_port={port}", "replace_peers=true"])
+        # The peers go first, because wireguard-go deadlocks if its key changes during one of their handshakes.
+        self._set(["replace_peers=true", f"private_key={private_key.hex()}", f"listen_port={port}"])
 
     def read(self) -> dict[PeerStatus, AllowedIps] | None:
         """Return each peer's status with its allowed IPs, or None if the device's key has changed since the first call.

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
+from ipaddress import IPv4Address
 
 import pytest
 
+from privhelper.protocol import LEARNED, Peer
 from privhelper.wireguard_userspace import UserspaceDevice
 from tests.contract.device_contract import PINNED, Device
 from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
+from tests.lab.keys import public_key_of
 from wesher.launcher.wireguard import link
 
 pytestmark = pytest.mark.root
@@ -39,3 +45,25 @@ def test_packets_pass_through_wireguard_go(
             return device
 
         check_traffic(families, machine, far, make)
+
+
+def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: Machine) -> None:
+    """It deadlocks if its key changes while it handles a response, which made a stop hang for 20 s and then fail. The
+    other peers widen that window, and the reset comes a little later each time."""
+    loopback, overlay, far_key = IPv4Address("127.0.0.1"), IPv4Address("10.9.0.1"), os.urandom(32)
+    far_port = PINNED.wireguard_port + 1
+    for interface in ("near", "far"):
+        machine.start_wireguard(interface)
+    machine.ip("link set lo up", "link set near up", "link set far up")
+    with link.connect_uapi("near") as near_uapi, link.connect_uapi("far") as far_uapi:
+        near = UserspaceDevice(near_uapi, replace(PINNED, keepalive=25))
+        far = UserspaceDevice(far_uapi, replace(PINNED, wireguard_port=far_port))
+        others = [Peer(os.urandom(32), LEARNED, overlay + number, "other") for number in range(1, 9)]
+        for attempt in range(300):
+            key = os.urandom(32)
+            far.reset(far_key)
+            far.apply([], [Peer(public_key_of(key), LEARNED, overlay, "near")])
+            near.reset(key)
+            near.apply([], [*others, Peer(public_key_of(far_key), loopback, overlay, "far", relay_port=far_port)])
+            time.sleep(attempt % 20 * 50e-6)
+            near.reset(bytes(32))

@@ -103,9 +103,9 @@ def test_without_a_change_no_request_is_sent(wg: WireGuardGo) -> None:
     wg.device.reset(bytes(32))
     assert [
         "set=1",
+        "replace_peers=true",
         f"private_key={'00' * 32}",
         "listen_port=51820",
-        "replace_peers=true",
         "",
         "",
     ] == wg.read_requests()
@@ -335,7 +335,7 @@ def test_the_private_key_is_in_no_exception_and_no_log(
         wg.device.reset(b"\x55" * 32)
     except OSError as error:
         errors.append(error)
-    private = wg.read_requests()[1].removeprefix("private_key=")
+    private = wg.read_requests()[2].removeprefix("private_key=")
     if name in GARBAGE:
         other = WireGuardGo()
         other.prepare_answer(answers[name])
