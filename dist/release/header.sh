@@ -16,9 +16,10 @@ fail() {
   exit 1
 }
 
-# In a pipe, $0 is the shell itself.
+# In a pipe, $0 is just "sh", and anyone may have left a file of that name in the working directory. The option s
+# stands for a pipe, but bash only shows it since 4.4.
 is_read_from_file() {
-  [ -f "$0" ] && { read -r line && read -r line; } <"$0" && [ "${line#'# wesher '}" != "$line" ]
+  case ${0##*/}:$- in sh:* | bash:* | *:*s*) false ;; *) [ -f "$0" ] ;; esac
 }
 
 check_host() {

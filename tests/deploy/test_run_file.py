@@ -128,6 +128,13 @@ def test_no_local_user_can_block_an_installation_or_remove_it(machine: Machine) 
     assert_one_error(machine.run("sh", "-c", f"{AS_NOBODY} wesher uninstall"), "needs root; use sudo")
 
 
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_a_piped_installer_ignores_a_file_that_is_named_like_its_shell(fresh: Machine, shell: str) -> None:
+    """Any user can put one into /tmp, and root would run the program in its archive."""
+    fresh.run_ok("cp", FILE, f"/tmp/{shell}")
+    assert f"wesher {NOW}-1 is installed" in fresh.run_ok("sh", "-c", f"cd /tmp && cat {RUN.locate(NOW)} | {shell}")
+
+
 def test_without_landlock_the_installed_service_starts_and_warns(factory: MachineFactory, fresh: Machine) -> None:
     hidden = "--system-call-filter=~landlock_create_ruleset"
     with factory.machine(fresh.srv, options=[hidden]) as machine:
