@@ -37,8 +37,8 @@ _MAX_FILE_BYTES: Final = 1 << 20
 _FLOCK: Final = struct.Struct("@hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 _SERVICE: Final = r"wesher[\w@-]*"
-_PASTED: Final = {"service": _SERVICE, "public-key": r"[\w+/=]+", "address": r"[0-9a-f.:]+"}
-"""The form of the settings that end up unquoted in commands for the user to paste."""
+_FORMS: Final = {"service": _SERVICE, "public-key": r"[\w+/=]+", "address": r"[0-9a-f.:]+", "interface": r"[^/]+"}
+"""The form of the settings that end up unquoted in commands for the user to paste, or in the names of files."""
 
 
 def _require_printable(text: str) -> str:
@@ -57,7 +57,7 @@ class _Content:
 
     def __post_init__(self) -> None:
         for name, value in self.settings:
-            if name in _PASTED and value and not re.fullmatch(_PASTED[name], value, re.ASCII):
+            if name in _FORMS and value and not re.fullmatch(_FORMS[name], value, re.ASCII):
                 raise ValueError(f"invalid {name}")
 
 

@@ -107,6 +107,12 @@ def test_not_even_a_helper_gets_shell_text_into_a_command(start: Start, settings
     assert find_helper("wg0") is None
 
 
+def test_a_helper_cannot_name_a_path_as_its_interface(start: Start) -> None:
+    """When the interface changes, root renames the files that are called after it."""
+    start({"interface": "../../../etc/ssl/private/server"})
+    assert find_helper("wg0") is None
+
+
 def test_hosts_files_are_remembered_beyond_their_helpers(start: Start) -> None:
     for hosts_file in ("/etc/hosts.a", "/etc/hosts.b", ""):
         kill(start({}, hosts_file))
