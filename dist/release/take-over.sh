@@ -229,7 +229,11 @@ end_ours() {
   # a killed helper has left routes that lead nowhere, and the Go wesher does not replace them
   "$(dirname "$0")/bin/wesher" leave --interface "$(interface_name)" >/dev/null 2>&1 || true
   state=/var/lib/wesher/$(interface_name).json
-  [[ ! -e $state ]] || install -m 600 "$state" /var/lib/wesher/state.json # which 0.2.6 reads
+  [[ -d /var/lib/wesher ]] || return 0
+  # The Go wesher runs as root, and must not follow links that the agent's user has left.
+  install -d -o root -g root -m 700 /var/lib/wesher
+  find /var/lib/wesher -mindepth 1 -type l -delete
+  [[ ! -f $state ]] || install -T -m 600 "$state" /var/lib/wesher/state.json # which 0.2.6 reads
 }
 
 list() {

@@ -96,6 +96,7 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     assert "enabled" == go_machine.run("systemctl", "is-enabled", AGENT).out.strip()
     until(lambda: status(go_machine), 20, "wesher runs")
     assert GO_KEY == go_machine.run_ok("wesher", "key", "show").strip()
+    go_machine.run_ok("ln", "-sfT", "/etc", "/var/lib/wesher/state.json")  # as the agent's user could
     assert way.uninstall(go_machine).status == 0
     assert "active" == go_machine.run("systemctl", "is-active", AGENT).out.strip()
     assert "sleep" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
