@@ -18,6 +18,13 @@ FILE = RUN.locate(LATER)
 STATE = ("/var/lib/wesher", "/var/lib/wesher-priv")
 AS_NOBODY = "setpriv --reuid=65534 --regid=65534 --clear-groups"
 FILL = "mount -t tmpfs -o size=1m full {0} && (cat /dev/zero >{0}/zeros 2>/dev/null || true)"
+REFUSE_LATER = f"[Service]\nExecStartPre=sh -c '! readlink {ROOT}/current | grep -q {LATER}'\n"
+LIAR = """
+import ctypes, signal
+arg_start = int(open("/proc/self/stat").read().split()[47])
+ctypes.memmove(arg_start, b"other", 5)
+signal.pause()
+"""
 
 REFUSALS = {
     "not root": ("", f"{AS_NOBODY} sh {FILE}", "needs root; use sudo"),
@@ -44,6 +51,15 @@ REFUSALS = {
 
 def list_versions(machine: Machine) -> list[str]:
     return sorted(machine.run_ok("find", ROOT, "-mindepth", "1", "-maxdepth", "1", "-type", "d").split())
+
+
+def interrupt_upgrade(machine: Machine, program: str) -> None:
+    """Kill the installer right after it has first run `program`."""
+    path = machine.run_ok("sh", "-c", f"command -v {program}").strip()
+    machine.run_ok("mv", path, f"{path}.real")
+    machine.write(path, f'#!/bin/sh\n{path}.real "$@"\nkill -KILL 0\n', "755")
+    assert machine.run("setsid", "--wait", "sh", FILE).status != 0
+    machine.run_ok("mv", f"{path}.real", path)
 
 
 @pytest.mark.parametrize("case", REFUSALS)
@@ -75,13 +91,8 @@ def test_a_different_build_with_the_same_number_is_refused(machine: Machine) -> 
 def test_a_killed_upgrade_leaves_a_working_version_and_the_next_run_completes_it(
     machine: Machine, program: str
 ) -> None:
-    """The installer is killed right after it has first run this program."""
     start_pair(machine)
-    path = machine.run_ok("sh", "-c", f"command -v {program}").strip()
-    machine.run_ok("mv", path, f"{path}.real")
-    machine.write(path, f'#!/bin/sh\n{path}.real "$@"\nkill -KILL 0\n', "755")
-    assert machine.run("setsid", "--wait", "sh", FILE).status != 0
-    machine.run_ok("mv", f"{path}.real", path)
+    interrupt_upgrade(machine, program)
     assert status(machine)["version"] == NOW
     machine.run_ok("wesher", "check", "--unit", "wesher")
     assert RUN.install(machine, LATER).status == 0
@@ -96,14 +107,34 @@ def test_a_half_deleted_version_can_be_installed_again(machine: Machine) -> None
 
 def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None:
     start_pair(machine)
-    refuse_later = f"[Service]\nExecStartPre=sh -c '! readlink {ROOT}/current | grep -q {LATER}'\n"
-    machine.write(f"/etc/systemd/system/{AGENT}.d/refuse.conf", refuse_later)
+    machine.write(f"/etc/systemd/system/{AGENT}.d/refuse.conf", REFUSE_LATER)
     before = machine.snapshot(*STATE)
     done = RUN.install(machine, LATER)
     assert done.status == 1
     assert f"{AGENT} does not start with wesher {LATER}-1. {NOW}-1 is running again" in done.err
     assert status(machine)["version"] == NOW
     assert {} == differences(before, machine.snapshot(*STATE))
+
+
+def test_an_upgrade_is_also_rolled_back_when_it_is_repeated_after_an_interruption(machine: Machine) -> None:
+    start_pair(machine)
+    machine.write(f"/etc/systemd/system/{AGENT}.d/refuse.conf", REFUSE_LATER)
+    interrupt_upgrade(machine, "systemd-tmpfiles")
+    assert machine.run_ok("readlink", f"{ROOT}/current") == f"{LATER}-1\n"
+    assert f"{NOW}-1 is running again" in RUN.install(machine, LATER).err
+    assert status(machine)["version"] == NOW
+
+
+def test_an_upgrade_restarts_a_service_that_lies_about_its_program(machine: Machine) -> None:
+    """A hostile helper can rewrite its command line."""
+    machine.write("/run/liar.py", LIAR)
+    command = f"{ROOT}/{NOW}-1/bin/python /run/liar.py"
+    machine.write("/etc/systemd/system/wesher-liar.service", f"[Service]\nExecStart={command}\n")
+    machine.run_ok("systemctl", "start", "wesher-liar")
+    pid = main_pid(machine, "wesher-liar")
+    until(lambda: machine.run_ok("cat", f"/proc/{pid}/cmdline").startswith("other"), 10, "it has another name")
+    assert RUN.install(machine, LATER).status == 0
+    assert main_pid(machine, "wesher-liar") != pid
 
 
 def test_an_old_version_stays_until_nothing_runs_from_it(machine: Machine) -> None:

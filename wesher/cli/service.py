@@ -54,6 +54,7 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
     """Make this release the installed one."""
     from wesher.installer.install import install, list_next_steps  # noqa: PLC0415
 
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a failed upgrade may end the login, and must still be rolled back
     install(_get_release(), is_packaged=package, take_over=take_over, say=click.echo)
     for line in () if no_hints else list_next_steps():
         click.echo(line)

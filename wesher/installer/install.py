@@ -35,20 +35,19 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     version, and an error would only leave the package half-configured, so there it is a warning.
     """
     with layout.lock(), umask(0o022):
-        previous = os.path.realpath(layout.CURRENT)
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
-        outdated = services.list_outdated(release) if can_run_services() else []
+        outdated = services.find_outdated(release) if can_run_services() else {}
         if mistake := services.find_mistake_in_settings(outdated):
             if not is_packaged:
                 raise UserError(f"{mistake}, and try again; nothing was changed")
             warn(f"{mistake}. Until then, the previous version keeps running")
-            outdated = []
+            outdated = {}
         try:
             _put_in_place(release, take_over=take_over)
         except OSError as error:
             raise UserError(f"cannot write {error.filename or 'to /etc or /usr'}: {error.strerror}") from None
         if can_run_services():
-            _restart_services(outdated, release, previous, say)
+            _restart_services(outdated, release, say, can_roll_back=not is_packaged)
             if take_over or not go_files:
                 _provide_wireguard(start=not go_files)
         if not is_packaged:
@@ -119,7 +118,11 @@ def _put_in_place(release: str, *, take_over: bool) -> None:
         warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
 
 
-def _restart_services(units: list[str], release: str, previous: str, say: Callable[[str], None]) -> None:
+def _restart_services(
+    outdated: dict[str, str], release: str, say: Callable[[str], None], *, can_roll_back: bool
+) -> None:
+    """The previous version is the one that was running. After an interrupted upgrade, `current` no longer shows it."""
+    units = list(outdated)
     run_program("systemd-tmpfiles", "--create", "wesher.conf")
     systemctl("daemon-reload")
     if units:
@@ -128,7 +131,8 @@ def _restart_services(units: list[str], release: str, previous: str, say: Callab
     if not failed:
         return
     problem = f"{failed[0]} does not start with wesher {os.path.basename(release)}"
-    if previous == release or not os.path.isdir(previous):
+    previous = outdated[failed[0]]
+    if not can_roll_back or not os.path.isdir(previous):
         warn(f"{problem}; see: sudo journalctl -u {failed[0]}")
         return
     with layout.prepare_switch(previous) as switch:

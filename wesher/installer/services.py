@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -21,25 +22,27 @@ _HELPERS: Final = ("wesher-privhelper*",)
 _OTHERS: Final = ("wesher@*", "wesher-wireguard-go*", "wesher-block*", "wesher-gateway*", "wg-quick@wesher-guests.*")
 
 
-def list_outdated(release: str) -> list[str]:
-    """Return the services that are running another release's Python.
+def find_outdated(release: str) -> dict[str, str]:
+    """Map each service that is running another release's Python to the directory of that release.
 
     Asking the processes means that a second run finishes what an interrupted one began. It also leaves out a Go wesher,
     and wireguard-go, whose restart would interrupt every tunnel.
     """
-    return [unit for unit in _list_active("wesher*.service") if _is_outdated(_show(unit, "MainPID"), release)]
+    programs = {unit: _find_running_program(_show(unit, "MainPID")) for unit in _list_active("wesher*.service")}
+    python = re.compile(rf"({re.escape(os.path.realpath(ROOT))}/[^/]+)/bin/python( \(deleted\))?")
+    current = os.path.realpath(f"{release}/bin/python")
+    return {unit: found[1] for unit, path in programs.items() if path != current and (found := python.fullmatch(path))}
 
 
-def _is_outdated(pid: str, release: str) -> bool:
-    program = read_text(f"/proc/{pid}/cmdline").partition("\0")[0]
-    if not re.fullmatch(f"{ROOT}/[^/]+/bin/python", program):
-        return False
-    with suppress(OSError):
-        return not os.path.samefile(f"/proc/{pid}/exe", f"{release}/bin/python")
-    return True
+def _find_running_program(pid: str) -> str:
+    """A hostile process can rewrite its command line, so that is only used if root lacks CAP_SYS_PTRACE."""
+    try:
+        return os.readlink(f"/proc/{pid}/exe")
+    except OSError:
+        return os.path.realpath(read_text(f"/proc/{pid}/cmdline").partition("\0")[0])
 
 
-def find_mistake_in_settings(units: list[str]) -> str:
+def find_mistake_in_settings(units: Iterable[str]) -> str:
     """Return why one of the running units would fail to restart, or "". A file may have been edited since the start."""
     for unit in filter(_AGENT.fullmatch, units):
         try:
