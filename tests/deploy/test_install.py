@@ -200,6 +200,13 @@ def test_the_release_files_refuse_to_replace_each_other(fresh: Machine) -> None:
         fresh.run_ok("wesher", "uninstall")
 
 
+def test_purging_a_removed_package_spares_the_installation_that_has_replaced_it(fresh: Machine) -> None:
+    assert DEB.install(fresh).status == DEB.uninstall(fresh).status == RUN.install(fresh).status == 0
+    start_pair(fresh)
+    fresh.run_ok("dpkg", "--purge", "wesher")
+    fresh.run_ok("ls", "/var/lib/wesher/wgoverlay.json", "/etc/default/wesher")
+
+
 @pytest.mark.parametrize("package", [DEB, RPM], ids=lambda way: way.suffix)
 def test_a_package_can_be_removed_after_its_files_were_deleted(fresh: Machine, package: Way) -> None:
     assert package.install(fresh).status == 0
