@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -81,8 +82,8 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
     try:
         status = daemon.get(NodeStatus)
         inside = [client for client, source in routes.items() if source == status.node.overlay_addr]
-        carriers = {client: peer for client in inside if (peer := _find_carrier(status, client.address)) is not None}
-        tested = {peer.name: peer for peer in (*_choose_witnesses(status), *carriers.values())}
+        carriers = {client: _list_carriers(status, client.address) for client in inside}
+        tested = {peer.name: peer for peer in chain(_choose_witnesses(status), *carriers.values())}
         proofs = prove_tunnels(tested.values(), daemon)
         working = {name: tested[name] for name, proof in proofs.items() if proof.works and _carries(tested[name], mtu)}
         if before is not None and before.gossip_addr != status.node.gossip_addr:
@@ -91,7 +92,7 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
         return Observation(routes=routes)
     return Observation(
         routes=routes,
-        stranded=[client for client in inside if client not in carriers or carriers[client].name not in working],
+        stranded=[client for client in inside if not any(peer.name in working for peer in carriers[client])],
         advertised=[client for client in inside if any(client.local in one.network for one in status.routes)],
         has_tunnel=bool(working),
         has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
@@ -113,11 +114,12 @@ def _list_problems(status: NodeStatus) -> dict[Fault, str]:
     return problems
 
 
-def _find_carrier(status: NodeStatus, address: Address) -> ListedPeer | None:
-    """Return the peer whose tunnel leads to `address`: the node itself, or the gateway of its subnet."""
+def _list_carriers(status: NodeStatus, address: Address) -> list[ListedPeer]:
+    """Return the peers whose tunnels may lead to `address`: the gateway of its subnet, or the node itself. A replaced
+    or hostile node may claim the same address."""
     gateways = [subnet.gateway for subnet in status.networks if address in subnet.network]
     peers = (peer for peer in status.peers if peer.state != "left")
-    return next((peer for peer in peers if peer.overlay_addr == address or peer.name in gateways), None)
+    return [peer for peer in peers if peer.overlay_addr == address or peer.name in gateways]
 
 
 def _choose_witnesses(status: NodeStatus) -> list[ListedPeer]:

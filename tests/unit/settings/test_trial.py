@@ -11,10 +11,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.unit.cli.shown import read
+from tests.unit.cli.status_answers import peer, status
+from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
+from wesher.diagnosis.proof import Proof
 from wesher.faults import Fault
 from wesher.messages import CommandError
-from wesher.settings import trial
+from wesher.settings import trial, verdict
 from wesher.settings.clients import Client, list_clients, parse_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.verdict import Observation, find_regression
@@ -55,6 +59,19 @@ SILENT = replace(GOOD, has_gossip=False)
 )
 def test_what_worked_before_must_work_afterwards(before: Observation, after: Observation, regression: str) -> None:
     assert find_regression(before, after) == regression
+
+
+def test_a_failed_node_with_the_same_address_does_not_make_a_login_count_as_lost(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A login that counts as lost before a change is not protected from it."""
+    address = str(INSIDE.address)
+    answer = read(NodeStatus, status(peer(name="a", overlay_addr=address, state="failed"), peer(overlay_addr=address)))
+    proofs = {one.name: Proof(1.0 if one.state == "alive" else None) for one in answer.peers}
+    monkeypatch.setattr(verdict, "find_route", lambda _: answer.node.overlay_addr)
+    monkeypatch.setattr(verdict, "prove_tunnels", lambda peers, _: {one.name: proofs[one.name] for one in peers})
+    monkeypatch.setattr(Daemon, "get", lambda *_: answer)
+    assert verdict.observe(Daemon("/none", "none"), [INSIDE]).stranded == []
 
 
 @pytest.fixture
