@@ -234,6 +234,13 @@ def test_the_previous_settings_come_back_if_the_login_or_the_command_is_killed(m
         until(lambda: mesh.laptop.run(*SSH, "server", "true").status == 0, 60, "a new login works")
 
 
+def test_a_command_that_follows_a_killed_one_still_protects_the_node(mesh: Mesh) -> None:
+    with running(mesh.server, "sh", "-c", "echo $$ >/run/set.pid; exec wesher set wireguard-port=51999"):
+        await_wireguard_port(mesh.server, 51999)
+        second = mesh.server.run("sh", "-c", f"{KILLS['kill']}; wesher set overlay-net=10.71.0.0/16")
+    assert "The previous ones are back, and work" in second.err
+
+
 def test_a_second_command_waits_for_the_first_and_loses_no_change(mesh: Mesh) -> None:
     with running(mesh.server, "wesher", "set", "mtu=1380") as first:
         until(lambda: mesh.server.run("test", "-e", f"{SETTINGS}.before-set").status == 0, 30, "the first has begun")

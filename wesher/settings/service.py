@@ -78,10 +78,13 @@ def start_guard(unit: str) -> None:
 
 
 def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:
-    """If a trial was left open, go back to the previous settings. The caller must hold the lock."""
+    """If a trial was left open, go back to the previous settings. The caller must hold the lock. This waits for the
+    restart, or the next `wesher set` would take the broken node as its baseline."""
     if file.is_on_trial:
         _restore(file, report)
-        systemctl("try-restart", "--no-block", *list_units(unit))
+        run_program(
+            "systemctl", "try-restart", *list_units(unit)
+        )  # if that fails, there is nothing better to go back to
         file.end_trial()
 
 
