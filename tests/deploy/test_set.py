@@ -126,7 +126,7 @@ def await_end_of_trial(machine: Machine) -> None:
 def test_a_good_change_loses_no_packet_and_can_be_read_back(mesh: Mesh) -> None:
     mesh.laptop.run_ok("systemd-run", "--unit=ping", "-p", "StandardOutput=file:/run/ping", "ping", "-i0.1", "server")
 
-    assert set_over_ssh(mesh, "mtu=1300", "no-relay=1") == Result(0, DONE, "")
+    assert set_over_ssh(mesh, "mtu=1300", "no-relay=1", "routes=") == Result(0, DONE, "")
     assert mesh.server.run_ok("cat", "/sys/class/net/wgoverlay/mtu") == "1300\n"
     words = mesh.server.run_ok("wesher", "set").split()
     assert words[:3] == ["mtu=1300", "no-relay=1", "overlay-net=10.70.0.0/16"]

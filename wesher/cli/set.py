@@ -85,7 +85,8 @@ def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force:
     settings = _read_settings(service, file)
     options = check_settings({**settings, **changes})
     text = apply_changes(previous, changes)
-    if all(settings.get(variable, "") == value for variable, value in changes.items()):
+    changed = [variable for variable, value in changes.items() if settings.get(variable, "") != value]
+    if not changed:
         click.echo("nothing has changed")
     elif service is None:
         file.write(text)
@@ -96,7 +97,7 @@ def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force:
         file.write(text)
         click.echo(f"saved; {unit}.service is not running, and will use the settings when it starts")
     else:
-        has_new_routes, began = "WESHER_ROUTES" in changes, time.time()
+        has_new_routes, began = "WESHER_ROUTES" in changed, time.time()
         other_units = [GATEWAY_UNIT] if has_new_routes else []
         if force:
             _force(unit, file, text, other_units)
