@@ -25,6 +25,8 @@ START_TIMEOUT_S: Final = 60.0
 
 _POLL_INTERVAL_S: Final = 0.3
 
+_GOOD_RESULTS: Final = ("success", "exec-condition")  # the gateway's unit is skipped if it has nothing to do
+
 
 def list_units(unit: str) -> list[str]:
     """Return the helper's and the agent's units. Restarting both applies any setting, and keeps the tunnels."""
@@ -42,7 +44,7 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
         time.sleep(_POLL_INTERVAL_S)
         # Until a unit has a new invocation, its state is that of the previous settings.
         started = {name: now for name in previous if (now := _show(name))["InvocationID"] not in ("", previous[name])}
-        if failed := [name for name, now in started.items() if now["Result"] != "success"]:
+        if failed := [name for name, now in started.items() if now["Result"] not in _GOOD_RESULTS]:
             return f"{failed[0]} fails: {_read_error(failed[0], since)}"
         if all(name in started and started[name]["ActiveState"] == "active" for name in units):
             return ""
