@@ -80,7 +80,7 @@ main() {
   esac
   check_host
   if [ "$token" ] && has_other_installation; then
-    cat >/dev/null
+    is_read_from_file || cat >/dev/null
     echo "Keeping the wesher that is already installed, $(readlink /opt/wesher/current)."
   else
     install "$@"
