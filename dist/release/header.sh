@@ -52,9 +52,10 @@ unpack() {
   fi
 }
 
-# Remove what this run has unpacked, unless it has become the installed version.
+# Remove what this run has unpacked, unless it has become the installed version. build-id goes first, because it marks a
+# directory as complete.
 clean_up() {
-  [ "${new##*/}" = "$(readlink /opt/wesher/current)" ] || rm -rf "$new"
+  [ "${new##*/}" = "$(readlink /opt/wesher/current)" ] || rm -rf "$new/build-id" "$new"
   rmdir /opt/wesher 2>/dev/null || true
 }
 
