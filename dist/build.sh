@@ -306,7 +306,7 @@ TEXT
   # No package owns /opt, so dpkg deletes it along with the last file there.
   script postrm "mkdir -p /opt
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
-[ \$1 = purge ] && [ ! -e /opt/wesher/current ] || exit 0 # another release file may have taken over the state
+[ \$1 = purge ] || exit 0
 $(<"$checkout/dist/release/purge.sh")"
   dpkg-deb --root-owner-group -Zgzip -z6 --build . "$2" >/dev/null
 }

@@ -1,7 +1,13 @@
 # shellcheck shell=sh
 # Delete what an uninstall keeps: state, keys, settings and users. This is a script because dpkg purges a package after
 # its programs are gone. A settings file or user that the installer didn't create stays.
+for program in /usr/local/sbin/wesher /usr/local/bin/wesher /usr/sbin/wesher /usr/bin/wesher; do
+  [ -e $program ] || continue # a restored Go wesher, or a release that has replaced the package
+  echo "wesher: warning: the state, keys, settings and users were kept, because $program uses them" >&2
+  exit 0
+done
 rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \
+  /etc/default/wesher.before-set \
   /etc/wireguard/wesher-guests.conf /etc/systemd/system/wg-quick@wesher-guests.service.d/wesher.conf
 rmdir /etc/wesher /etc/systemd/system/wg-quick@wesher-guests.service.d 2>/dev/null || true
 if head -n 1 /etc/default/wesher 2>/dev/null | grep -q '^# /etc/default/wesher'; then rm /etc/default/wesher; fi

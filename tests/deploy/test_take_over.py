@@ -107,6 +107,12 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     assert differences(before, go_machine.snapshot("/var/lib/wesher")).keys() <= kept
 
 
+def test_a_purge_keeps_the_state_of_the_go_wesher_that_it_restores(go_machine: Machine) -> None:
+    assert RUN.install(go_machine, NOW, "--take-over").status == 0
+    assert "were kept, because /usr/local/sbin/wesher uses them" in go_machine.run("wesher", "uninstall", "--purge").err
+    assert GO_KEY in go_machine.run_ok("cat", "/var/lib/wesher/wgoverlay.json")
+
+
 UNIT = "/etc/systemd/system/wesher.service"
 
 
