@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from contextlib import suppress
 
 from privhelper.log import JOURNAL, file_identity, is_journal, journal_prefix
 from wesher.faults import qualify_commands
@@ -31,7 +32,8 @@ def error(text: str) -> None:
 
 
 def _print_message(kind: str, text: str, level: int) -> None:
-    print(f"{journal_prefix(level)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
+    with suppress(OSError):  # a lost terminal must not stop the work halfway
+        print(f"{journal_prefix(level)}wesher: {kind}: {qualify_commands(text)}", file=sys.stderr, flush=True)
 
 
 def explain_open_error(error: OSError, path: str) -> str:

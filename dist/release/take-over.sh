@@ -10,6 +10,7 @@
 set -euo pipefail
 export LC_ALL=C.UTF-8
 umask 022
+trap '' HUP PIPE # stopping either wesher ends a login through the mesh
 suffix=.before-take-over
 units=({/etc,/usr/local/lib,/usr/lib}/systemd/system/wesher.service)
 drop_ins=${units[0]}.d
@@ -17,7 +18,7 @@ go_files=("${units[@]}" /usr/local/{s,}bin/wesher /usr/{s,}bin/wesher)
 note=${units[0]}.take-over # a file with the output of `turned`
 defaults=/etc/default/wesher
 
-say() { echo "wesher: $*" >&2; }
+say() { echo "wesher: $*" >&2 || true; }
 fail() {
   say "error: $*"
   exit 1

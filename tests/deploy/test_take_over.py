@@ -107,6 +107,12 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     assert differences(before, go_machine.snapshot("/var/lib/wesher")).keys() <= kept
 
 
+def test_a_take_over_finishes_although_nothing_can_be_printed(go_machine: Machine) -> None:
+    """That is how a lost login looks."""
+    go_machine.run("sh", "-c", f"sh {RUN.locate()} --take-over >/dev/full 2>&1")
+    until(lambda: status(go_machine), 20, "wesher runs")
+
+
 def test_a_purge_keeps_the_state_of_the_go_wesher_that_it_restores(go_machine: Machine) -> None:
     assert RUN.install(go_machine, NOW, "--take-over").status == 0
     assert "were kept, because /usr/local/sbin/wesher uses them" in go_machine.run("wesher", "uninstall", "--purge").err

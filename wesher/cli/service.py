@@ -7,11 +7,12 @@ Every start of the service imports this module, so the installer is only importe
 from __future__ import annotations
 
 import os
-import signal
+from contextlib import suppress
 
 import click
 
 from wesher.host.release import find_release
+from wesher.host.signals import ignore_signals
 from wesher.joining.units import block_known_addresses, refresh_helper
 from wesher.messages import UserError
 from wesher.settings.file import SettingsFile
@@ -54,8 +55,8 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
     """Make this release the installed one."""
     from wesher.installer.install import install, list_next_steps  # noqa: PLC0415
 
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a failed upgrade may end the login, and must still be rolled back
-    install(_get_release(), is_packaged=package, take_over=take_over, say=click.echo)
+    ignore_signals()
+    install(_get_release(), is_packaged=package, take_over=take_over, say=_echo_if_possible)
     for line in () if no_hints else list_next_steps():
         click.echo(line)
 
@@ -65,6 +66,7 @@ def remove() -> None:
     """Stop everything, because dpkg or rpm is about to delete the files."""
     from wesher.installer.uninstall import shut_down  # noqa: PLC0415
 
+    ignore_signals()
     shut_down(_get_release())
 
 
@@ -78,9 +80,14 @@ def uninstall(purge: bool) -> None:
 
     release = _get_release()
     click.echo("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    ignore_signals()
     uninstall(release, purge=purge)
     click.echo("wesher is removed." if purge else "wesher is removed. Its state, keys, settings and users were kept.")
+
+
+def _echo_if_possible(line: str) -> None:
+    with suppress(OSError):  # the login may be gone
+        click.echo(line)
 
 
 def _get_release() -> str:

@@ -14,6 +14,7 @@ from wesher.cli.options import complete_service
 from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
 from wesher.host.files import read_text
+from wesher.host.signals import ignore_signals
 from wesher.host.systemd import (
     NoUnit,
     Service,
@@ -31,7 +32,7 @@ from wesher.settings.changes import SETTABLE, apply_changes, check_settings, lis
 from wesher.settings.clients import list_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import GATEWAY_UNIT, list_units, read_messages, restart, undo_abandoned_trial
-from wesher.settings.trial import Trial, ignore_signals, observe_baseline
+from wesher.settings.trial import Trial, observe_baseline
 
 _note = partial(click.echo, err=True)
 

@@ -62,8 +62,9 @@ def is_in_use() -> bool:
 
 def restart(units: list[str]) -> list[str]:
     """Restart the units together, so that each helper hands its tunnels to the next. Return those that failed."""
-    if not units or run_program("systemctl", "restart", *units).returncode == 0:
-        return []
+    with suppress(TimeoutError):
+        if not units or run_program("systemctl", "restart", *units).returncode == 0:
+            return []
     return [unit for unit in units if _show(unit, "ActiveState") != "active"]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 
 from wesher.host.programs import find_program, run_program
 from wesher.messages import UserError
@@ -18,7 +19,8 @@ def run_take_over(release: str, *options: str) -> list[str]:
     done = run_program("bash", f"{release}/take-over.sh", *options)
     remarks = done.stderr.splitlines()
     error = remarks.pop() if done.returncode != 0 and remarks else "take-over.sh failed"
-    sys.stderr.writelines(f"{line}\n" for line in remarks)
+    with suppress(OSError):  # the login may have ended with the tunnels
+        sys.stderr.writelines(f"{line}\n" for line in remarks)
     if done.returncode != 0:
         raise UserError(error.removeprefix("wesher: error: "))
     return done.stdout.splitlines()

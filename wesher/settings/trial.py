@@ -6,13 +6,13 @@ a stalled terminal can block, and a hangup doesn't end the trial.
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from wesher.control.daemon import Daemon
+from wesher.host.signals import ignore_signals
 from wesher.messages import CommandError
 from wesher.settings.clients import Client
 from wesher.settings.file import SettingsFile
@@ -32,14 +32,6 @@ BASELINE_WAIT_S: Final = 10.0
 """How long a node that has just started gets to come up, before whatever doesn't work counts as already broken."""
 
 _RETRY_INTERVAL_S: Final = 0.5
-
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
-
-
-def ignore_signals() -> None:
-    """From now on, neither a key nor a lost terminal stops this process or its children."""
-    for number in _SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
 
 
 def observe_baseline(daemon: Daemon, clients: Sequence[Client]) -> Observation:

@@ -1,0 +1,14 @@
+"""For commands that may cut off the very login from which they were started, and must finish all the same."""
+
+from __future__ import annotations
+
+import signal
+from typing import Final
+
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGTSTP)
+
+
+def ignore_signals() -> None:
+    """From now on, neither a key nor a lost terminal stops this process or its children."""
+    for number in _SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
