@@ -272,6 +272,17 @@ def test_the_previous_settings_come_back_after_a_power_cut(
             until(lambda: OFFICE not in machine.run_ok("nft", "list", "ruleset"), 30, "nothing is forwarded")
 
 
+def test_a_trial_that_was_abandoned_earlier_does_not_undo_a_join(machine: Machine) -> None:
+    """After a power cut, the trial stays open until the service next starts."""
+    with Lab(2) as lab:
+        member = lab.nodes[1]
+        start(member)
+        plug_in(machine, lab, "first")
+        machine.run_ok("ln", SETTINGS, f"{SETTINGS}.before-set")
+        machine.run_ok("wesher", "join", member.address, stdin=CLUSTER_KEY_TEXT)
+        assert machine.run_ok("wesher", "set") == f"join={member.address}\n"
+
+
 def test_a_second_mesh_has_its_own_settings(machine: Machine) -> None:
     start_pair(machine)
     agent, lab = main_pid(machine, AGENT), ("wesher", "set", "--unit", "wesher@lab")

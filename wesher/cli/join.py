@@ -38,6 +38,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode
 from wesher.messages import CommandError, UserError, warn
 from wesher.options import Contact, parse_cluster_key, parse_join
+from wesher.settings.service import settle_trial
 from wesher.text import Name, replace_unprintable
 from wesher.wire.extensions import KeyPhase, KeyRecord
 
@@ -80,6 +81,7 @@ def join(target: str | None, unit: str, files: str | None) -> None:
     host, token = (None, target) if target and is_token(target) else (target, None)
     try:
         if files is None:
+            settle_trial(unit, warn)
             _join(find_service(unit), host, token)
         elif host is None:
             write_container_files(files, _read_invitation(token))

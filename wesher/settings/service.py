@@ -90,8 +90,17 @@ def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], 
         file.end_trial()
 
 
+def settle_trial(unit: str, report: Callable[[str], None]) -> None:
+    """Wait for a running trial to end, or undo an abandoned one. Going back later would discard the caller's edits."""
+    with suppress(CommandError):  # the administrator's own unit
+        file = SettingsFile.of_service(unit)
+        if file.is_on_trial:
+            with file.locked(lambda: report("waiting for `wesher set` to finish")):
+                undo_abandoned_trial(unit.removesuffix(".service"), file, report)
+
+
 def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> None:
-    """The same from within the start of `unit`, which needs no restart: systemd rereads the file for each step."""
+    """Undo it from within the start of `unit`, which needs no restart: systemd rereads the file for each step."""
     with suppress(BlockingIOError, CommandError):  # the trial is still running, or this is the administrator's own unit
         file = SettingsFile.of_service(unit)
         if file.is_on_trial:
