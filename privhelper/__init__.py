@@ -7,7 +7,7 @@ passes through these modules on its way from the socket to the kernel:
     protocol                                decodes requests and encodes replies
     monitor                                 which request may come when, and what it does
     policy, addressing                      which of the wanted peers are accepted
-    signatures                              the owner's signatures, and sealed boxes
+    certificates, signatures                what an owner signs, and how
     tunnels                                 makes this host match the accepted peers, through:
       wireguard_kernel, wireguard_userspace   peers
       link, routes, netlink                   the address and the routes

@@ -74,6 +74,7 @@ def _build_server(config: Configuration) -> Server:
         clock=time.monotonic,
         append_revoked=partial(os.write, fds.get("revoked", -1)),  # without an owner, there is no file and no REVOKE
         revoked=config.revoked,
+        private_gossip_key=config.private_gossip_key,
     )
     return Server(
         tunnels=tunnels,

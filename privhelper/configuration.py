@@ -1,7 +1,7 @@
 """The helper's configuration, which the launcher passes as JSON in an in-memory file."""
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from ipaddress import ip_address
 from typing import Final, Self
 
@@ -36,6 +36,7 @@ class Configuration:
     blocked            the record of blocked addresses, if it could be opened
     """
     revoked: frozenset[bytes]  # the public keys in the file of revoked keys
+    private_gossip_key: bytes = field(repr=False)  # for the agent, in a mesh with an owner
     agent_uid: int
     linger: float  # seconds for which the tunnels stay up without an agent
     has_successor: bool  # the service manager starts another helper after this one
@@ -53,7 +54,8 @@ class Configuration:
         values = json.loads(text)
         values["pinned"] = Pinned(**parse_pinned(values["pinned"]))
         values["revoked"] = frozenset(map(bytes.fromhex, values["revoked"]))
-        values["public_key"] = bytes.fromhex(values["public_key"])
+        for name in ("public_key", "private_gossip_key"):
+            values[name] = bytes.fromhex(values[name])
         values["resolvers"] = tuple(map(ip_address, values["resolvers"]))
         values["sandbox"] = Sandbox(**values["sandbox"])
         return cls(**values)

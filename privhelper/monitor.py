@@ -37,7 +37,6 @@ PERMITTED: Final[Mapping[Op, Sequence[Phase]]] = {
     Op.WRITE_HOSTS: (Phase.CONFIGURED,),
     Op.STATUS: _IDLE,
     Op.BYE: _IDLE,
-    Op.OPEN_BOX: _IDLE,
     Op.REVOKE: _IDLE,
 }
 """The phases in which each request may come. In any other phase it is a Violation."""
@@ -93,8 +92,6 @@ class Monitor:
                 return _encode_reply(request, [protocol.CODE.pack(self._tunnels.write_hosts())])
             case Op.STATUS:
                 return self._read_status(request)
-            case Op.OPEN_BOX:
-                return self._open_box(request)
             case Op.REVOKE:
                 self._tunnels.revoke(request.public_key, request.signature)
                 return _encode_reply(request)
@@ -110,6 +107,7 @@ class Monitor:
             "chooses_peers": bool(tunnels.pinned.peers),
             "backend": tunnels.device.backend,
             "public_key": tunnels.public_key,
+            "private_gossip_key": tunnels.private_gossip_key,
             "active_peer_count": len(tunnels.active_peers),
         }
         return _encode_reply(request, [protocol.encode_json(values)])
@@ -147,12 +145,6 @@ class Monitor:
             overlaps = [protocol.pack_overlap(network) for network in self._tunnels.overlaps()[:MAX_OVERLAPS]]
             self._status = peers + overlaps
         return self._encode_part(request, self._status)
-
-    def _open_box(self, request: Request) -> bytes:
-        from privhelper.signatures import open_box  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
-
-        content = open_box(self._tunnels.public_key, self._tunnels.device.read_private_key(), request.box)
-        return _encode_reply(request, [content])
 
     def _take_down_at_bye(self, request: Request) -> bytes:
         self.phase = Phase.ENDED

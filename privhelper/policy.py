@@ -15,6 +15,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
+from privhelper.certificates import is_certified, list_revocable_keys
 from privhelper.protocol import LEARNED, Peer
 
 
@@ -34,7 +35,7 @@ class PeerVerdict(IntEnum):
     TOO_MANY = 10  # it would exceed --max-peers or MAX_BLOCKED
     ENDPOINT_TUNNELLED = 11  # the route to its endpoint goes through the mesh's own interface
     NOT_SIGNED = 12  # no owner has approved it
-    REVOKED = 13  # an owner has revoked its key
+    REVOKED = 13  # an owner has revoked its key, or the token that admitted it
     NOT_IN_PEERS = 14  # its name doesn't match --peers
 
 
@@ -322,14 +323,12 @@ def _find_bad_overlay_endpoints(peers: Sequence[Peer]) -> list[Peer]:
 
 def admission_verdict(pinned: Pinned, revoked: Collection[bytes], peer: Peer) -> PeerVerdict:
     """Return whether this host's --peers and the mesh's owners admit `peer`: ACCEPTED, NOT_IN_PEERS, REVOKED or
-    NOT_SIGNED. `revoked` holds the public keys that an owner has revoked."""
+    NOT_SIGNED. `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
     if not matches_name(pinned.peers, peer.name):
         return PeerVerdict.NOT_IN_PEERS
-    if peer.public_key in revoked:
+    if any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
-    if not needs_certificate(pinned, peer.name):
-        return PeerVerdict.ACCEPTED
-    if is_signed(pinned, approval_statement(pinned.overlay_net, peer), peer.certificate):
+    if not needs_certificate(pinned, peer.name) or is_certified(pinned.owners, pinned.overlay_net, peer):
         return PeerVerdict.ACCEPTED
     return PeerVerdict.NOT_SIGNED
 
@@ -337,27 +336,6 @@ def admission_verdict(pinned: Pinned, revoked: Collection[bytes], peer: Peer) ->
 def needs_certificate(pinned: Pinned, name: str) -> bool:
     """Return whether a node with this name is admitted only after an owner has approved it."""
     return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
-
-
-def approval_statement(net: Network, peer: Peer) -> bytes:
-    """Return what an owner signs to approve `peer`. The overlay address is included unless it derives from the name."""
-    name = peer.name.encode("ascii")
-    statement = b"\x01" + bytes([len(name)]) + name + peer.public_key
-    if not is_derived(net, name, peer.overlay_addr):
-        statement += peer.overlay_addr.packed
-    return statement
-
-
-def revocation_statement(public_key: bytes) -> bytes:
-    """Return what an owner signs to exclude `public_key` for good."""
-    return b"\x02" + public_key
-
-
-def is_signed(pinned: Pinned, statement: bytes, signature: bytes) -> bool:
-    """Return whether an owner has signed `statement` for this mesh."""
-    from privhelper import signatures  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
-
-    return signatures.is_signed(pinned.owners, pinned.overlay_net, statement, signature)
 
 
 def matches_name(patterns: Collection[str], name: str) -> bool:

@@ -12,11 +12,11 @@ Each SOCK_SEQPACKET message is one request or one reply: a header, followed by `
     WRITE_HOSTS   none                          a HostsResult
     STATUS        a part number                 the status of up to 512 peers; part 0 reads it afresh from WireGuard
     BYE           none                          empty; everything is down, and all the agent may do is disconnect
-    OPEN_BOX      a sealed box                  its content, a cluster key (signatures.py)
     REVOKE        a public key and a signature  empty; the key never gets a tunnel again
 
-The last two exist only in a mesh with an owner. There, a peer's record ends with its certificate, which limits a
-message to 348 peers. The reply to HELLO is the only record without a fixed size.
+REVOKE exists only in a mesh with an owner. There, a peer's record ends with its certificate (certificates.py), which
+limits a message to 212 peers, and the reply to HELLO includes the agent's private gossip key. That reply is the only
+record without a fixed size.
 
 The flag MORE announces another part. Every reply has the flag REPLY. If it also has FAILED, its only record is an
 errno: the kernel, WireGuard or the hosts file refused a change, and the request may have been carried out in part. The
@@ -39,7 +39,7 @@ from typing import Any, Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network
 
-VERSION: Final = 3
+VERSION: Final = 4
 
 MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
 MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
@@ -62,8 +62,7 @@ class Op(IntEnum):
     WRITE_HOSTS = 5
     STATUS = 6
     BYE = 7
-    OPEN_BOX = 8
-    REVOKE = 9
+    REVOKE = 8
     EVENT = 128
 
 
@@ -135,7 +134,7 @@ class Peer:
     endpoint: Address
     overlay_addr: Address
     name: str
-    certificate: bytes = b""  # in a mesh with an owner 64 bytes, all zero if the peer has none; otherwise empty
+    certificate: bytes = b""  # in a mesh with an owner, a `Proof` (certificates.py); otherwise empty
     relay_port: int = 0  # if not 0, the endpoint is the overlay address of a relay that forwards from this port
     subnets: int = 0  # a bit mask: bit n is set if the peer is the gateway for subnet n of --accept-routes
     is_reset: bool = field(default=False, compare=False)
@@ -168,7 +167,6 @@ class Request:
     attempt: int = 0  # SET_ADDR
     peers: tuple[Peer, ...] = ()  # SET_PEERS
     more: bool = False  # SET_PEERS
-    box: bytes = b""  # OPEN_BOX
     public_key: bytes = b""  # REVOKE
     signature: bytes = b""  # REVOKE
 
@@ -185,9 +183,7 @@ VERDICT: Final = struct.Struct("!BB")  # PeerVerdict | HostsVerdict
 ADDRESS: Final = struct.Struct("!B16s")
 # public key | endpoint | overlay address | name | relay port | subnets | reset | certificate
 PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 0s")
-SIGNED_PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 64s")  # in a mesh with an owner
-BOX: Final = struct.Struct("!80s")
-CLUSTER_KEY: Final = struct.Struct("!32s")
+SIGNED_PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 193s")  # in a mesh with an owner
 REVOCATION: Final = struct.Struct("!32s 64s")  # public key | the owner's signature
 # public key | endpoint (IP version 0 if there is none yet) | zero | last handshake, s | rx, bytes | tx, bytes
 # The same record also reports a network that came from DHCP or a router and covers overlay addresses of nodes:
@@ -231,9 +227,6 @@ def decode_request(data: bytes, *, has_owner: bool = False) -> Request:
             if body:
                 raise Violation(ViolationCode.LENGTH)
             return Request(sequence, op)
-        case Op.OPEN_BOX if has_owner:
-            (box,) = _unpack_only_record(body, BOX, count)
-            return Request(sequence, op, box=box)
         case Op.REVOKE if has_owner:
             public_key, signature = _unpack_only_record(body, REVOCATION, count)
             return Request(sequence, op, public_key=public_key, signature=signature)

@@ -1,4 +1,4 @@
-"""The owner's signatures, and sealed boxes for this node. Nothing else in this package uses PyNaCl.
+"""The owner's signatures. Nothing else in this package uses PyNaCl.
 
 The helper imports this module only if the administrator has pinned an owner, and before it enters the sandbox. An owner
 signs with `ssh-keygen -Y sign`, whose signature covers more than the statement (PROTOCOL.sshsig in OpenSSH):
@@ -9,10 +9,9 @@ The namespace contains the overlay net, so a signature for one mesh isn't valid 
 long as their nets differ.
 """
 
-from errno import EBADMSG
 from functools import lru_cache
 
-from nacl.bindings import crypto_box_seal_open, crypto_hash_sha512, crypto_sign_open
+from nacl.bindings import crypto_hash_sha512, crypto_sign_open
 from nacl.exceptions import CryptoError
 
 from privhelper.addressing import Network
@@ -44,12 +43,3 @@ def is_signed(owners: tuple[bytes, ...], net: Network, statement: bytes, signatu
 
 def _ssh_string(data: bytes) -> bytes:
     return len(data).to_bytes(4, "big") + data
-
-
-def open_box(public_key: bytes, private_key: bytes, box: bytes) -> bytes:
-    """Return the content of a sealed box. Raises OSError (EBADMSG) if the box is damaged or sealed for another key, or
-    if `private_key` is empty."""
-    try:
-        return crypto_box_seal_open(box, public_key, private_key)
-    except CryptoError:
-        raise OSError(EBADMSG, "the box is not for this node") from None

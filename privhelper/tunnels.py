@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from privhelper import policy
 from privhelper.addressing import Address, Network
+from privhelper.certificates import is_signed, revocation_statement
 from privhelper.policy import AllowedIps, HostsVerdict, PeerVerdict, Pinned, Policy, Surroundings, Verdicts
 from privhelper.protocol import LEARNED, HostsResult, Peer, PeerStatus
 
@@ -58,6 +59,7 @@ class Tunnels:
     clock: Callable[[], float]  # monotonic, in seconds
     append_revoked: Callable[[bytes], int]  # writes to the file of revoked keys, and returns how many bytes it wrote
     revoked: frozenset[bytes] = frozenset()  # the public keys that an owner has revoked
+    private_gossip_key: bytes = field(default=b"", repr=False)  # only passed on to the agent
     failures: list[OSError] = field(default_factory=list)  # the errors of the last `take_down`
 
     # What the agent has asked for.
@@ -150,7 +152,7 @@ class Tunnels:
         the key is still saved, and `check` tries again. If the disk is full, the tunnel is still removed, and the next
         call saves the key.
         """
-        if not policy.is_signed(self.pinned, policy.revocation_statement(key), signature):
+        if not is_signed(self.pinned.owners, self.pinned.overlay_net, revocation_statement(key), signature):
             raise OSError(errno.EBADMSG, "no owner has signed this revocation")
         try:
             if key not in self.revoked:

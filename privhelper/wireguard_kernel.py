@@ -1,6 +1,6 @@
 """Control the kernel's WireGuard over generic netlink (linux/wireguard.h).
 
-The kernel's answer contains the private key. Only `read_private_key` looks at that attribute.
+The kernel's answer contains the private key. Nothing here looks at that attribute.
 """
 
 import struct
@@ -108,11 +108,6 @@ class KernelDevice:
         if public_key != self._public_key:
             return None
         return {status: frozenset(allowed[key]) for key, status in statuses.items()}
-
-    def read_private_key(self) -> bytes:
-        """Return the device's private key, or b"" if it has none."""
-        first_part = read_device(self._generic, self._family, self._index)[0]
-        return first_part.get(PRIVATE_KEY, b"")
 
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
         """Remove the peers with the public keys in `removed`, then add or update those in `changed`; this order lets an

@@ -65,11 +65,6 @@ class UserspaceDevice:
             return self._parse_device(answer)
         raise OSError(errno.EPROTO, "wireguard-go reports invalid peers")
 
-    def read_private_key(self) -> bytes:
-        """Return the device's private key, or b"" if it has none."""
-        device, *_ = split_sections(self.exchange("get=1\n\n"))
-        return bytes.fromhex(parse_fields(device).get("private_key", ""))
-
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
         """Remove the peers with the public keys in `removed`, then add or update those in `changed`; this order lets an
         address move from an old key to a new one. Peers with a key in `keep_endpoint` keep their current endpoint."""

@@ -86,6 +86,8 @@ class Fault(Enum):
     GIVEN_ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, but --address assigns it to this node",
         "choose another ADDRESS for one of the two, then [--address ADDRESS] on it")
+    SIGNED_ADDRESS_TAKEN = ("overlay address {address} was approved both for this node and for {name}",
+        "have the owner approve this node again; `wesher approve` then suggests a free address")
     ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, and this node has no alternative left",
         "use a larger --overlay-net, or rename one of the two")
@@ -107,8 +109,8 @@ class Fault(Enum):
     NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command for the owner"
     NOT_SIGNED_YET = _NOT_APPROVED, "have the owner run on a node of the mesh: {command}"
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
-        "if this key matches the output of `sudo wg show {interface} public-key` on this host, have the owner run on "
-        "a node of the mesh: {command}")
+        "if the key here starts with the output of `sudo wg show {interface} public-key` on this host, have the owner "
+        "run on a node of the mesh: {command}")
     EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new one"
     EVICTED_WITH_KEY = (_REVOKED,
         "to let this node back in, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
@@ -118,7 +120,6 @@ class Fault(Enum):
     OWNER_MISSING = "the other nodes have an owner, but this node has none", _COPY_OWNER
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
         "pass the right --owner-key, or add its public key to the LIST in --owner, and on each node [--owner LIST]")
-    KEY_BEFORE_EVICTION = ("a revoked node may still have the current cluster key", "run: sudo wesher key rotate")
     KEY_UNUSED = "the new cluster key {key} is not in use yet", "to continue, run: sudo wesher key rotate"
 
     # subnet routes
@@ -164,11 +165,8 @@ class Fault(Enum):
     BAD_REQUEST = "the daemon does not understand this request", "restart it"
     GO_MEMBERS = ("Go nodes cannot change their key, and these nodes are or may be Go nodes: {names}",
         "replace them, or if they are gone, run: sudo wesher forget NAME")
-    OWNER_ORDERS_KEYS = ("this mesh has an owner, who signs each new cluster key",
-        "have the owner run on a node of the mesh: sudo wesher key rotate")
-    UNSIGNED_MEMBERS = ("the cluster key was not changed, because these nodes have no certificate and would not get "
-        "the new one: {names}", "approve them, or if they are gone, run: sudo wesher forget NAME")
-    NO_OWNER_HERE = "this node has no owner", _COPY_OWNER
+    OWNER_REVOKES = ("this mesh has an owner, so its cluster key admits nobody and is never rotated",
+        "to remove a node, have the owner run: sudo wesher revoke NAME")
     KEY_NOT_SAVED = "the state file cannot be written (see the log)", "nothing has changed"
     LEAVE_INTERRUPTED = "the daemon exited before it had left the mesh", "see its log"
     LEAVE_INCOMPLETE = "the helper could not remove everything: {error}", ""
@@ -231,7 +229,7 @@ class Fault(Enum):
     IN_ACCEPTED_NETWORK = ("overlay address lies in a subnet of --accept-routes",
         "on that node, [--accept-routes LIST], using the same LIST as here, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay's own link", "remove that route"
-    COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; if {{name}} was renamed, try again in a minute"
+    COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; a node that was renamed needs a new key too"
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
     NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running there"
     BAD_METADATA = "metadata cannot be used ({word})", "check that wesher is running there, and which version"

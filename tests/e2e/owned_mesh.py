@@ -27,9 +27,15 @@ def key_of(node: Node) -> bytes:
     return base64.b64decode(public_key(node))
 
 
+def gossip_key_of(node: Node) -> bytes:
+    """Return the public gossip key of a node that runs."""
+    until(lambda: status(node), 10, f"{node.name} is up")
+    return base64.b64decode(status(node)["node"]["gossip_key"])
+
+
 def approve(by: Node, *nodes: Node) -> None:
     """Sign the nodes, and give the certificates to the daemon of `by`."""
-    publish(by, *(OWNER.approve(node.name, key_of(node)) for node in nodes))
+    publish(by, *(OWNER.approve(node.name, key_of(node), gossip_key_of(node)) for node in nodes))
 
 
 def start_signed(nodes: Sequence[Node]) -> list[Daemon]:

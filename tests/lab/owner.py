@@ -10,9 +10,7 @@ from ipaddress import ip_address, ip_network
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import Network, derive
-from privhelper.policy import approval_statement, revocation_statement
-from privhelper.protocol import Peer
-from wesher.mesh.statements import make_key_order
+from privhelper.certificates import certificate_statement, revocation_statement, token_statement
 from wesher.options import describe_value
 from wesher.wire.extensions import SignedStatement
 
@@ -42,18 +40,18 @@ class Owner:
         message = b"SSHSIG" + b"".join(len(part).to_bytes(4, "big") + part for part in parts)
         return SignedStatement(statement, crypto_sign(message, crypto_sign_seed_keypair(self.seed)[1])[:64])
 
-    def approve(self, name: str, public_key: bytes, address: str | None = None) -> SignedStatement:
+    def approve(self, name: str, public_key: bytes, gossip_key: bytes, address: str | None = None) -> SignedStatement:
         """Return the certificate of a node. Without `address`, its overlay address follows from its name."""
         overlay = derive(self.net, name.encode(), 0) if address is None else ip_address(address)
-        return self.sign(approval_statement(self.net, Peer(public_key, overlay, overlay, name)))
+        return self.sign(certificate_statement(name, public_key, gossip_key, overlay))
+
+    def grant(self, token: Owner, prefix: str) -> SignedStatement:
+        """Return the statement that lets `token`, which signs like an owner, approve names with this prefix."""
+        return self.sign(token_statement(token.public_key, prefix))
 
     def revoke(self, public_key: bytes) -> SignedStatement:
         """Return the revocation of a public key."""
         return self.sign(revocation_statement(public_key))
-
-    def order(self, epoch: int, digest: bytes, revocation_count: int) -> SignedStatement:
-        """Return the order to use the cluster key with this digest."""
-        return self.sign(make_key_order(epoch, digest, revocation_count))
 
 
 def as_argument(signed: SignedStatement) -> str:

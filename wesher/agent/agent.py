@@ -41,7 +41,6 @@ from wesher.host.addresses import InterfaceReader
 from wesher.host.clock import monotonic
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.event import Event, PushPullFinished
-from wesher.swim.io import Endpoint
 
 HELPER_STOP_TIMEOUT_S: Final = 1.0
 """How long the helper has to report that it is being stopped too. Container engines signal both processes at once."""
@@ -82,11 +81,11 @@ class Agent:
         log_limit = LogRateLimit()
         self.history = history = EventHistory(self.list_problems)
         self.member_log = MemberLog(history)
-        self.core = core = Core(config, file, saved, session, sockets, self._on_event, self._fetch_key)
+        self.core = core = Core(config, file, saved, session, sockets, self._on_event)
         self.monitor = ProblemMonitor(core, saved, log_limit)
         self.subnets = Subnets(core, history)
         self.tunnels = Tunnels(core, helper, saved.nodes, self.subnets.gateways, self._explain_absence)
-        self.keys = Keys(core, helper, self.tunnels.peer_sync, self.member_log, log_limit)
+        self.keys = Keys(core, helper, self.member_log, log_limit, self._on_statements_applied)
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
         self.discovery = MemberDiscovery.from_core(core, self.addresses.outer.ask_before_join)
         self.leave = LeaveCommand(core.node, core.gossip, helper, signals)
@@ -204,11 +203,15 @@ class Agent:
             await asyncio.sleep(self._config.watchdog_interval / 4)
 
     async def _wait_for_first_tunnel(self) -> None:
-        """Wait up to JOIN_TIMEOUT_S for a live member's tunnel and name, which later units rely on, unless alone."""
+        """Wait up to JOIN_TIMEOUT_S for a live member's tunnel and name, which later units rely on. There is no point
+        if this node is alone, or if a contact has just confirmed that it isn't approved."""
         has_others = bool(self._config.join or self.core.known_nodes.nodes)
         deadline = monotonic() + JOIN_TIMEOUT_S
         while has_others and monotonic() < deadline:
             if any(member.name in self.tunnels.peer_sync.active_peers for member in self.core.node.get_live_others()):
+                return
+            ownership = self.core.local_node.ownership
+            if self.discovery.is_turned_away and not (ownership.signed_addresses or ownership.admits_unsigned):
                 return
             await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
 
@@ -249,7 +252,6 @@ class Agent:
             monitor.clock_skew_problem,
             monitor.clock_lag_problem,
             keys.rotation.problem,
-            keys.exchange.problem,
             *owner_problems,
             *self.core.local_node.problems,
             *peer_sync.problems,
@@ -265,5 +267,10 @@ class Agent:
             return Fault.CLOCK.encode()
         return self.keys.statements.explain_absence(name)
 
-    async def _fetch_key(self, endpoint: Endpoint) -> bool:
-        return await self.keys.exchange.fetch_key(endpoint)
+    def _on_statements_applied(self) -> None:
+        """Resync the peers, since one without a member can be revoked too. If this node has just been approved, join
+        the members that have turned it away, after moving to the address in its certificate if that is another one."""
+        self.tunnels.peer_sync.request_sync()
+        self.tunnels.conflicts.on_members_changed()
+        if self.discovery.is_turned_away and not self.core.local_node.ownership.is_refused:
+            self.discovery.retry_now()

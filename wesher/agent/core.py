@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 import secrets
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from wesher.agent.config import AgentConfig
 from wesher.agent.local_node import LocalNode, encode_own_metadata
@@ -15,6 +16,7 @@ from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.cluster_keys import ClusterKeys
+from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden, is_same_node
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
@@ -32,10 +34,13 @@ from wesher.swim.event import (
     MemberUpdated,
     PushPullFinished,
 )
-from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
 from wesher.wire.keyring import Keyring
+from wesher.wire.limits import NONCE_SIZE
+
+if TYPE_CHECKING:
+    from wesher.swim.door import Door
 
 
 class Core:
@@ -55,7 +60,6 @@ class Core:
         session: HelperSession,
         sockets: tuple[socket.socket, socket.socket],
         on_event: Callable[[Event], None],
-        fetch_key: Callable[[Endpoint], Awaitable[bool]],
     ) -> None:
         assert saved.cluster_key is not None  # noqa: S101 - prepare_state sets it
         name, today = session.pinned.node_name, seconds_since_2020()
@@ -64,7 +68,7 @@ class Core:
         keys = saved.keys or ClusterKeys.from_key(saved.cluster_key)
         fixed_format = None if config.meta_format == "auto" else MetaFormat(config.meta_format)
         meta_format = MetaFormatSelector(fixed_format, saved.meta_format)
-        ownership = Ownership(session.pinned, session.pinned.public_key, session.address, saved)
+        ownership, door = _restore_ownership(session, saved)
         meta = encode_own_metadata(
             session, meta_format.current, keys.fingerprints, ownership.certificate, is_relay=config.is_relay
         )
@@ -78,25 +82,35 @@ class Core:
         )
         self.node = Node(
             replace(SwimConfig.profile(config.profile), max_members=max_members),
-            Keyring(keys.open_keys),
+            Keyring(keys.raw_keys),
             Identity(name, config.advertised_addr, config.cluster_port),
             meta=meta,
             incarnation=choose_first_incarnation(saved, name, today),
             now=monotonic(),
             seconds_since_2020=today,
             rng=self.rng,
-            nonce=lambda: secrets.token_bytes(12),
+            nonce=_make_nonce,
             ended_incarnations=saved.ended_incarnations,
             seniority=self.known_nodes.seniority,
             is_admitted=ownership.is_admitted,
             is_hidden=is_hidden,
             is_same_node=is_same_node,
+            door=door,
         )
         self.gossip = GossipTransport(self.node, *sockets, on_event)
         is_choosing = config.is_advertised_addr_automatic and not config.bind_iface
         chosen = None if is_choosing else saved.local_node.gossip_addr if saved.local_node else ""
         self.local_node = LocalNode(
-            self.node, self.gossip, file, self.known_nodes, session, keys, meta_format, ownership, fetch_key, chosen
+            self.node,
+            self.gossip,
+            file,
+            self.known_nodes,
+            session,
+            keys,
+            meta_format,
+            ownership,
+            KnownDoors(saved.doors),
+            chosen,
         )
 
     async def save_new_claim(self) -> None:
@@ -117,3 +131,20 @@ class Core:
                 self.local_node.save_soon()
             case PushPullFinished() if not event.failure and event.responder:
                 self.known_nodes.record_addresses({event.responder: event.endpoint.ip})
+
+
+def _make_nonce() -> bytes:
+    return secrets.token_bytes(NONCE_SIZE)
+
+
+def _restore_ownership(session: HelperSession, saved: SavedState) -> tuple[Ownership, Door | None]:
+    """Return the owners' decisions, and the door that applies them to gossip if there is an owner."""
+    pinned = session.pinned
+    if not pinned.owners:
+        return Ownership(pinned, pinned.public_key, b"", session.address, saved.statements), None
+    from wesher.swim.door import Door  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+    from wesher.wire.envelope import GossipKey  # noqa: PLC0415
+
+    key = GossipKey(pinned.private_gossip_key)
+    ownership = Ownership(pinned, pinned.public_key, key.public_key, session.address, saved.statements)
+    return ownership, Door(ownership, key, _make_nonce)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -25,6 +25,7 @@ from wesher.host.bind_address import encode_address
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
+from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import (
     CHOOSY_FLAG,
@@ -85,9 +86,8 @@ class LocalNode:
     session      the name, the WireGuard key, and the overlay address with its claim
     keys         the cluster keys
     ownership    this node's certificate, and the owners' statements
+    doors        where members have answered it, in a mesh with an owner
     subnets      the subnets that this node is a gateway for
-
-    In a mesh with an owner, `fetch_key` asks a node for the newest cluster key and returns whether it got one.
 
     While an option sets the advertised address, `chosen_address` is the one that the node last chose by itself, or "".
     That stays in the state file, so that removing the option also undoes its effect.
@@ -103,11 +103,12 @@ class LocalNode:
         keys: ClusterKeys,
         meta_format: MetaFormatSelector,
         ownership: Ownership,
-        fetch_key: Callable[[Endpoint], Awaitable[bool]],
+        doors: KnownDoors,
         chosen_address: str | None = None,
     ) -> None:
         self.session = session
         self.ownership = ownership
+        self.doors = doors
         self.keys = keys
         self.subnets: Sequence[AdvertisedSubnet] = ()
         self._advertised_fingerprints = keys.fingerprints
@@ -115,13 +116,12 @@ class LocalNode:
         self._node = node
         self._gossip = gossip
         self._file = file
-        self._fetch_key = fetch_key
         self._chosen_address = chosen_address
         self._known_nodes = known_nodes
         self._recorded: set[tuple[str, Address]] = set()
         self._changed = asyncio.Event()
         self._format_timer: asyncio.TimerHandle | None = None
-        self._give_keys_to_gossip(keys, keys.open_keys)
+        self._give_keys_to_gossip(keys, keys.raw_keys)
         node.set_reply_deferred(is_deferred=not meta_format.is_known)
 
     @property
@@ -146,7 +146,8 @@ class LocalNode:
         but not advertised. Setting the attribute `keys` is left to the caller.
         """
         self.session = session or self.session
-        raw_keys = sorted(keys.open_keys, key=lambda key: key != encryption_key) if keys is not None else []
+        self.ownership.set_address(self.session.address)
+        raw_keys = sorted(keys.raw_keys, key=lambda key: key != encryption_key) if keys is not None else []
         fingerprints = tuple(map(fingerprint, raw_keys))
         is_saved = (keys is not None and fingerprints == self._advertised_fingerprints) or await self.save(keys)
         if keys is not None:
@@ -173,9 +174,9 @@ class LocalNode:
     def save_soon(self) -> None:
         self._changed.set()
 
-    def _give_keys_to_gossip(self, keys: ClusterKeys, open_keys: Sequence[bytes]) -> None:
-        """Have gossip encrypt with the first of `open_keys`. In a mesh with an owner, it passes on no key records."""
-        self._node.set_keys(open_keys, () if self.ownership.has_owner else keys.records, keys.closed_keys)
+    def _give_keys_to_gossip(self, keys: ClusterKeys, raw_keys: Sequence[bytes]) -> None:
+        """Have gossip encrypt with the first of `raw_keys`. In a mesh with an owner, it passes on no key records."""
+        self._node.set_keys(raw_keys, () if self.ownership.has_owner else keys.records)
 
     async def save(self, keys: ClusterKeys | None = None) -> bool:
         """Update `known_nodes` from gossip and write the state file, with `keys` if given. Return whether it worked."""
@@ -202,8 +203,8 @@ class LocalNode:
             meta_format=self._meta_format.requested_format,
             keys=keys,
             ended_incarnations=tuple(self._node.get_ended_incarnations()),
-            certificate=self.ownership.saved_certificate,
             statements=self.ownership.saved_statements,
+            doors=tuple(door for door in self.doors.doors if door.public_key not in self.ownership.statements.revoked),
         )
         return await self._write(state)
 
@@ -238,27 +239,19 @@ class LocalNode:
         """Do a push/pull with the node at `endpoint`. If the metadata format is unknown, ask for its members first.
 
         If that node can't decrypt the request, it may have missed a key rotation, so the request is repeated with each
-        of this node's other keys. In a mesh with an owner, this node may be the one that missed it, and asks for the
-        new key.
-
-        A node that awaits approval first looks for its own name among the members. An attacker may be advertising its
-        certificate under that name, in which case the members no longer pass the certificate on.
+        of this node's other keys.
         """
-        if not self._meta_format.is_known or self.ownership.needs_approval:
+        if not self._meta_format.is_known:
             view = await self._gossip.query_view(endpoint, request=None)
             if view.failure and not view.is_unreadable:
                 return PushPullFinished(endpoint, join=True, failure=view.failure)
             self._adopt_format_for([self._node.me, *map(Member.from_push_pull_entry, view.nodes)])
-            own = next((entry.meta for entry in view.nodes if entry.name == self._node.me.name), b"")
-            self.ownership.recover_certificate(own)
             self.advertise()
         result = await self._gossip.push_pull(endpoint)
         for key in self._node.keyring.keys()[1:]:
             if not result.is_unreadable:
                 break
             result = await self._gossip.push_pull(endpoint, key)
-        if result.is_unreadable and self.ownership.has_owner and await self._fetch_key(endpoint):
-            result = await self._gossip.push_pull(endpoint, self.keys.primary.key)
         return result
 
     def on_members_changed(self) -> None:

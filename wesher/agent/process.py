@@ -144,6 +144,7 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     _warm_up()
     if config.has_owner:
         import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports
+        import wesher.swim.door  # noqa: F401, PLC0415
 
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]

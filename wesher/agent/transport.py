@@ -21,7 +21,7 @@ from privhelper.protocol import Peer
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.swim.event import Event, MemberJoined, PushPullFinished, ViewQueryFinished
+from wesher.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
     ALL_ON_LINK,
     Action,
@@ -194,7 +194,8 @@ class GossipTransport:
             case MemberJoined(member):
                 self.failed_dials.pop(member.endpoint, None)
             case PushPullFinished() | ViewQueryFinished():
-                if not event.failure or event.is_unreadable:  # the connection itself succeeded
+                is_connected = not event.failure or event.is_unreadable or isinstance(event.failure, TurnedAway)
+                if is_connected:
                     self.failed_dials.pop(event.endpoint, None)
                 else:
                     if len(self.failed_dials) >= self._node.config.max_members:  # mostly stale addresses by now

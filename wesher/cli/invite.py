@@ -114,7 +114,7 @@ def _print_token(invitation: Invitation) -> None:
     click.echo(encode_token(invitation))
     risk = "can join the mesh and impersonate any node"
     if invitation.owners:
-        risk = "can disrupt the mesh, but needs an owner's approval to join it"
+        risk = "can see which nodes are revoked, but needs an owner's approval to join"
     click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
 
 

@@ -24,7 +24,7 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.proof import prove_tunnels
 from wesher.diagnosis.remedies import complete_remedies
-from wesher.faults import use_interface
+from wesher.faults import Fault, use_interface
 from wesher.host.clock import seconds_since_2020
 from wesher.host.files import read_text
 from wesher.host.programs import make_start_command
@@ -47,6 +47,8 @@ WAIT_S: Final = 30.0  # until the command gives up and explains why no tunnel wo
 _STATUS_INTERVAL_S: Final = 0.2  # between two queries to the new daemon
 
 _MAX_TESTED_TUNNELS: Final = 5
+
+_NO_CONTACT: Final = (Fault.NO_ANSWER, Fault.OTHER_KEY)
 
 
 @click.command()
@@ -197,15 +199,14 @@ def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer)
 def _report_if_awaiting_approval(service: InstalledService) -> bool:
     """If this node has found the mesh but awaits approval, print the owner's command and return True."""
     status = service.read_status()
-    if status is None or status.cluster.size == 1:
-        return False
+    if status is None or any(problem.fault in _NO_CONTACT for problem in status.problems):
+        return False  # a contact may yet hand this node a certificate that it was given earlier
     status = complete_remedies(status, service.daemon)
     commands = [one.values["command"] for one in status.problems if "command" in one.values]
     if commands:
-        others = status.cluster.size - 1
         click.echo(
-            f"{status.node.name} found {others} other node{'s' if others > 1 else ''} and is waiting for approval. The "
-            f"owner must run this on one of them:\n    {commands[0]}"
+            f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run this on one of "
+            f"its nodes:\n    {commands[0]}"
         )
     return bool(commands)
 

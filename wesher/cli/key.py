@@ -26,7 +26,6 @@ from wesher.host.clock import EPOCH_2020
 from wesher.launcher.keys import read_key_file
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
-from wesher.owner.mesh import OwnedMesh, open_mesh
 from wesher.text import Name, abbreviate_list, format_duration, format_table
 
 _Lacking = Literal["without", "not_sealing"]
@@ -36,13 +35,6 @@ _MAX_ATTEMPTS: Final = 5
 """How many times to start over when another key supersedes ours. An attacker may have just injected such keys."""
 
 _DURATION_TYPE: Final = OptionType(OPTIONS_BY_NAME["forget-after"])
-
-owner_key_option: Final = click.option(
-    "--owner-key",
-    metavar="FILE",
-    help="The owner's private key to sign with, or a .pub file to use ssh-agent. Defaults to ~/.ssh/wesher of the "
-    "user who ran sudo.",
-)
 
 wait_option: Final = click.option(
     "--wait",
@@ -134,7 +126,6 @@ def format_key_list(answer: Keys) -> Iterator[str]:
     help="Do not wait for this node. May be repeated.",
 )
 @wait_option
-@owner_key_option
 @click.option(
     "--key-file",
     metavar="FILE",
@@ -146,7 +137,6 @@ def key_rotate(
     dry_run: bool,
     without: tuple[str, ...],
     wait: float,
-    owner_key: str | None,
     key_file: str | None,
     daemon: Daemon,
 ) -> None:
@@ -155,11 +145,10 @@ def key_rotate(
     Every node first receives the new key and then switches to it, while still accepting the old one for the --grace
     period. If the command is interrupted, run it again on any node.
 
-    In a mesh with an owner, the owner signs the new key. Only approved nodes receive it, and the old key expires within
-    two minutes.
+    Anyone who has the old key can read the new one too. So if the key has leaked, write a new one to a file and pass it
+    with --key-file on every node.
 
-    Without an owner, anyone who has the old key can read the new one too. So if the key has leaked, write a new one to
-    a file and pass it with --key-file on every node.
+    In a mesh with an owner, the cluster key admits nobody, so there is no rotation. Use `wesher revoke` there.
 
     Needs root or the agent's group.
     """
@@ -168,9 +157,6 @@ def key_rotate(
         text = base64.b64encode(read_key_file(key_file)).decode("ascii")
         name = str(daemon.post(ReplacedKey, {"cluster_key": text}).fingerprint)
         click.echo(f"this node now has only cluster key {name}, and cannot talk to nodes that lack it")
-        return
-    if owner_key is not None or daemon.settings.get_text("owner"):
-        _rotate_with_owner(open_mesh(owner_key, daemon), without, wait, dry_run=dry_run)
         return
     arguments = {"grace": int(grace), "dry_run": dry_run}
     try:
@@ -197,35 +183,9 @@ def key_rotate(
 def _refuse_rotation_options() -> None:
     """Raise UsageError if --key-file comes with an option that it would ignore."""
     context = click.get_current_context()
-    for name in ("grace", "dry_run", "without", "wait", "owner_key"):
+    for name in ("grace", "dry_run", "without", "wait"):
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--key-file cannot be used with --{name.replace('_', '-')}; pass only one of them")
-
-
-def _rotate_with_owner(mesh: OwnedMesh, without: tuple[str, ...], wait: float, *, dry_run: bool) -> None:
-    """Have the owner sign a new cluster key, and wait until the nodes use it. A dry run only says so."""
-    if dry_run:
-        click.echo("would generate a new key and ask for your signature")
-        return
-    fingerprint, order = mesh.make_key_order()
-    mesh.send(mesh.sign([order]))
-    await_ordered_key(fingerprint, mesh, wait, without)
-
-
-def await_ordered_key(fingerprint: str, mesh: OwnedMesh, wait: float, without: tuple[str, ...] = ()) -> None:
-    """Print the fingerprint of the key that an owner has ordered, show progress until every live node uses it, and name
-    the offline ones. Raises CommandError after `wait` seconds, or if the key is superseded."""
-    click.echo(f"new cluster key {fingerprint}")
-    late = wait_for_nodes(
-        partial(_find_lagging_nodes, fingerprint, "not_sealing", mesh.daemon), "use it", wait, without
-    )
-    if missing := [one.name for one in mesh.read_members() if one.state == "failed"]:
-        click.echo(f"offline nodes will get it when they return: {abbreviate_list(missing, MAX_NAMES)}")
-    if late:
-        raise CommandError(
-            f"{abbreviate_list(late, MAX_NAMES)} did not switch to the new key within {format_duration(wait)}, but "
-            "will as soon as possible; see: sudo wesher key list"
-        )
 
 
 def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:

@@ -13,30 +13,52 @@ from typing import Final, NamedTuple
 
 import click
 
-from privhelper.addressing import Address, Network, derive
-from privhelper.policy import revocation_statement
-from wesher import messages
-from wesher.cli.key import await_ordered_key, owner_key_option, wait_option
+from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
+from privhelper.certificates import certificate_statement, revocation_statement
+from wesher.cli.key import wait_option
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import wait_for_nodes
 from wesher.control.answers import ListedMember
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.remedies import describe_given_address, make_approve_command
+from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command
 from wesher.faults import Fault
-from wesher.messages import CommandError, UserError
-from wesher.owner.mesh import OwnedMesh, make_certificate, open_mesh, parse_public_key
-from wesher.owner.record import OwnerRecord, add_to_record
+from wesher.mesh.metadata import GOSSIP_KEY_SIZE
+from wesher.mesh.statements import Statements
+from wesher.messages import CommandError
+from wesher.options import parse_node_name
+from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
+from wesher.owner.record import add_to_record
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")
 
 
+owner_key_option: Final = click.option(
+    "--owner-key",
+    metavar="FILE",
+    help="The owner's private key to sign with, or a .pub file to use ssh-agent. Defaults to ~/.ssh/wesher of the "
+    "user who ran sudo.",
+)
+
+
 class Candidate(NamedTuple):
-    """A node to approve. Its public key is in base64."""
+    """A node to approve."""
 
     name: Name
-    public_key: str
-    certificate: bytes  # not signed yet
+    public_key: bytes
+    gossip_key: bytes
+    address: Address
+
+    @property
+    def keys(self) -> str:
+        return join_keys(encode_key(self.public_key), encode_key(self.gossip_key))
+
+    @property
+    def certificate(self) -> bytes:
+        return certificate_statement(self.name.raw, self.public_key, self.gossip_key, self.address)
+
+    def format_command(self, net: Network) -> str:
+        return make_approve_command(self.name, self.keys, describe_given_address(net, self.name, self.address))
 
 
 @click.command()
@@ -58,49 +80,45 @@ def approve(
     owner_key: str | None,
     daemon: Daemon,
 ) -> None:
-    """Signs the node's NAME and public KEY with the owner's key. `wesher status` on that node shows the full command to
-    run. ADDRESS is only needed if the node sets --address.
+    """Signs the node's NAME, public KEY and overlay ADDRESS with the owner's key. `wesher status` on that node shows
+    the full command to run. ADDRESS defaults to the one that follows from the name.
 
     With --all, lists the names and keys of the unapproved nodes, and asks before signing them.
     """
     if is_all == (key is not None) or (name is None) != (key is None):
         raise click.UsageError("pass the NAME and KEY of a node, or --all")
     mesh = open_mesh(owner_key, daemon)
-    members = mesh.read_members()
+    statements = mesh.read_statements()
     if name is None or key is None:
-        candidates, replaced = _show_approval_candidates(mesh, members), set[str]()
+        candidates, replaced = _show_approval_candidates(mesh, statements), set[str]()
         if not candidates:
             click.echo("no live node is waiting for approval")
             return
         _confirm(f"Approve {'this node' if len(candidates) == 1 else f'these {len(candidates)} nodes'}?", yes=yes)
     else:
         candidates = [_parse_candidate(mesh.net, name, key, address)]
-        _check_not_cloned(members, candidates[0])
-        replaced = _find_former_keys(mesh, members, candidates[0])
+        _check_candidate(mesh, statements, candidates[0])
+        replaced = _find_former_keys(mesh, statements, candidates[0])
         if replaced:
             click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
-    mesh.send(mesh.sign([*(one.certificate for one in candidates), *map(_make_unsigned_revocation, replaced)]))
-    signed = [f"signed {one.name.raw} {one.public_key}" for one in candidates]
+    mesh.sign_and_send([*map(_make_unsigned_revocation, replaced), *(one.certificate for one in candidates)])
+    signed = [f"signed {one.name.raw} {encode_key(one.public_key)}" for one in candidates]
     add_to_record(mesh.key, [*signed, *(f"revoked {former}" for former in replaced)])
 
     def find_unapproved() -> tuple[int, Sequence[Name]]:
         there = {(one.name, one.public_key) for one in mesh.read_members() if mesh.is_signed(one)}
-        return len(candidates), [one.name for one in candidates if (one.name, one.public_key) not in there]
+        return len(candidates), [one.name for one in candidates if (one.name, encode_key(one.public_key)) not in there]
 
     if late := wait_for_nodes(find_unapproved, "approved", wait):
         click.echo(f"offline: {abbreviate_list(late)}; the mesh keeps the approval until the node joins")
-
-
-def _make_candidate(net: Network, name: str, key: str, address: Address) -> Candidate:
-    return Candidate(Name(name), key, make_certificate(net, name, key, address))
 
 
 def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> Candidate:
     """Return the node to approve. Without `address`, its overlay address follows from `name`. Raises CommandError."""
     try:
         overlay = derive(net, name.encode(), 0) if address is None else ip_address(address)
-        candidate = _make_candidate(net, name, key, overlay)
+        candidate = Candidate(Name(parse_node_name(name)), *parse_node_keys(key), overlay)
     except ValueError as error:
         raise CommandError(str(error)) from None
     if overlay not in net:
@@ -108,54 +126,63 @@ def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> 
     return candidate
 
 
-def _check_not_cloned(members: Sequence[ListedMember], candidate: Candidate) -> None:
-    """Raise CommandError if a live member has the same key under another name. WireGuard would alternate between the
-    two hosts."""
-    for one in members:
-        if one.public_key == candidate.public_key and one.state == "alive" and one.name != candidate.name:
-            raise CommandError(str(Fault.COPIED_KEY(name=one.name)))
-
-
-def _find_former_keys(mesh: OwnedMesh, members: Sequence[ListedMember], candidate: Candidate) -> set[str]:
-    """Return the other unrevoked keys signed for this name. Raises CommandError if the candidate's key is revoked."""
-    record = mesh.read_record()
-    if candidate.public_key in _list_revoked(members, record):
+def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> None:
+    """Raise CommandError if the candidate's key is revoked, or if its key or address is signed for another name. A node
+    with two names would survive the revocation of one, and two nodes with one address could take each other's traffic.
+    """
+    record, key, name = mesh.read_record(), encode_key(candidate.public_key), candidate.name.raw
+    if candidate.public_key in statements.revoked or key in record.revoked:
         raise CommandError(
             f"the key of {candidate.name} was revoked, which is final; run `sudo wesher status` on that node to see "
             "how to get a new one"
         )
-    return mesh.find_keys(candidate.name.raw, members) - record.revoked - {candidate.public_key}
+    holders = {record.names.get(key, name)}
+    holders |= {one.name for one in statements.certificates if one.public_key == candidate.public_key}
+    if other := min(holders - {name}, default=None):
+        raise CommandError(str(Fault.COPIED_KEY(name=Name(other))))
+    taken = {one.address: one.name for one in statements.certificates if one.name.lower() != name.lower()}
+    if candidate.address in taken:
+        others = (derive(mesh.net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1))
+        free = next((one for one in others if one not in taken and not is_edge(mesh.net, one)), None)
+        fix = "rename the node" if free is None else f"run: {candidate._replace(address=free).format_command(mesh.net)}"
+        raise CommandError(f"{candidate.address} was approved for {Name(taken[candidate.address])}; {fix}")
 
 
-def _list_revoked(members: Sequence[ListedMember], record: OwnerRecord) -> set[str | None]:
-    """Return the public keys that either the record or the daemon reports as revoked."""
-    return {*record.revoked, *(one.public_key for one in members if one.state == "evicted")}
+def _find_former_keys(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> set[str]:
+    """Return the other unrevoked keys signed for the candidate's name."""
+    revoked = {*mesh.read_record().revoked, *map(encode_key, statements.revoked)}
+    return mesh.find_keys(candidate.name.raw, statements) - revoked - {encode_key(candidate.public_key)}
 
 
-def _show_approval_candidates(mesh: OwnedMesh, members: Sequence[ListedMember]) -> list[Candidate]:
-    """Print and return the live members that await approval. A name that was signed for a different key is reported and
-    skipped, because that is how an attacker would try to get in."""
-    chosen, rows = [], []
-    for one in members:
-        if one.state not in _LIVE_STATES or one.certificate is None or mesh.is_signed(one):
-            continue
-        if one.public_key is None or one.overlay_addr is None:
-            continue
-        with suppress(ValueError):  # no node can have this name or key
-            candidate = _make_candidate(mesh.net, one.name.raw, one.public_key, one.overlay_addr)
-            address = describe_given_address(mesh.net, one.name, one.overlay_addr)
-            if mesh.find_keys(one.name.raw, members) - {one.public_key}:
-                command = make_approve_command(one.name, one.public_key, address)
-                click.echo(
-                    f"skipped {one.name}, which was approved with a different key; if its key has changed, run: "
-                    f"{command}"
-                )
-            else:
-                chosen.append(candidate)
-                rows.append((str(one.name), one.public_key, address))
+def _show_approval_candidates(mesh: OwnedMesh, statements: Statements) -> list[Candidate]:
+    """Print and return the live members that await approval. One that conflicts with an earlier approval is reported
+    and skipped, because that is how an attacker would try to get in."""
+    chosen: list[Candidate] = []
+    for one in filter(None, (_read_unapproved(mesh, member) for member in mesh.read_members())):
+        try:
+            _check_candidate(mesh, statements, one)
+            if any(other.public_key == one.public_key or other.address == one.address for other in chosen):
+                raise CommandError("another unapproved node has the same key or address")
+            if mesh.find_keys(one.name.raw, statements) - {encode_key(one.public_key)}:
+                command = one.format_command(mesh.net)
+                raise CommandError(f"it was approved with a different key; if its key has changed, run: {command}")
+        except CommandError as error:
+            click.echo(f"skipped {one.name}: {error}")
+        else:
+            chosen.append(one)
+    rows = [(str(one.name), one.keys, describe_given_address(mesh.net, one.name, one.address)) for one in chosen]
     if rows:
         click.echo("\n".join(format_table(rows)))
     return chosen
+
+
+def _read_unapproved(mesh: OwnedMesh, member: ListedMember) -> Candidate | None:
+    if member.state in _LIVE_STATES and member.certificate and member.overlay_addr and not mesh.is_signed(member):
+        with suppress(ValueError):  # no node can have this name or key
+            name, public_key = Name(parse_node_name(member.name.raw)), parse_public_key(member.public_key or "")
+            gossip_key = parse_public_key(encode_key(member.certificate[:GOSSIP_KEY_SIZE]))
+            return Candidate(name, public_key, gossip_key, member.overlay_addr)
+    return None
 
 
 def _make_unsigned_revocation(public_key: str) -> bytes:
@@ -176,50 +203,34 @@ def _confirm(question: str, *, yes: bool) -> None:
 
 @click.command()
 @click.argument("node", nargs=-1, required=True, metavar="NAME|KEY", shell_complete=complete_member)
-@wait_option
 @owner_key_option
 @pass_daemon
-def revoke(node: tuple[str, ...], wait: float, owner_key: str | None, daemon: Daemon) -> None:
-    """Every online node immediately closes its tunnel to the revoked node and frees its name. The remaining nodes then
-    get a new cluster key. You can revoke several nodes at once.
+def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None:
+    """Every online node immediately closes its tunnel to the revoked node and frees its name. Offline nodes do so when
+    they return. You can revoke several nodes at once.
 
     The mesh must have an owner. A revoked public key is never accepted again; to readmit the host, give it a new key
     and approve that.
     """
     mesh = open_mesh(owner_key, daemon)
-    members, record = mesh.read_members(), mesh.read_record()
-    targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, members, record, word)}
-    fingerprint, statements = "", [*map(_make_unsigned_revocation, targets)]
-    with suppress(UserError):  # the revocation is more urgent than the cluster key
-        fingerprint, order = mesh.make_key_order(targets)
-        statements.append(order)
-    signed = mesh.sign(statements)
-    mesh.send(signed[: len(targets)])
+    statements = mesh.read_statements()
+    targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, statements, word)}
+    mesh.sign_and_send([*map(_make_unsigned_revocation, targets)])
     add_to_record(mesh.key, [f"revoked {key}" for key in targets])
     for key, word in targets.items():
         click.echo(f"revoked key {key}" if word == key else f"revoked {Name(word)} (key {key})")
-    if not fingerprint:  # try again: the obstacle may have been a node that is now revoked
-        try:
-            fingerprint, order = mesh.make_key_order()
-        except UserError as error:
-            click.echo("the revoked node has no tunnels, but can still read and disrupt gossip")
-            messages.warn(str(error))
-            return
-        signed += mesh.sign([order])
-    mesh.send(signed[len(targets) :])
-    await_ordered_key(fingerprint, mesh, wait)
 
 
-def _find_keys_to_revoke(mesh: OwnedMesh, members: Sequence[ListedMember], record: OwnerRecord, word: str) -> set[str]:
+def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:
     """Return the keys that `word`, a name or a key, stands for. Raises CommandError for this node or an unknown one."""
     if word in (mesh.own_name, mesh.own_key):
         raise CommandError(f"{Name(word)} is this node; revoke it from another one")
     with suppress(ValueError):
         parse_public_key(word)
         return {word}
-    keys = mesh.find_keys(word, members)
+    keys = mesh.find_keys(word, statements)
     if not keys:
         raise CommandError(
             f"no approved key is known for {Name(word)}; check the name with `sudo wesher members`, or pass its KEY"
         )
-    return keys - record.revoked or keys  # the user may repeat an interrupted command
+    return keys - mesh.read_record().revoked or keys  # the user may repeat an interrupted command

@@ -67,7 +67,7 @@ _MAX_NAME_CHARS: Final = 32
 _SHOWN_KEY_CHARS: Final = 8
 """Enough of a public key to tell nodes apart, and to find it in the output of wg(8)."""
 
-_URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "evicted": 4}
+_URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "evicted": 4, "absent": 4}
 _DEGRADED_URGENCY: Final = 2
 """Rows are sorted by urgency, lowest number first. A live node with a problem comes before the healthy ones."""
 

@@ -19,12 +19,12 @@ from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
 from wesher.options import is_dns_name, parse_cluster_key, parse_overlay_net, parse_owners
 from wesher.swim.io import Endpoint
 from wesher.text import Name
+from wesher.wire.extensions import SignedStatement
 from wesher.wire.limits import MAX_NAME_BYTES
 
 _read_port: Final = range(1 << 16).index
 _read_errno: Final = range(134).index
 _read_gossip_time: Final = range(1 << 32).index
-_read_count: Final = range(1 << 16).index
 """Each of these returns a number within its range unchanged, and raises ValueError for any other."""
 
 
@@ -75,10 +75,12 @@ def _make_pattern_validator(pattern: str) -> Callable[[str], str]:
     return read
 
 
-def _read_signature(text: str) -> bytes:
-    if re.fullmatch("(?:[0-9A-Za-z+/]{85}[AQgw]==)?", text) is None:
-        raise ValueError("not 64 bytes, and not empty")
-    return b64decode(text)
+def _read_base64(text: str) -> bytes:
+    return b64decode(text, validate=True)
+
+
+def _read_statement(text: str) -> SignedStatement:
+    return SignedStatement.from_bytes(_read_base64(text))
 
 
 def _validate_time(text: str) -> str:
@@ -100,12 +102,11 @@ Version = Annotated[str, _make_pattern_validator("(?:go )?[0-9A-Za-z.+~_-]{1,16}
 Fingerprint = Annotated[str, _make_pattern_validator("[0-9a-f]{8}")]
 PublicKey = Annotated[str, _make_pattern_validator("[0-9A-Za-z+/]{0,43}=?")]
 ClusterKey = Annotated[bytes, parse_cluster_key]
-Signature = Annotated[bytes, _read_signature]
-Digest = Annotated[str, _make_pattern_validator("[0-9a-f]{64}")]
+Base64 = Annotated[bytes, _read_base64]
 Time = Annotated[str, _validate_time]
 Port = Annotated[int, _read_port]
 ErrorNumber = Annotated[int, _read_errno]
-State = Literal["alive", "suspect", "failed", "left", "evicted"]
+State = Literal["alive", "suspect", "failed", "left", "evicted", "absent"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -113,6 +114,7 @@ class OwnNode:
     name: MemberName
     overlay_addr: Address
     public_key: PublicKey
+    gossip_key: PublicKey | None
     gossip_addr: GossipAddress
     local_addr: Address | None
     hidden: bool
@@ -232,7 +234,7 @@ class ListedMember(_KnownMember):
     """A member that this node remembers, or the node itself. `networks` are the subnets it advertises."""
 
     networks: tuple[Subnet, ...]
-    certificate: Signature | None
+    certificate: Base64 | None
     incarnation: int | None
     last_seen_s: float | None
     in_gossip: bool | None
@@ -358,14 +360,12 @@ class ReplacedKey:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NewKey:
-    """A new cluster key, which the daemon starts using once an owner has signed the order for it."""
+class StatementSet:
+    """The owners' statements, as far as the daemon admits to them. No signature has been checked."""
 
-    PATH: ClassVar = "/key/order"
+    PATH: ClassVar = "/signed"
 
-    epoch: Annotated[int, _read_gossip_time]
-    digest: Digest
-    revocations: Annotated[int, _read_count]
+    statements: tuple[Annotated[SignedStatement, _read_statement], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -42,6 +42,7 @@ from wesher.wire.codec import encode
 from wesher.wire.errors import Reason, WireError
 from wesher.wire.extensions import AddressRequest
 from wesher.wire.keyring import Keyring
+from wesher.wire.knock import DoorAnswer, is_door_answer
 from wesher.wire.limits import MAX_DATAGRAM_BYTES, NONCE_SIZE
 from wesher.wire.messages import RATE_LIMIT_ERROR_TEXT, Ack, ErrorReply, MessageType, Ping, PushPull, StreamMessage
 from wesher.wire.packet import decrypt_packet, encrypt_packet
@@ -356,15 +357,15 @@ class EndpointProbe:
 
 def exchange(
     stream: socket.socket, request: Ping | PushPull, keyring: Keyring, deadline: float
-) -> StreamMessage | None:
-    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol.
-    Raises OtherClusterKey, and OSError."""
+) -> StreamMessage | DoorAnswer | None:
+    """Send a request over TCP and return the answer, or None if the other side doesn't speak the gossip protocol. A
+    node with an owner gives the door's answer to most requests (swim/door.py). Raises OtherClusterKey, and OSError."""
     reader = StreamReader(keyring)
     stream.sendall(encrypt_stream(encode(request), keyring, _new_nonce()))
     try:
         while data := stream.recv(MAX_DATAGRAM_BYTES):
-            if (answer := reader.feed(data)) is not None:
-                return answer
+            if (plain := reader.decrypt(data)) is not None:
+                return DoorAnswer.from_bytes(plain) if is_door_answer(plain) else reader.decode(plain)
             if time.monotonic() >= deadline:
                 raise TimeoutError
             stream.settimeout(_timeout_until(deadline))

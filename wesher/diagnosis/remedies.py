@@ -12,7 +12,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 
-from privhelper.addressing import Address, Network, is_derived
+from privhelper.addressing import Address, Network, derive, is_derived
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
@@ -37,20 +37,28 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
         return Fault.EVICTED_WITH_KEY(file=shlex.quote(file))
     if problem.fault is not Fault.NOT_SIGNED_HERE:
         return problem
-    name, key = settings.find("node-name"), settings.find("public-key")
-    if name is not None and key is not None:
-        return Fault.NOT_SIGNED_YET(command=make_approve_command(Name(name), key, settings.find("address") or ""))
     node, net = status.node, parse_overlay_net(settings.get_text("overlay-net"))
-    address = describe_given_address(net, node.name, node.overlay_addr)
-    command = make_approve_command(node.name, node.public_key, address)
-    return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)
+    name, key, gossip_key = (settings.find(one) for one in ("node-name", "public-key", "gossip-key"))
+    if name is None or key is None or gossip_key is None:
+        address = describe_given_address(net, node.name, node.overlay_addr)
+        command = make_approve_command(node.name, join_keys(node.public_key, node.gossip_key or ""), address)
+        return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)
+    address = settings.find("address") or ""
+    if not address and is_derived(net, name.encode(), node.overlay_addr):  # the agent picks one of these, and no other
+        address = describe_given_address(net, Name(name), node.overlay_addr)
+    return Fault.NOT_SIGNED_YET(command=make_approve_command(Name(name), join_keys(key, gossip_key), address))
+
+
+def join_keys(public_key: str, gossip_key: str) -> str:
+    """Return the KEY of `wesher approve`: a node's two public keys, each in base64, as one word."""
+    return f"{public_key}{gossip_key}"
 
 
 def describe_given_address(net: Network, name: Name, address: Address) -> str:
-    """Return the address as an argument for `wesher approve`, or "" if it is derived from the name and not needed."""
-    return "" if is_derived(net, name.raw.encode(), address) else str(address)
+    """Return the address as an argument for `wesher approve`, or "" if it is the name's first choice."""
+    return "" if address == derive(net, name.raw.encode(), 0) else str(address)
 
 
-def make_approve_command(name: Name, public_key: str, address: str) -> str:
-    """Return the command with which the owner approves a node. `address` is empty if it is derived from the name."""
-    return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, public_key, address))))
+def make_approve_command(name: Name, keys: str, address: str) -> str:
+    """Return the command with which the owner approves a node. `address` may be empty."""
+    return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, keys, address))))

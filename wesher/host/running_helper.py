@@ -37,7 +37,14 @@ _MAX_FILE_BYTES: Final = 1 << 20
 _FLOCK: Final = struct.Struct("@hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 _SERVICE: Final = r"wesher[\w@-]*"
-_FORMS: Final = {"service": _SERVICE, "public-key": r"[\w+/=]+", "address": r"[0-9a-f.:]+", "interface": r"[^/]+"}
+_KEY: Final = r"[A-Za-z0-9+/]{43}="
+_FORMS: Final = {
+    "service": _SERVICE,
+    "public-key": _KEY,
+    "gossip-key": _KEY,
+    "address": r"[0-9a-f.:]+",
+    "interface": r"[^/]+",
+}
 """The form of the settings that end up unquoted in commands for the user to paste, or in the names of files."""
 
 

@@ -1,7 +1,8 @@
 """Look at a mesh from the outside, before joining it.
 
 Each contact is sent a view query (wesher/swim/view_query.py), which changes nothing in the mesh. The answer shows
-whether the cluster key is still valid, who the members are, and whether one of them already has our name.
+whether the cluster key is still valid, who the members are, and whether one of them already has our name. In a mesh
+with an owner, a contact shows only its own certificate (wesher/swim/door.py), and `wesher approve` checks the name.
 
 A member may advertise an address that we can't reach, such as a private one in its cloud, or its overlay address if it
 is behind NAT. We therefore join only through the addresses at which contacts have actually answered.
@@ -31,12 +32,14 @@ from wesher.host.clock import seconds_since_2020
 from wesher.host.users import Credentials
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.metadata import is_hidden, read_public_key
+from wesher.mesh.statements import read_chain
 from wesher.options import Contact
 from wesher.swim.io import make_endpoint
 from wesher.swim.view_query import decode_user_state, make_view_query, read_reports
 from wesher.text import Name
 from wesher.wire.extensions import KeyRecord, TunnelRequest
 from wesher.wire.keyring import Keyring
+from wesher.wire.knock import DoorAnswer
 from wesher.wire.messages import Ack, ErrorReply, NodeState, Ping, PushPull
 
 OTHER_KEY: Final = 0
@@ -54,7 +57,7 @@ _MAX_MEMBERS: Final = 100  # in the result
 
 _MAX_ASKED: Final = 3  # members to probe at their advertised address
 
-_T = TypeVar("_T", Ack, PushPull)
+_T = TypeVar("_T", bound=Ack | PushPull | DoorAnswer)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,15 +99,17 @@ def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_publ
     and for members that we can't reach."""
     keyring, now = Keyring([key]), seconds_since_2020()
 
-    def query(contact: Contact) -> tuple[Address, PushPull] | int:
-        return _ask(contact, make_view_query(None), PushPull, keyring)
+    def query(contact: Contact) -> tuple[Address, PushPull | DoorAnswer] | int:
+        return _ask(contact, make_view_query(None), (PushPull, DoorAnswer), keyring)
 
     with ThreadPoolExecutor(len(contacts)) as pool:
         results = list(pool.map(query, contacts))
     failures = tuple(answer for answer in results if isinstance(answer, int))
-    views = [answer for answer in results if not isinstance(answer, int)]
+    answers = [answer for answer in results if not isinstance(answer, int)]
+    views = [(ip, answer) for ip, answer in answers if isinstance(answer, PushPull)]
     if not views:
-        return MeshView(failures=failures)
+        doors = _list_doors([(ip, one) for ip, one in answers if isinstance(one, DoorAnswer)], own_public_key)
+        return MeshView(failures=failures, cluster_key=key if answers else None, contacts=doors, members=doors)
     first, view = views[0]
     records = (one for one in decode_user_state(view.user_state) if isinstance(one, KeyRecord))
     keys = reduce(lambda keys, record: merge_record(keys, record, now), records, ClusterKeys.from_key(key))
@@ -120,7 +125,7 @@ def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_publ
     def answers_ping(name: str) -> bool:
         """Return whether a member answers at its advertised address."""
         contact, ping = Contact(str(advertised[name]), contacts[0].port), Ping(secrets.randbits(32), name)
-        return not isinstance(_ask(contact, ping, Ack, keyring), int)
+        return not isinstance(_ask(contact, ping, (Ack,), keyring), int)
 
     def probe_member(name: str) -> bool:
         """Return whether a member answers by any path. The mesh may still list our name from an earlier run."""
@@ -130,7 +135,7 @@ def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_publ
             return answers_ping(name)
         # Only members can reach a hidden node, so a contact tries on our behalf.
         contact = Contact(str(first), contacts[0].port)
-        answer = _ask(contact, make_view_query(TunnelRequest(name)), PushPull, keyring)
+        answer = _ask(contact, make_view_query(TunnelRequest(name)), (PushPull,), keyring)
         report = None if isinstance(answer, int) else read_reports(answer[1])[1]
         return report is not None and report.is_tcp_open is True
 
@@ -154,7 +159,20 @@ def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_publ
     )
 
 
-def _ask(contact: Contact, request: Ping | PushPull, kind: type[_T], keyring: Keyring) -> tuple[Address, _T] | int:
+def _list_doors(answers: Sequence[tuple[Address, DoorAnswer]], own_public_key: bytes) -> tuple[ContactAnswer, ...]:
+    """Return the other nodes that have answered, each at its first address. One that isn't approved yet shows no name,
+    so its address stands in."""
+    found: dict[str, Address] = {}
+    for ip, answer in answers:
+        certificate = read_chain(answer.chain)
+        if certificate is None or certificate.public_key != own_public_key:
+            found.setdefault(str(ip) if certificate is None else certificate.name, ip)
+    return tuple(ContactAnswer(name=Name(name), addr=ip) for name, ip in found.items())
+
+
+def _ask(
+    contact: Contact, request: Ping | PushPull, kinds: tuple[type[_T], ...], keyring: Keyring
+) -> tuple[Address, _T] | int:
     """Send `request` over TCP, and return the contact's address and answer, or a number as in `MeshView.failures`."""
     try:
         stream = socket.create_connection(contact, _TIMEOUT_S)
@@ -170,6 +188,6 @@ def _ask(contact: Contact, request: Ping | PushPull, kind: type[_T], keyring: Ke
         return OTHER_KEY
     except OSError:
         return NOT_WESHER
-    if not isinstance(answer, kind) or answer == request:  # an echo service returns the request itself
+    if not isinstance(answer, kinds) or answer == request:  # an echo service returns the request itself
         return errno.EBUSY if isinstance(answer, ErrorReply) else NOT_WESHER  # see wesher/swim/rate_limit.py
     return make_endpoint(ip.packed, 0).ip, answer

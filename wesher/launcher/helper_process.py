@@ -131,6 +131,7 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         is_alone=not others,
         descriptors={name: first + i for i, name in enumerate(given_fds)},
         revoked=config.node_keys.revoked,
+        private_gossip_key=config.node_keys.private_gossip_key,
         agent_uid=config.agent_uid,
         linger=config.linger,
         has_successor=config.has_successor,
@@ -189,10 +190,14 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
     if pinned.owners:
+        from wesher.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+
+        gossip_key = GossipKey(config.node_keys.private_gossip_key).public_key
         settings |= {
             "owner": describe_value(pinned.owners),
             "address": pinned.address or "",
             "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
+            "gossip-key": base64.b64encode(gossip_key).decode("ascii"),
             "key-file": config.node_keys.path,
         }
     if config.cluster_port:

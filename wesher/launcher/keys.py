@@ -22,6 +22,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from errno import EACCES
+from hashlib import blake2b
 from typing import Final
 
 from privhelper.policy import Pinned
@@ -76,6 +77,14 @@ class NodeKeys:
     revoked: frozenset[bytes] = frozenset()
     revoked_fd: int | None = None
     path: str = ""
+
+    @property
+    def private_gossip_key(self) -> bytes:
+        """The agent's X25519 key. It is derived from the node key, so it needs no file of its own, and reveals nothing
+        about that key (docs/internals/envelopes.md)."""
+        if self.private_key is None:
+            return b""
+        return blake2b(b"wesher gossip key", key=self.private_key, digest_size=32).digest()
 
 
 def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key: bytes = b"") -> NodeKeys:

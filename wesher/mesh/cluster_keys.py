@@ -76,8 +76,7 @@ class HeldKey:
     key             32 bytes
     epoch           when the key was made, in seconds since 2020, u32; 0 for the cluster's first key
     grace           seconds for which the keys that it replaces are kept, u32
-    seconds_left    seconds until it is dropped, or until it is closed in a mesh with an owner (ordered_keys.py). It is
-                    0 for a closed key, and None for the primary key
+    seconds_left    seconds until it is dropped; None for the primary key
     """
 
     key: bytes = field(repr=False)
@@ -98,11 +97,6 @@ class HeldKey:
     def fingerprint(self) -> bytes:
         """The 4-byte hash that identifies this key in commands, logs and gossip."""
         return fingerprint(self.key)
-
-    @property
-    def is_closed(self) -> bool:
-        """Whether the key decrypts only key requests."""
-        return self.seconds_left == 0
 
     @property
     def rank(self) -> tuple[int, bytes]:
@@ -153,20 +147,9 @@ class ClusterKeys:
         return tuple(key.key for key in (self.primary, *others))
 
     @property
-    def open_keys(self) -> tuple[bytes, ...]:
-        """Those of `raw_keys` that decrypt gossip."""
-        closed = self.closed_keys
-        return tuple(key for key in self.raw_keys if key not in closed)
-
-    @property
-    def closed_keys(self) -> tuple[bytes, ...]:
-        """The keys that decrypt only key requests."""
-        return tuple(key.key for key in self.held if key.is_closed)
-
-    @property
     def fingerprints(self) -> tuple[bytes, ...]:
-        """The fingerprints of `open_keys`, for this node's metadata."""
-        return tuple(map(fingerprint, self.open_keys))
+        """The fingerprints of `raw_keys`, for this node's metadata."""
+        return tuple(map(fingerprint, self.raw_keys))
 
     @property
     def records(self) -> tuple[KeyRecord, ...]:
@@ -181,18 +164,13 @@ class ClusterKeys:
 
     @property
     def seconds_until_next_drop(self) -> float | None:
-        """The seconds until the next key is dropped or closed, or None if no key is due to be."""
+        """The seconds until the next key is dropped, or None if no key is due to be."""
         return min((key.seconds_left for key in self.held if key.seconds_left), default=None)
 
 
-def digest_key(key: bytes) -> bytes:
-    """Return the hash by which an owner's order names the key. It reveals nothing about a random key."""
-    return sha256(b"wesher cluster key" + key).digest()
-
-
 def fingerprint(key: bytes) -> bytes:
-    """Return the first 4 bytes of `digest_key`, which identify the key to users and members."""
-    return digest_key(key)[:FINGERPRINT_SIZE]
+    """Return the 4 bytes that identify the key to users and members. They reveal nothing about a random key."""
+    return sha256(b"wesher cluster key" + key).digest()[:FINGERPRINT_SIZE]
 
 
 def _get_role(key: HeldKey, primary: HeldKey) -> KeyRole:
@@ -223,26 +201,26 @@ def merge_record(keys: ClusterKeys, record: KeyRecord, seconds_since_2020: int) 
     )
     if higher == known:
         return keys
-    return replace_held_keys(keys, tuple(higher if key is known else key for key in keys.held))
+    return _replace_held_keys(keys, tuple(higher if key is known else key for key in keys.held))
 
 
 def install_key(keys: ClusterKeys, key: bytes, seconds_since_2020: int, grace: int) -> ClusterKeys:
     """Return the ring with an operator's new `key` installed, but not yet in use. Once it is used, the previous key is
     kept for `grace` seconds. If the ring is full, an unused key or else the least needed one is dropped at once."""
-    new = HeldKey(key, next_epoch(keys, seconds_since_2020), KeyPhase.INSTALLED, max(grace, MIN_GRACE_S))
+    new = HeldKey(key, _next_epoch(keys, seconds_since_2020), KeyPhase.INSTALLED, max(grace, MIN_GRACE_S))
     return _add_key(keys, new)
 
 
 def use_key(keys: ClusterKeys, key_fingerprint: bytes) -> ClusterKeys:
     """Return the ring with this key marked as used, which makes it the primary unless a used key outranks it."""
     held = tuple(replace(key, phase=KeyPhase.USED) if key.fingerprint == key_fingerprint else key for key in keys.held)
-    return replace_held_keys(keys, held)
+    return _replace_held_keys(keys, held)
 
 
 def replace_all_keys(keys: ClusterKeys, key: bytes, seconds_since_2020: int) -> ClusterKeys:
     """Return a ring that holds only `key` and lists the others as dropped, for when they have been compromised."""
     gone = [DroppedKey(other.fingerprint, KeyPhase.USED) for other in keys.held if other.key != key]
-    new = HeldKey(key, next_epoch(keys, seconds_since_2020))
+    new = HeldKey(key, _next_epoch(keys, seconds_since_2020))
     return ClusterKeys((new,), _trim_dropped_keys((*keys.dropped, *gone), {new.fingerprint}))
 
 
@@ -286,7 +264,7 @@ def advance_time(keys: ClusterKeys, seconds: float, needed: Sequence[bytes] = ()
     )
 
 
-def replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterKeys:
+def _replace_held_keys(keys: ClusterKeys, held: tuple[HeldKey, ...]) -> ClusterKeys:
     """Return the ring with the keys `held`, restarting the timer of each key whose role has changed. No retiring key
     outlasts the primary key's grace period, whatever period an attacker gave to earlier keys."""
     former_primary = keys.primary
@@ -310,15 +288,15 @@ def _add_key(keys: ClusterKeys, new: HeldKey) -> ClusterKeys:
     else the least needed key."""
     is_old = new.rank < keys.primary.rank
     if len(keys.held) < MAX_HELD_KEYS - is_old:
-        return replace_held_keys(keys, (*keys.held, new))
+        return _replace_held_keys(keys, (*keys.held, new))
     unused = sorted((key for key in keys.held if key.phase is KeyPhase.INSTALLED), key=lambda key: key.rank)
     if is_old or (new.phase is KeyPhase.INSTALLED and unused and new.rank < unused[0].rank):
         return keys
     removed = (*unused, *(key for key in reversed(keys.held) if key != keys.primary))[0]
-    return replace_held_keys(keys, (*(key for key in keys.held if key is not removed), new))
+    return _replace_held_keys(keys, (*(key for key in keys.held if key is not removed), new))
 
 
-def next_epoch(keys: ClusterKeys, seconds_since_2020: int) -> int:
+def _next_epoch(keys: ClusterKeys, seconds_since_2020: int) -> int:
     """Return the epoch for a new key: the current time, raised if necessary to exceed that of every held key."""
     return min(max(seconds_since_2020, *(key.epoch + 1 for key in keys.held)), _U32_MAX)
 

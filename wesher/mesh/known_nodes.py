@@ -20,7 +20,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from wesher.mesh.cluster_keys import fingerprint
-from wesher.mesh.metadata import is_hidden, read_overlay_addr, read_public_key
+from wesher.mesh.metadata import is_hidden, is_revoked, read_overlay_addr
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.member import Member
@@ -110,9 +110,9 @@ class KnownNodes:
         return remembered | {member.name: member.meta for member in members}
 
     def evict(self, revoked: Collection[bytes]) -> None:
-        """Mark the nodes whose public key is in `revoked` as EVICTED. They stay in the list."""
+        """Mark the nodes whose key or token is in `revoked` as EVICTED. They stay in the list."""
         for name, node in self._nodes.items():
-            if read_public_key(node.meta) in revoked:
+            if is_revoked(node.meta, revoked):
                 self._nodes[name] = replace(node, last_state=LastState.EVICTED)
 
     def forget(self, name: str) -> None:

@@ -14,8 +14,9 @@ that use the other. This module reads both, and writes whichever the caller choo
                         | number u8 | that many fingerprints of cluster keys, 4 bytes each
                         | fields: kind u8 | length u8 | that many bytes
 
-    kind 2              the owner's signature of the node's certificate, 64 bytes; empty if it has none yet. Only nodes
-                        with an owner have this field. They keep their public key across restarts
+    kind 2              the start of a `Proof` (privhelper/certificates.py): the gossip key alone while the node isn't
+                        approved, 32 bytes; with an owner's signature, 96; with a token's, 193. Only nodes with an
+                        owner have this field. They keep their public keys across restarts
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises
                         a different one because it is behind NAT or hidden
     kind 4              the version of wesher that the node runs: 1 to 16 ASCII letters, digits, and `.+-~_`
@@ -41,18 +42,22 @@ from __future__ import annotations
 import base64
 import re
 import struct
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 
 from privhelper.addressing import MAX_ATTEMPT
+from privhelper.certificates import PROOF, Proof, list_revocable_keys
 from wesher.mesh import gob
 from wesher.mesh.advertised_subnets import AdvertisedSubnet, decode_subnets, encode_subnets
 from wesher.mesh.gob import GobError, GobValue
 from wesher.wire.limits import SIGNATURE_SIZE
 
 PINNED_ATTEMPT = 255  # the address was set by --address
+
+GOSSIP_KEY_SIZE = 32
 
 FINGERPRINT_SIZE = 4
 MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
@@ -132,8 +137,7 @@ class NodeMeta:
         claim               None for a Go node
         key_fingerprints    4 bytes each, at most MAX_ANNOUNCED_KEYS; none without a claim
         version             the version of wesher, such as 0.1.0; None without a claim, or if it is invalid
-        certificate         the owner's signature; empty if the node keeps its key and has no certificate yet; None if
-                            it has no owner
+        certificate         the field of kind 2; None if the node has no owner
         local_addr          the node's address in its own network; None if that is the one it advertises
         networks            the subnets that it advertises
         alternate_addr      its public address in the other IP version; None if it has none
@@ -158,8 +162,8 @@ class NodeMeta:
             raise ValueError("a few fingerprints, of 4 bytes")
         if self.version is not None and not _VERSION_TEXT.fullmatch(self.version):
             raise ValueError("a version is 1 to 16 letters, digits and .+-~_")
-        if len(self.certificate or b"") not in (0, SIGNATURE_SIZE):
-            raise ValueError("a certificate is a signature of 64 bytes")
+        if self.certificate is not None and not _is_proof(self.certificate):
+            raise ValueError("a certificate has 32, 96 or 193 bytes")
         further = (
             self.key_fingerprints or None,
             self.version,
@@ -176,6 +180,11 @@ class NodeMeta:
             raise ValueError("an overlay address is neither v4-mapped nor zoned")
 
     @property
+    def is_signed(self) -> bool:
+        """Whether the node claims to be approved. Only `Ownership` can tell whether it is."""
+        return len(self.certificate or b"") > GOSSIP_KEY_SIZE
+
+    @property
     def is_relay(self) -> bool:
         """Whether the node relays packets between hidden members."""
         return self.claim is not None and bool(self.claim.flags & RELAY_FLAG)
@@ -184,6 +193,11 @@ class NodeMeta:
     def chooses_peers(self) -> bool:
         """Whether the node limits its tunnels to some members, with --peers."""
         return self.claim is not None and bool(self.claim.flags & CHOOSY_FLAG)
+
+
+def _is_proof(field: bytes) -> bool:
+    has_token = len(field) == PROOF.size and Proof.unpack(field).prefix_length > 0
+    return has_token or len(field) in (GOSSIP_KEY_SIZE, GOSSIP_KEY_SIZE + SIGNATURE_SIZE)
 
 
 def is_valid_attempt(number: int) -> bool:
@@ -276,6 +290,13 @@ def read_public_key(data: bytes | None) -> bytes | None:
     """Return the public key in a node's metadata, or None if the metadata is missing or invalid."""
     meta = decode_or_none(data)
     return None if meta is None else meta.public_key
+
+
+def is_revoked(data: bytes | None, revoked: Container[bytes]) -> bool:
+    """Return whether the node's own key, or that of the token which has admitted it, is among the `revoked` ones."""
+    meta = decode_or_none(data)
+    keys = () if meta is None else list_revocable_keys(meta.public_key, meta.certificate or b"")
+    return any(key in revoked for key in keys)
 
 
 def is_same_node(one: bytes, other: bytes) -> bool:
@@ -380,12 +401,11 @@ def _add_keys_and_fields(meta: NodeMeta, extension: bytes) -> NodeMeta:
         return meta
     fields = _parse_fields(extension[ends:])
     version, certificate = fields.get(_VERSION_KIND, b"").decode("latin-1"), fields.get(_CERTIFICATE_KIND)
-    is_signature = certificate is not None and len(certificate) in (0, SIGNATURE_SIZE)
     return replace(
         meta,
         key_fingerprints=tuple(extension[at : at + FINGERPRINT_SIZE] for at in range(begins, ends, FINGERPRINT_SIZE)),
         version=version if _VERSION_TEXT.fullmatch(version) else None,
-        certificate=certificate if is_signature else None,
+        certificate=certificate if certificate is not None and _is_proof(certificate) else None,
         local_addr=_parse_address_field(fields.get(_LOCAL_ADDR_KIND, b"")),
         networks=decode_subnets(fields.get(_SUBNETS_KIND, b""), meta.overlay_addr.version),
         alternate_addr=_parse_address_field(fields.get(_ALTERNATE_ADDR_KIND, b"")),

@@ -1,154 +1,260 @@
 """The owners' decisions, as far as this node knows them: which nodes may be members, and whether it may be one itself.
 
-A node is admitted if no owner has revoked its public key, and it is either signed or listed in `--unsigned`. Gossip
-ignores all others (`Node`), and the helper judges peers by the same rules (`admission_verdict`).
+    a node                                                      may gossip    is a member
+    has a revoked key, or was admitted by a revoked token       no            no
+    has an owner's certificate                                  yes           yes
+    has a token's certificate                                   yes           unless an owner has signed its name,
+                                                                              key or address for another node
+    is listed in --unsigned                                     yes           yes
 
-An evicted node admits nobody, so it stops pinging members that ignore it, and removes its tunnels and hosts lines.
+The helper judges peers by the same rules (`admission_verdict`), except that it doesn't know the owners' other
+certificates. A node that is revoked itself admits nobody, so it removes its tunnels and hosts lines.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from ipaddress import IPv4Address
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import PeerVerdict, Pinned, admission_verdict, approval_statement, is_signed, needs_certificate
-from privhelper.protocol import Peer
-from wesher.mesh.metadata import NodeMeta, decode_or_none
-from wesher.mesh.peer_selection import build_peer, is_valid_peer_name
-from wesher.mesh.saved_state import SavedState
-from wesher.mesh.statements import Statements, drop_certificates, merge_statement
-from wesher.swim.member import Member
-from wesher.wire.extensions import SignedStatement
-
-_ANY_ENDPOINT: Final = IPv4Address(0)  # an owner does not sign it
+from privhelper.certificates import is_certified, is_signed
+from privhelper.policy import Pinned, is_low_order, needs_certificate
+from wesher.mesh.metadata import is_revoked
+from wesher.mesh.statements import (
+    Certificate,
+    Statements,
+    Token,
+    read_advertised_certificate,
+    read_chain,
+    read_statement,
+)
+from wesher.wire.extensions import CertificateDigest, Chain, ExtensionMessage, SignedStatement, make_statement_lists
+from wesher.wire.limits import MAX_SENT_STATEMENTS
 
 MAX_WRONG_SIGNATURES: Final = 100
 """After this many statements that no owner has signed, the rest of a batch is ignored, because each check costs 0.1 ms.
 An honest member sends such statements only if it has different owners."""
 
+MAX_VERIFIED: Final = 8192
+"""Certificates that are remembered as checked, besides those in the set. A token's holder can make any number."""
+
 
 class Ownership:
-    """The statements of the owners, and this node's certificate. `public_key` and `address` are this node's own.
+    """The owners' statements, and this node's own certificates, starting with the `saved` ones.
 
-    certificate    the owner's signature for this node; empty if there is none yet, None in a mesh without an owner
+    public_key, gossip_key    this node's public keys; the latter is empty in a mesh without an owner
+    address                   its overlay address
     """
 
-    def __init__(self, pinned: Pinned, public_key: bytes, address: Address, saved: SavedState) -> None:
-        self._pinned = pinned
-        self._public_key = public_key
-        self._own_statement = approval_statement(
-            pinned.overlay_net, Peer(public_key, _ANY_ENDPOINT, address, pinned.node_name)
-        )
-        self._saved_certificate, self._foreign = saved.certificate, saved.statements
+    def __init__(
+        self, pinned: Pinned, public_key: bytes, gossip_key: bytes, address: Address, saved: Sequence[SignedStatement]
+    ) -> None:
+        self.public_key = public_key
+        self.gossip_key = gossip_key
         self.statements = Statements()
-        self.certificate: bytes | None = None
-        if pinned.owners:
-            is_own = is_signed(pinned, self._own_statement, saved.certificate)
-            self.certificate = saved.certificate if is_own else b""
-            self._foreign = tuple(signed for signed in saved.statements if not self.is_signed(signed))
-            self._add_signed(saved.statements)
+        self._pinned = pinned
+        self._address = address
+        self._own: dict[Certificate, None] = {}  # for any address, even if revoked
+        self._current: Certificate | None = None
+        self._verified: dict[Certificate, None] = {}
+        self.merge_local(saved)
+        # If `--owner` is missing or wrong in this run, the next one must still find everything.
+        self._foreign = [signed for signed in saved if not self._is_known(signed)]
+
+    # --- this node
 
     @property
     def has_owner(self) -> bool:
-        return self.certificate is not None
+        return bool(self._pinned.owners)
 
     @property
-    def signed_certificate(self) -> SignedStatement | None:
-        """This node's certificate with its signature, or None if there is none."""
-        return SignedStatement(self._own_statement, self.certificate) if self.certificate else None
+    def admits_unsigned(self) -> bool:
+        return bool(self._pinned.unsigned)
 
     @property
-    def revoked(self) -> frozenset[bytes]:
-        """The public keys that an owner has revoked."""
-        return frozenset(self.statements.revocations)
+    def chain(self) -> Chain:
+        """This node's certificate for its envelopes, or nothing unless it has a valid one for its current address."""
+        return () if self._current is None else self._current.chain
+
+    @property
+    def certificate(self) -> bytes | None:
+        """This node's certificate for its metadata: only its gossip key while it has none; None without an owner."""
+        return (self.gossip_key or None) if self._current is None else self._current.proof
+
+    @property
+    def signed_addresses(self) -> set[Address]:
+        """The overlay addresses for which this node has a valid certificate."""
+        return {one.address for one in self._own if not self._is_revoked(one)}
 
     @property
     def is_evicted(self) -> bool:
-        """Whether an owner has revoked this node's own key."""
-        return self._public_key in self.statements.revocations
+        """Whether an owner has revoked this node's key, or the token that admitted it."""
+        return self.public_key in self.statements.revoked or (bool(self._own) and not self.signed_addresses)
 
     @property
     def needs_approval(self) -> bool:
         """Whether the other members ignore this node until an owner signs it."""
-        return self.certificate == b"" and needs_certificate(self._pinned, self._pinned.node_name)
+        return self._current is None and needs_certificate(self._pinned, self._pinned.node_name)
 
     @property
     def is_refused(self) -> bool:
         """Whether the other members ignore this node."""
         return self.is_evicted or self.needs_approval
 
+    def set_address(self, address: Address) -> None:
+        """Record that this node has moved to another overlay address."""
+        self._address = address
+        self._choose_certificate()
+
+    def find_address_holder(self) -> str | None:
+        """Return the name of a node for which an owner has signed this node's address, if a token has admitted this
+        one. Members then refuse this node, even while the other is down."""
+        if self._current is None or self._current.token is None:
+            return None
+        return next((one.name for one in self.statements.certificates if one.address == self._address), None)
+
+    def _choose_certificate(self) -> None:
+        """Prefer the owner that `--owner` lists first. A node then already shows its new owner's signature by the time
+        the old owner is removed anywhere."""
+
+        def rank(one: Certificate) -> tuple[bool, list[bool]]:
+            top, net = one.chain[-1], self._pinned.overlay_net
+            signers = [is_signed((owner,), net, top.statement, top.signature) for owner in self._pinned.owners]
+            return one.token is None, signers
+
+        usable = (one for one in self._own if one.address == self._address and not self._is_revoked(one))
+        self._current = max(usable, key=rank, default=None)
+
+    # --- other nodes
+
     @property
-    def saved_certificate(self) -> bytes:
-        """The certificate to save. If `--owner` is missing or wrong in this run, that is the previously saved one,
-        which the other members would soon forget."""
-        return self.certificate or self._saved_certificate
+    def revoked(self) -> frozenset[bytes]:
+        """The keys of the nodes and tokens that an owner has revoked."""
+        return frozenset(self.statements.revoked)
+
+    def is_admitted(self, name: str, meta: bytes) -> bool:
+        """Return whether the node with this name and metadata may be a member."""
+        if not self.has_owner:
+            return True
+        if self.is_evicted or is_revoked(meta, self.statements.revoked):
+            return False
+        if not needs_certificate(self._pinned, name):
+            return True
+        found = self.find_certificate(name, meta)
+        return found is not None and (found.token is None or self.statements.claims.isdisjoint(found.claims))
+
+    def find_certificate(self, name: str, meta: bytes) -> Certificate | None:
+        """Return the certificate that a node advertises, if it is valid here."""
+        return self._validate(read_advertised_certificate(name, meta))
+
+    def find_gossip_key(self, name: str, meta: bytes) -> bytes | None:
+        found = self.find_certificate(name, meta)
+        return None if found is None else found.gossip_key
+
+    def authenticate(self, chain: Chain) -> bytes | None:
+        """Return the gossip key in a certificate that is valid here, or else None."""
+        found = self._validate(read_chain(chain))
+        return None if found is None else found.gossip_key
+
+    def is_verified(self, chain: Chain) -> bool:
+        """Return whether `authenticate` can decide without checking a signature."""
+        found = read_chain(chain)
+        return found is None or self._is_revoked(found) or self._was_checked(found)
+
+    def _validate(self, found: Certificate | None) -> Certificate | None:
+        if found is None or self._is_revoked(found) or is_low_order(found.gossip_key):
+            return None
+        if not self._was_checked(found):
+            if not is_certified(self._pinned.owners, self._pinned.overlay_net, found.as_peer()):
+                return None
+            self._verified[found] = None
+            if len(self._verified) > MAX_VERIFIED:
+                del self._verified[next(iter(self._verified))]
+        return found
+
+    def _was_checked(self, found: Certificate) -> bool:
+        return found in self._verified or (found.token is None and found.chain[0] in self.statements)
+
+    def _is_revoked(self, found: Certificate) -> bool:
+        return any(key in self.statements.revoked for key in found.revocable_keys)
+
+    # --- statements
 
     @property
     def saved_statements(self) -> tuple[SignedStatement, ...]:
-        """The statements to save, including previously saved ones that this run's owners have not signed."""
-        return *self.statements.signed, *self._foreign
+        own = (signed for one in self._own for signed in one.chain)
+        return tuple(dict.fromkeys((*own, *self.statements, *self._foreign)))
 
-    def is_signed(self, signed: SignedStatement) -> bool:
-        """Return whether the signature is an owner's."""
-        return is_signed(self._pinned, signed.statement, signed.signature)
+    def has_statement(self, signed: SignedStatement) -> bool:
+        return signed in self.statements
 
-    def is_admitted(self, name: str, meta: bytes) -> bool:
-        """Return whether the node with this name and metadata may be a member. An evicted node admits nobody."""
-        if self.is_evicted:
-            return False
-        found = decode_or_none(meta)
-        if found is None or not is_valid_peer_name(name):
-            return not needs_certificate(self._pinned, name)  # a Go node has no metadata at first
-        peer = self._build_peer(name, found)
-        return admission_verdict(self._pinned, self.statements.revocations, peer) is PeerVerdict.ACCEPTED
+    def is_valid_batch(self, statements: Sequence[SignedStatement]) -> bool:
+        """Return whether each statement is signed by an owner, or is a token's certificate for this node."""
+        own = {one.chain[0] for one in self._find_own_certificates(statements)}
+        return all(signed in own or self._is_signed(signed) for signed in statements)
 
-    def is_certified(self, name: str, meta: NodeMeta) -> bool:
-        """Return whether an owner has signed the node, even if it needs no certificate."""
-        return self._get_verified_approval(name, meta) is not None
+    def merge(self, received: Sequence[SignedStatement]) -> bool:
+        """Add those statements from another node that an owner has signed, giving up after MAX_WRONG_SIGNATURES others.
+        Return whether the set has changed."""
+        added = self._add_signed(received, MAX_WRONG_SIGNATURES)
+        return self._add_own_certificates(added) or bool(added)
 
-    def recover_certificate(self, meta: bytes) -> None:
-        """If this node has no certificate, take a valid one from its old metadata, which outlives a lost state file."""
-        found = decode_or_none(meta)
-        signature = b"" if found is None or found.certificate is None else found.certificate
-        if self.certificate == b"" and is_signed(self._pinned, self._own_statement, signature):
-            self.certificate = signature
+    def merge_local(self, statements: Sequence[SignedStatement]) -> bool:
+        """Like `merge`, for the state file and commands. Only they can give this node a certificate that a token has
+        signed, because whoever holds the token can make any number of those."""
+        added = self._add_signed(statements, inf)
+        return self._add_own_certificates(statements) or bool(added)
 
-    def merge(self, received: Iterable[SignedStatement], members: Iterable[Member]) -> bool:
-        """Add the validly signed statements in `received`, pick up this node's own certificate, and drop those that
-        live `members` now publish themselves. Return whether anything has changed."""
-        if not self._pinned.owners:
-            return False
-        before = self.statements, self.certificate
-        self._add_signed(received, MAX_WRONG_SIGNATURES)
-        if not self.certificate:
-            own = (one.signed for one in self.statements.waiting if one.signed.statement == self._own_statement)
-            self.certificate = next((signed.signature for signed in own), b"")
-        names = {one.name for one in self.statements.waiting}
-        waiting = [member for member in members if member.is_live and member.name in names]
-        metas = [(member.name, decode_or_none(member.meta)) for member in waiting]
-        announced = {self._get_verified_approval(name, meta) for name, meta in metas if meta is not None}
-        self.statements = drop_certificates(self.statements, announced)
-        return (self.statements, self.certificate) != before
-
-    def _add_signed(self, received: Iterable[SignedStatement], max_wrong: float = inf) -> None:
-        """Add the statements that an owner has signed, giving up after `max_wrong` bad signatures."""
-        wrong = 0
-        for signed in received:
-            if self.is_signed(signed):
-                self.statements = merge_statement(self.statements, signed)
+    def _add_signed(self, statements: Sequence[SignedStatement], max_wrong: float) -> list[SignedStatement]:
+        added, wrong = [], 0
+        for signed in statements:
+            if self._is_signed(signed):
+                if self.statements.add(signed):
+                    added.append(signed)
             elif (wrong := wrong + 1) >= max_wrong:
                 break
+        return added
 
-    def _get_verified_approval(self, name: str, meta: NodeMeta) -> bytes | None:
-        """Return the statement that approves this node, or None unless `meta` has an owner's signature of it."""
-        if not is_valid_peer_name(name):
-            return None
-        peer = self._build_peer(name, meta)
-        statement = approval_statement(self._pinned.overlay_net, peer)
-        return statement if is_signed(self._pinned, statement, peer.certificate) else None
+    def _add_own_certificates(self, statements: Sequence[SignedStatement]) -> bool:
+        """Pick up this node's certificates, and return whether any is new. A revocation may end the current one."""
+        count = len(self._own)
+        self._own.update(dict.fromkeys(self._find_own_certificates(statements)))
+        self._choose_certificate()
+        return len(self._own) > count
 
-    def _build_peer(self, name: str, meta: NodeMeta) -> Peer:
-        return build_peer(name, _ANY_ENDPOINT, meta, self._pinned)
+    def list_for_knock(self, public_key: bytes | None) -> list[SignedStatement]:
+        """Return what anybody with the cluster key may learn: the revocations, and the certificates for one key."""
+        theirs = [one.chain[0] for one in self.statements.certificates if one.public_key == public_key]
+        return [*theirs, *reversed(self.statements.revocations)][:MAX_SENT_STATEMENTS]
+
+    def list_for_push_pull(self, their_digest: bytes | None) -> list[ExtensionMessage]:
+        """Return the revocations and the digest of the approvals. The answer to a request with another digest also has
+        the approvals themselves."""
+        statements = self.statements
+        approvals = () if their_digest in (None, statements.digest) else reversed(statements.approvals)
+        sent = [*reversed(statements.revocations), *approvals][:MAX_SENT_STATEMENTS]
+        return [CertificateDigest(statements.digest), *make_statement_lists(sent)]
+
+    def _find_own_certificates(self, statements: Sequence[SignedStatement]) -> Iterable[Certificate]:
+        """Yield the correctly signed certificates for this node's name and keys among `statements`, revoked or not."""
+        own = self._pinned.node_name, self.public_key, self.gossip_key
+        decoded = {signed: read_statement(signed) for signed in statements}
+        mine = [one for one in decoded.values() if isinstance(one, Certificate)]
+        mine = [one for one in mine if (one.name, one.public_key, one.gossip_key) == own]
+        if not mine or not self.has_owner:
+            return
+        offered = (signed for signed, one in decoded.items() if isinstance(one, Token) and self._is_signed(signed))
+        tokens = {*offered, *(signed for signed, one in self.statements.approvals.items() if isinstance(one, Token))}
+        for one in mine:
+            for found in (one, *(read_chain((*one.chain, token)) for token in tokens)):
+                if found is not None and is_certified(self._pinned.owners, self._pinned.overlay_net, found.as_peer()):
+                    yield found
+
+    def _is_known(self, signed: SignedStatement) -> bool:
+        return self._is_signed(signed) or any(signed in one.chain for one in self._own)
+
+    def _is_signed(self, signed: SignedStatement) -> bool:
+        return self.has_owner and is_signed(
+            self._pinned.owners, self._pinned.overlay_net, signed.statement, signed.signature
+        )

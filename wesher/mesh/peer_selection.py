@@ -26,6 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from privhelper.addressing import Address
+from privhelper.certificates import PROOF
 from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Policy
 from privhelper.protocol import LEARNED, MAX_NAME, Peer
 from wesher.faults import Fault
@@ -33,7 +34,6 @@ from wesher.mesh.address_claims import Claimant
 from wesher.mesh.metadata import AddressClaim, MetaError, MetaFault, NodeMeta, decode
 from wesher.swim.member import Member
 from wesher.text import escape_name
-from wesher.wire.limits import SIGNATURE_SIZE
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +161,7 @@ def build_peer(name: str, endpoint: Address, meta: NodeMeta, pinned: Pinned) -> 
     """Return the peer that the metadata describes, without judging it. It has a certificate only in a mesh with an
     owner. A hidden peer's endpoint is LEARNED, because it opens the tunnel itself."""
     endpoint = LEARNED if endpoint == meta.overlay_addr else endpoint
-    certificate = (meta.certificate or b"").ljust(SIGNATURE_SIZE, b"\0") if pinned.owners else b""
+    certificate = (meta.certificate or b"").ljust(PROOF.size, b"\0") if pinned.owners else b""
     return Peer(meta.public_key, endpoint, meta.overlay_addr, name, certificate)
 
 

@@ -31,9 +31,11 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, cast
 
 from wesher.bounded_json import check_limits
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
+from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import FINGERPRINT_SIZE, MetaFormat, is_valid_attempt
+from wesher.swim.io import make_endpoint
 from wesher.wire.extensions import KeyPhase, SignedStatement
-from wesher.wire.limits import CLUSTER_KEY_SIZE, SIGNATURE_SIZE
+from wesher.wire.limits import CLUSTER_KEY_SIZE
 
 MAX_STATE_FILE_BYTES = 16 << 20  # bytes; 4000 members, each with the longest metadata, take a few MiB
 MAX_NODES = 8192  # entries that are read: a node has 8001 members at most
@@ -146,8 +148,8 @@ class SavedState:
     keys                  all keys that are held or were dropped; None if only `cluster_key` is known
     ended_incarnations    the names of members that are gone, each with its last incarnation (u32); see
                           swim/ended_incarnations.py
-    certificate           the owner's signature of this node's certificate, not checked yet; empty if it has none
-    statements            the owners' statements (statements.py), not checked yet
+    statements            the owners' statements and this node's certificates (statements.py), not checked yet
+    doors                 see known_doors.py
     remark                a warning to log if the file held more data than this object, or else None. Such a file must
                           not be overwritten without a backup
     """
@@ -158,8 +160,8 @@ class SavedState:
     meta_format: MetaFormat | None = None
     keys: ClusterKeys | None = None
     ended_incarnations: tuple[tuple[str, int], ...] = ()
-    certificate: bytes = b""
     statements: tuple[SignedStatement, ...] = ()
+    doors: tuple[KnownDoor, ...] = ()
     remark: str | None = field(default=None, compare=False)  # never written
 
     def __post_init__(self) -> None:
@@ -193,10 +195,10 @@ def render_state(state: SavedState) -> bytes:
         ours["DroppedKeys"] = [{"Fingerprint": key.fingerprint.hex(), "Phase": key.phase.name} for key in dropped]
     if state.ended_incarnations:
         ours["Ended"] = [{"Name": name, "Incarnation": incarnation} for name, incarnation in state.ended_incarnations]
-    if state.certificate:
-        ours["Certificate"] = _encode_base64(state.certificate)
     if state.statements:
         ours["Statements"] = [_encode_base64(bytes(signed)) for signed in state.statements]
+    if state.doors:
+        ours["Doors"] = [{"Key": _encode_base64(key), "Addr": str(ip), "Port": port} for key, (ip, port) in state.doors]
     file = {"ClusterKey": key, "Nodes": [_render_node(node) for node in state.nodes], "Wesher": ours}
     return json.dumps(file, indent=2).encode("ascii")
 
@@ -263,8 +265,8 @@ def parse_state(data: bytes) -> SavedState:
         _detect_go_format(nodes) if ours is None else form,
         _parse_keys(own, key),
         tuple(_parse_list(own.get("ended"), _parse_ended_incarnation)),
-        next(_parse_list([own.get("certificate")], _parse_signature), b""),
         tuple(_parse_list(own.get("statements"), _parse_statement)),
+        tuple(_parse_list(own.get("doors"), _parse_door)),
     )
     if _has_all_data(json.loads(render_state(state), object_pairs_hook=_casefold_names), file):
         return state
@@ -356,11 +358,12 @@ def _read_fields(entry: Any, **kinds: type) -> list[Any]:
     return [found[name] for name in kinds]
 
 
-def _parse_signature(entry: Any) -> bytes:
-    signature = _decode_base64(entry)
-    if signature is None or len(signature) != SIGNATURE_SIZE:
-        raise ValueError("a signature has 64 bytes")
-    return signature
+def _parse_door(entry: Any) -> KnownDoor:
+    text, addr, port = _read_fields(entry, key=str, addr=str, port=int)
+    key = _decode_base64(text)
+    if key is None or not 0 < port <= 0xFFFF:
+        raise ValueError("a door has a key and a port")
+    return KnownDoor(key, make_endpoint(ip_address(addr).packed, port))
 
 
 def _parse_statement(entry: Any) -> SignedStatement:

@@ -1,114 +1,187 @@
-"""The statements that the mesh's owners sign, and the rules for merging those that members pass on.
+"""The statements that the mesh's owners sign, and the set of them that every member keeps.
 
-    certificate   01 | name length u8 | name | public key, 32 bytes | overlay address, unless it follows from the name
-    revocation    02 | public key, 32 bytes
-    key order     03 | epoch u32 | digest, 32 bytes | number of revocations u16
+privhelper/certificates.py has their bytes. A certificate admits one node, a token admits every node whose name has its
+prefix, and a revocation excludes a node's key or a token's for good.
 
-A certificate admits the member with this name and WireGuard key, and a revocation excludes a key for good. A key order
-names the next cluster key by its digest, the SHA-256 of `wesher cluster key` and the key, and says how many revocations
-the signing command knew of. Numbers are big-endian. `privhelper/policy.py` builds the first two.
+A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
+clocks are compared, so all members converge on the same set in whatever order the statements arrive. If several owners
+have signed the same thing, each signature is kept, so that it outlasts the removal of any one of them. Unknown kinds of
+statements are ignored, which leaves room for new ones.
 
-A statement is valid by its signature, which `Ownership` checks, no matter which member delivers it. No clocks are
-compared, so all members converge on the same statements whatever order they arrive in:
-
-    certificates   those that their nodes do not announce yet, such as those of machines that are being installed
-    revocations    all
-    key orders     the one with the highest (epoch, digest)
-
-If two owners have revoked the same key, all members keep the lower of the two signatures.
-
-Unknown kinds of statements are ignored, which leaves room for new ones.
+Certificates that a token has signed are not in the set, or machines that come and go would fill it.
 """
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import lru_cache
+from hashlib import blake2b
+from ipaddress import ip_address
 from typing import Final
 
-from wesher.wire.extensions import SignedStatement
+from privhelper.addressing import Address
+from privhelper.certificates import CERTIFICATE, PROOF, REVOCATION, TOKEN, Proof, certificate_statement, token_statement
+from privhelper.protocol import Peer
+from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.peer_selection import is_valid_peer_name
+from wesher.wire.extensions import Chain, SignedStatement
+from wesher.wire.limits import DIGEST_SIZE
 
-_CERTIFICATE, _REVOCATION, _KEY_ORDER = 1, 2, 3
-_ORDER: Final = struct.Struct(">BI32sH")
 _KEY_BYTES: Final = 32
+_MAX_CACHED: Final = 8192  # a node has 8001 members at most
+
+
+@dataclass(frozen=True, slots=True)
+class Revocation:
+    public_key: bytes  # a node's WireGuard key, or a token's key
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    """An owner's permission for the Ed25519 key `public_key` to sign certificates for names with this `prefix`."""
+
+    public_key: bytes
+    prefix: str
 
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """A signed certificate, with the name and the public key in it."""
+    """A node's certificate. `chain` has it in signed form, followed by the `token` if one has signed it."""
 
-    name: str
-    public_key: bytes
-    signed: SignedStatement
-
-
-@dataclass(frozen=True, slots=True)
-class KeyOrder:
-    """A signed order to use the cluster key with this `digest`, 32 bytes."""
-
-    epoch: int  # when the key was made, in seconds since 2020 (u32)
-    digest: bytes
-    revocation_count: int  # u16
-    signed: SignedStatement
+    chain: Chain
+    name: str = field(compare=False)
+    public_key: bytes = field(compare=False)
+    gossip_key: bytes = field(compare=False)
+    address: Address = field(compare=False)
+    token: Token | None = field(default=None, compare=False)
 
     @property
-    def rank(self) -> tuple[int, bytes, int, bytes]:
-        """The sort key. The higher of two orders wins, and there are no ties."""
-        return self.epoch, self.digest, self.revocation_count, self.signed.signature
-
-
-@dataclass(frozen=True, slots=True)
-class Statements:
-    """All the statements that this node passes on."""
-
-    revocations: dict[bytes, SignedStatement] = field(default_factory=dict)  # by public key
-    order: KeyOrder | None = None
-    waiting: tuple[Certificate, ...] = ()
+    def claims(self) -> tuple[object, ...]:
+        """What no other node may have."""
+        return self.name.lower(), self.public_key, self.address
 
     @property
-    def signed(self) -> tuple[SignedStatement, ...]:
-        """All statements with their signatures."""
-        order = () if self.order is None else (self.order.signed,)
-        return (*self.revocations.values(), *order, *(certificate.signed for certificate in self.waiting))
+    def revocable_keys(self) -> tuple[bytes, ...]:
+        return (self.public_key,) if self.token is None else (self.public_key, self.token.public_key)
+
+    @property
+    def proof(self) -> bytes:
+        """The part of the certificate that the node's metadata carries: a `Proof` without its unused fields."""
+        signature = self.chain[0].signature
+        if self.token is None:
+            return self.gossip_key + signature
+        token = self.token.public_key, self.chain[1].signature, len(self.token.prefix)
+        return PROOF.pack(self.gossip_key, signature, *token)
+
+    def as_peer(self) -> Peer:
+        """Return a peer to check the signatures on. Its endpoint means nothing."""
+        return Peer(self.public_key, self.address, self.address, self.name, self.proof)
 
 
-def make_key_order(epoch: int, digest: bytes, revocation_count: int) -> bytes:
-    """Return the statement that orders the cluster key with this digest."""
-    return _ORDER.pack(_KEY_ORDER, epoch, digest, min(revocation_count, 0xFFFF))
-
-
-def read_statement(signed: SignedStatement) -> Certificate | KeyOrder | bytes | None:
-    """Decode a certificate, a key order, or a revocation (as the revoked public key), without checking the signature.
-    Return None if the statement is invalid or of an unknown kind."""
-    data = signed.statement
-    kind = data[0]
-    if kind == _REVOCATION and len(data) == 1 + _KEY_BYTES:
-        return data[1:]
-    if kind == _KEY_ORDER and len(data) == _ORDER.size:
-        _, epoch, digest, revocation_count = _ORDER.unpack(data)
-        return KeyOrder(epoch, digest, revocation_count, signed)
-    if kind == _CERTIFICATE:
-        size = int.from_bytes(data[1:2], "big")
-        name, rest = data[2 : 2 + size], data[2 + size :]
-        if name and name.isascii() and len(rest) - _KEY_BYTES in (0, 4, 16):
-            return Certificate(name.decode("ascii"), rest[:_KEY_BYTES], signed)
+def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token | None:
+    """Decode a statement without checking its signature. Return None if it is invalid or of an unknown kind."""
+    kind, body = signed.statement[:1], signed.statement[1:]
+    if kind == REVOCATION and len(body) == _KEY_BYTES:
+        return Revocation(body)
+    if kind == TOKEN and is_valid_peer_name(prefix := body[_KEY_BYTES:].decode("latin-1")):
+        return Token(body[:_KEY_BYTES], prefix)
+    if kind == CERTIFICATE and body:
+        name, rest = body[1 : 1 + body[0]].decode("latin-1"), body[1 + body[0] :]
+        public_key, gossip_key, address = rest[:_KEY_BYTES], rest[_KEY_BYTES : 2 * _KEY_BYTES], rest[2 * _KEY_BYTES :]
+        if is_valid_peer_name(name) and len(address) in (4, 16):
+            return Certificate((signed,), name, public_key, gossip_key, ip_address(address))
     return None
 
 
-def merge_statement(known: Statements, signed: SignedStatement) -> Statements:
-    """Return `known` with `signed` merged in, or the same object if nothing changes. The caller checks signatures."""
-    match read_statement(signed):
-        case bytes(key) if key not in known.revocations or signed.signature < known.revocations[key].signature:
-            waiting = tuple(certificate for certificate in known.waiting if certificate.public_key != key)
-            return replace(known, revocations={**known.revocations, key: signed}, waiting=waiting)
-        case KeyOrder() as order if known.order is None or order.rank > known.order.rank:
-            return replace(known, order=order)
-        case Certificate() as found if found.public_key not in known.revocations and found not in known.waiting:
-            return replace(known, waiting=(*known.waiting, found))
-    return known
+def read_chain(chain: Chain) -> Certificate | None:
+    """Decode a certificate, alone or followed by a token that covers its name, without checking any signature."""
+    return _read_chain(chain) if 1 <= len(chain) <= 2 else None
 
 
-def drop_certificates(known: Statements, announced: Collection[bytes | None]) -> Statements:
-    """Return `known` without the certificates whose statements are in `announced`: their nodes now publish them."""
-    return replace(known, waiting=tuple(one for one in known.waiting if one.signed.statement not in announced))
+@lru_cache(maxsize=_MAX_CACHED)  # every envelope has one
+def _read_chain(chain: Chain) -> Certificate | None:
+    match [read_statement(signed) for signed in chain]:
+        case [Certificate() as one]:
+            return one
+        case [Certificate() as one, Token() as token] if one.name.startswith(token.prefix):
+            return Certificate(chain, one.name, one.public_key, one.gossip_key, one.address, token)
+    return None
+
+
+@lru_cache(maxsize=_MAX_CACHED)  # every packet to a member needs it
+def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
+    """Return the certificate in the metadata of the node `name`, if it has one, without checking any signature."""
+    found = decode_or_none(meta)
+    if found is None or found.certificate is None or not found.is_signed or not is_valid_peer_name(name):
+        return None
+    proof = Proof.unpack(found.certificate)
+    statement = certificate_statement(name, found.public_key, proof.gossip_key, found.overlay_addr)
+    chain: Chain = (SignedStatement(statement, proof.signature),)
+    if proof.prefix_length > len(name):
+        return None
+    if proof.prefix_length:
+        token = token_statement(proof.token_key, name[: proof.prefix_length])
+        chain += (SignedStatement(token, proof.token_signature),)
+    return read_chain(chain)
+
+
+class Statements:
+    """A set of statements whose signatures the caller has checked.
+
+    revoked        one revocation for each revoked key
+    revocations    all of them, in the order in which they arrived
+    approvals      the certificates and tokens that aren't revoked
+    """
+
+    def __init__(self, statements: Iterable[SignedStatement] = ()) -> None:
+        self.revoked: dict[bytes, SignedStatement] = {}
+        self.revocations: dict[SignedStatement, Revocation] = {}
+        self.approvals: dict[SignedStatement, Certificate | Token] = {}
+        self._digest: bytes | None = None
+        self._claims: frozenset[object] | None = None
+        for signed in statements:
+            self.add(signed)
+
+    def __contains__(self, signed: SignedStatement) -> bool:
+        return signed in self.approvals or signed in self.revocations
+
+    def __iter__(self) -> Iterator[SignedStatement]:
+        return iter((*self.revocations, *self.approvals))
+
+    @property
+    def certificates(self) -> list[Certificate]:
+        return [one for one in self.approvals.values() if isinstance(one, Certificate)]
+
+    @property
+    def tokens(self) -> list[Token]:
+        return [one for one in self.approvals.values() if isinstance(one, Token)]
+
+    @property
+    def digest(self) -> bytes:
+        """A hash of the approvals that doesn't depend on their order."""
+        if self._digest is None:
+            records = sorted(bytes([len(signed.statement)]) + bytes(signed) for signed in self.approvals)
+            self._digest = blake2b(b"".join(records), digest_size=DIGEST_SIZE).digest()
+        return self._digest
+
+    @property
+    def claims(self) -> frozenset[object]:
+        """The `claims` of all certificates."""
+        if self._claims is None:
+            self._claims = frozenset(claim for one in self.certificates for claim in one.claims)
+        return self._claims
+
+    def add(self, signed: SignedStatement) -> bool:
+        """Add a statement, and return whether that changed the set."""
+        match None if signed in self else read_statement(signed):
+            case Revocation(key) as revocation:
+                self.revocations[signed] = revocation
+                self.revoked.setdefault(key, signed)
+                self.approvals = {other: one for other, one in self.approvals.items() if one.public_key != key}
+            case Certificate() | Token() as approval if approval.public_key not in self.revoked:
+                self.approvals[signed] = approval
+            case _:
+                return False
+        self._digest = self._claims = None
+        return True

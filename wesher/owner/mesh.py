@@ -1,40 +1,43 @@
-"""The mesh that an owner signs for, as `approve`, `revoke` and `key rotate` see it.
+"""The mesh that an owner signs for, as `approve` and `revoke` see it.
 
 The agent that answers these commands may be compromised. Every setting that a signature depends on therefore comes from
-the helper (host/running_helper.py), and a member only counts as signed if the command has verified its certificate
-itself. The agent can hide a signed key, but it can't pretend that a name has a different one.
+the helper (host/running_helper.py), and a certificate only counts if the command has verified it itself. The agent can
+hide a signed key, but it can't pretend that a name has a different one.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Sequence
+import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from privhelper.addressing import Address, Network
-from privhelper.policy import approval_statement
+from privhelper.addressing import Network
+from privhelper.certificates import is_certified, is_signed
 from privhelper.protocol import Peer
-from privhelper.signatures import is_signed
-from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, NewKey, NodeStatus
+from wesher.control.answers import (
+    AcceptedStatements,
+    InvitationData,
+    ListedMember,
+    MemberList,
+    NodeStatus,
+    StatementSet,
+)
 from wesher.control.daemon import Daemon
 from wesher.faults import use_service
-from wesher.host.clock import seconds_since_2020
 from wesher.host.running_helper import find_helper_service
-from wesher.mesh.statements import make_key_order
+from wesher.mesh.statements import Statements
 from wesher.messages import CommandError
-from wesher.options import parse_node_name, parse_owners
+from wesher.options import parse_owners
 from wesher.owner.key import OwnerKey, find_owner_key
 from wesher.owner.record import OwnerRecord, read_record
 
 _PUBLIC_KEY_BYTES: Final = 32
+_PUBLIC_KEY_CHARS: Final = 44
 
 _MAX_STATEMENTS: Final = 10
-"""Per request: the agent reads 4 KiB, and a statement takes up to 240 bytes."""
-
-_MAX_CLOCK_ERROR_S: Final = 60
-"""How far the time of a new cluster key may be ahead of the clock. The order with the latest time wins, so a
-compromised agent could otherwise have the owner sign one that outranks all future orders."""
+"""Per request: the agent reads 4 KiB, and a statement takes up to 284 bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,46 +55,37 @@ class OwnedMesh:
         """Return this node and every member that it remembers."""
         return self.daemon.get(MemberList).members
 
+    def read_statements(self) -> Statements:
+        """Return those of the daemon's statements that an owner has really signed."""
+        offered = self.daemon.get(StatementSet).statements
+        return Statements(one for one in offered if is_signed(self.owners, self.net, one.statement, one.signature))
+
     def read_record(self) -> OwnerRecord:
         return read_record(self.key)
 
     def is_signed(self, member: ListedMember) -> bool:
-        """Return whether the member advertises a certificate that one of the owners has signed."""
-        if not member.certificate or not member.public_key or member.overlay_addr is None:
+        """Return whether the member advertises a valid certificate."""
+        name, address, proof = member.name.raw, member.overlay_addr, member.certificate
+        if not proof or not member.public_key or address is None:
             return False
         try:
-            statement = make_certificate(self.net, member.name.raw, member.public_key, member.overlay_addr)
-        except ValueError:
-            return False
-        return is_signed(self.owners, self.net, statement, member.certificate)
-
-    def find_keys(self, name: str, members: Sequence[ListedMember]) -> set[str]:
-        """Return the public keys known to have been signed for this name, including revoked ones."""
-        advertised = {str(one.public_key) for one in members if one.name.raw == name and self.is_signed(one)}
-        return advertised | {key for key, signed_name in self.read_record().names.items() if signed_name == name}
-
-    def sign(self, statements: Sequence[bytes]) -> list[str]:
-        """Sign the statements and encode them for `send`. Raises CommandError."""
-        signatures = self.key.sign(self.net, statements)
-        signed = zip(signatures, statements, strict=True)
-        return [base64.b64encode(signature + statement).decode("ascii") for signature, statement in signed]
-
-    def send(self, signed: Sequence[str]) -> None:
-        """Hand signed statements to the daemon, and wait until it has applied them. Raises CommandError."""
-        for start in range(0, len(signed), _MAX_STATEMENTS):
-            arguments = {"statements": signed[start : start + _MAX_STATEMENTS]}
-            self.daemon.post(AcceptedStatements, arguments)
-
-    def make_key_order(self, revoking: Iterable[str] = ()) -> tuple[str, bytes]:
-        """Have the daemon generate a cluster key, and return its fingerprint and the order that the owner must sign.
-        `revoking` lists the public keys that are being revoked at the same time. Raises CommandError."""
-        new = self.daemon.post(NewKey, {"revoking": list(revoking)})
-        if new.epoch > seconds_since_2020() + _MAX_CLOCK_ERROR_S:
-            raise CommandError(
-                "the cluster key was not changed, because the new one is dated in the future; set the clocks of all "
-                "nodes"
+            return is_certified(
+                self.owners, self.net, Peer(parse_public_key(member.public_key), address, address, name, proof)
             )
-        return new.digest[:8], make_key_order(new.epoch, bytes.fromhex(new.digest), new.revocations)
+        except (ValueError, struct.error):
+            return False
+
+    def find_keys(self, name: str, statements: Statements) -> set[str]:
+        """Return the WireGuard keys known to have been signed for this name in any case, including revoked ones."""
+        certified = {encode_key(one.public_key) for one in statements.certificates if one.name.lower() == name.lower()}
+        return certified | {key for key, signed in self.read_record().names.items() if signed.lower() == name.lower()}
+
+    def sign_and_send(self, statements: Sequence[bytes]) -> None:
+        """Sign the statements, and wait until the daemon has applied them. Raises CommandError."""
+        pairs = zip(self.key.sign(self.net, statements), statements, strict=True)
+        signed = [base64.b64encode(signature + statement).decode("ascii") for signature, statement in pairs]
+        for start in range(0, len(signed), _MAX_STATEMENTS):
+            self.daemon.post(AcceptedStatements, {"statements": signed[start : start + _MAX_STATEMENTS]})
 
 
 def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
@@ -125,16 +119,23 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
     return OwnedMesh(key, net, parse_owners(owners), name, public_key, daemon)
 
 
-def make_certificate(net: Network, name: str, public_key: str, address: Address) -> bytes:
-    """Return the unsigned statement that admits a node. Raises ValueError for an invalid name or key."""
-    return approval_statement(net, Peer(parse_public_key(public_key), address, address, parse_node_name(name)))
+def encode_key(key: bytes) -> str:
+    return base64.b64encode(key).decode("ascii")
 
 
 def parse_public_key(text: str) -> bytes:
-    """Decode a WireGuard public key from canonical base64. Raises ValueError."""
+    """Decode a public key from canonical base64. Raises ValueError."""
     key = base64.b64decode(text, validate=True)
-    if len(key) != _PUBLIC_KEY_BYTES or base64.b64encode(key).decode("ascii") != text:
-        raise ValueError(
-            f"'{text}' is not a valid WireGuard key; `sudo wesher status` on that node shows the right one"
-        )
+    if len(key) != _PUBLIC_KEY_BYTES or encode_key(key) != text:
+        raise ValueError(f"'{text}' is not a valid key")
     return key
+
+
+def parse_node_keys(text: str) -> tuple[bytes, bytes]:
+    """Return the WireGuard key and the gossip key in the KEY of `wesher approve`. Raises ValueError."""
+    try:
+        return parse_public_key(text[:_PUBLIC_KEY_CHARS]), parse_public_key(text[_PUBLIC_KEY_CHARS:])
+    except ValueError:
+        raise ValueError(
+            f"'{text}' is not a node's KEY; `sudo wesher status` on that node shows the right one"
+        ) from None

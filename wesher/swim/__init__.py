@@ -13,5 +13,6 @@ has no sockets, clock or randomness of its own. It uses these terms:
     stream        a TCP connection for one request and its answer
     push/pull     an exchange over a stream: each side sends all members that it knows
     user state    the part of a push/pull that memberlist leaves to the application, for wesher's own messages
+    stranger      in a mesh with an owner: whoever has the cluster key, but no valid certificate (door.py)
     cut           a network partition
 """

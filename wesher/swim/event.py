@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address, IPv6Address
+from enum import StrEnum
 
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
 from wesher.swim.view_query import ReportRequest
-from wesher.wire.extensions import AddressReport, Handshake, KeyRecord, SignedStatement, TunnelReport
+from wesher.wire.extensions import AddressReport, Chain, Handshake, KeyRecord, SignedStatement, TunnelReport
 from wesher.wire.messages import PushNodeState
 
 
@@ -105,6 +105,14 @@ class ClockSkewDetected:
     name: str
 
 
+class TurnedAway(StrEnum):
+    """The failures of an exchange with a node that has the cluster key, but doesn't gossip with this one (door.py)."""
+
+    NOT_ACCEPTED = "it does not accept this node"
+    NOT_APPROVED = "none of this node's owners has approved it"
+    HAS_OWNER = "it has an owner, and this node has none"
+
+
 @dataclass(frozen=True, slots=True)
 class PushPullFinished:
     """A push/pull that this node started has finished."""
@@ -122,6 +130,10 @@ class PushPullFinished:
     garbage say nothing about keys: a captive portal produces both."""
     responder: str = field(default="", compare=False)
     """The name of the member that seems to have answered a join. This is a hint, not proof."""
+    chain: Chain = field(default=(), compare=False)
+    """The certificate of the node that has answered, if the answer came in an envelope."""
+    dialled: Endpoint | None = field(default=None, compare=False)
+    """The address at which it was reached, which may be another one than `endpoint` (address_book.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +145,7 @@ class KeyRecordReceived:
 
 @dataclass(frozen=True, slots=True)
 class StatementsReceived:
-    """A member has passed on owners' statements, as members do regularly. The agent checks the signatures."""
+    """Another node has passed on owners' statements, as members do regularly. The agent checks the signatures."""
 
     statements: tuple[SignedStatement, ...]
 
@@ -155,21 +167,16 @@ class ViewQueryFinished:
     """The same as in `PushPullFinished`."""
     request: ReportRequest | None = None
     """The report that this node has asked for."""
-    statements: tuple[SignedStatement, ...] = ()
-    """The owners' statements in the answer to a key request."""
-    sealed_key: bytes | None = None
-    """The sealed box with a cluster key in this answer, or None."""
     address: AddressReport | None = None
     """The answer to an address request. None if the other side does not answer it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReportRequested:
-    """A member asks for a report about this node's tunnels or about its own address, or for a cluster key. The answer
-    waits for `Node.send_report`. `source` is the address of a member that asks for a cluster key, if it is known."""
+    """A member asks for a report about this node's tunnels or about its own address. The answer waits for
+    `Node.send_report`."""
 
     request: ReportRequest
-    source: IPv4Address | IPv6Address | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,13 @@ class Endpoint(NamedTuple):
         return f"[{self.ip}]:{self.port}" if self.ip.version == 6 else f"{self.ip}:{self.port}"
 
 
+class Correspondent(NamedTuple):
+    """Where a message goes or came from, and the gossip key of its envelope if it has one (door.py)."""
+
+    endpoint: Endpoint
+    gossip_key: bytes | None = None
+
+
 @lru_cache(maxsize=4096)  # idle nodes spend much of their time on a few addresses
 def make_endpoint(addr: bytes, port: int) -> Endpoint:
     """Return the endpoint for a 4- or 16-byte address. Both forms of an IPv4 address yield the same endpoint, but Go

@@ -163,7 +163,7 @@ class Membership:
     def announce_on_link(self) -> None:
         """Announce this node to all nodes on its link, unless it is leaving or in the middle of an address change."""
         if not self._is_leaving:
-            self._outbox.send_only(self._identity.link, self.me.as_alive())
+            self._outbox.send_on_link(self._identity.link, self.me.as_alive())
 
     def forget(self, name: str, now: float) -> None:
         """Make all nodes forget `name`: now if it is gone, on its death if it is suspect, and not if it is alive."""
@@ -214,11 +214,10 @@ class Membership:
         self._outbox.broadcasts.drop(member.name)
 
     def evict_refused(self, now: float) -> None:
-        """Remove the members that are no longer admitted, sending each a last gossip packet. Their names are free at
-        once, even if they still answer, and pass to any node that is waiting for them."""
+        """Remove the members that are no longer admitted. Their names are free at once, even if they still answer,
+        and pass to any node that is waiting for them. A revoked member learns why at the door (door.py)."""
         others = [member for member in self._members if member.name != self._identity.name]
         for member in [one for one in others if not self._is_admitted(one.name, one.meta)]:
-            self._outbox.gossip(member.endpoint, is_counted=False)  # the revocation, so that it closes its tunnels
             self._suspicions.pop(member.name, None)
             self._remove(member)
             self._events.append(MemberEvicted(member))
@@ -349,7 +348,8 @@ class Membership:
         death at `source`, because the address that it advertises may be out of reach."""
         known, ended = self._members.get(message.node), self._ended_incarnations.get_last_incarnation(message.node)
         if known is None and ended >= message.incarnation:
-            self._outbox.send_exactly(source, Suspect(ended, message.node, self._identity.name))
+            to = self._outbox.address(Member.from_alive(message, now))._replace(endpoint=source)
+            self._outbox.send_exactly(to, Suspect(ended, message.node, self._identity.name))
         elif known is not None and not known.is_live and known.endpoint == source:
             self._on_alive(message, now, is_holder_gone=True)
 
@@ -406,7 +406,7 @@ class Membership:
                 self._suspicions[message.node] = Suspicion(self._config, len(self._members), message.accuser, now)
                 self._outbox.broadcast(message.node, message)
                 if self._is_hidden(known.endpoint.ip, known.meta):  # older members do not reach it
-                    self._outbox.send_only(known.endpoint, message)
+                    self._outbox.send_only(known, message)
                 self._events.append(MemberSuspected(suspect))
             case _:
                 pass
@@ -460,11 +460,11 @@ class Membership:
         leave = self.me.as_dead(self._identity.name)
         arrival = replace(self.me.as_alive(), addr=self._identity.addr, incarnation=self._next_incarnation())
         live = [member for member in self._members if member.is_live]
-        recipients = [member.endpoint for member in live if member.name in direct_recipients]
+        recipients = [member for member in live if member.name in direct_recipients]
+        for member in recipients:
+            self._outbox.send_only(member, leave, arrival)
         if len(recipients) == len(live):
-            recipients.append(self._identity.link)
-        for endpoint in recipients:
-            self._outbox.send_only(endpoint, leave, arrival)
+            self._outbox.send_on_link(self._identity.link, leave, arrival)
         self._address_change.mark_sent(direct_recipients, now)
 
     def _refute(self, incarnation: int) -> None:
@@ -496,12 +496,11 @@ class Membership:
         if message.node in self._dead_reply_names:
             return
         self._dead_reply_names.add(message.node)
-        to = make_endpoint(message.addr, message.port)
-        self._outbox.send_only(to, reply)
+        self._outbox.send_only(Member.from_alive(message, now), reply)
         if message.incarnation == reply.incarnation and self._members.get(message.node) is None:
             # Others think it alive. Without its tunnel there may be no path from here, but they pass suspicions on.
             for member in self._members.sample(1, self._is_public_other):
-                self._outbox.send_only(member.endpoint, Suspect(reply.incarnation, reply.node, self._identity.name))
+                self._outbox.send_only(member, Suspect(reply.incarnation, reply.node, self._identity.name))
 
     def _is_public_other(self, member: Member) -> bool:
         """Return whether `member` is live, not hidden, and not this node."""

@@ -8,6 +8,7 @@ same seed and input always produce the same bytes.
     prober       this node's probes, and help with those of other members
     streams      push/pulls, view queries, and pings over streams
     outbox       packets, and the queued broadcasts that go with them
+    door         in a mesh with an owner: tells members from strangers, and seals envelopes
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from wesher.swim.event import (
     StatementsReceived,
 )
 from wesher.swim.forgetting import ForgetStore
-from wesher.swim.io import ALL_ON_LINK, Action, Endpoint, StreamInput
+from wesher.swim.io import ALL_ON_LINK, Action, Correspondent, Endpoint, StreamInput
 from wesher.swim.leaving import LeaveBroadcast
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
@@ -45,19 +46,18 @@ from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
 from wesher.swim.prober import Prober
 from wesher.swim.push_pull import make_gossip_message
 from wesher.swim.stream_table import StreamTable
-from wesher.swim.streams import NO_ANSWER, StreamResult, Streams
+from wesher.swim.streams import NO_ANSWER, StrangerAnswered, StreamResult, Streams
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
     AddressReport,
     AddressRequest,
+    CertificateDigest,
     ExtensionMessage,
     ForgetMessage,
     HandshakeReport,
     HandshakeRequest,
     KeyRecord,
-    KeyRequest,
-    SealedKey,
     SignedStatement,
     StatementList,
     TunnelReport,
@@ -67,7 +67,8 @@ from wesher.wire.extensions import (
     is_extension_payload,
 )
 from wesher.wire.keyring import Keyring
-from wesher.wire.limits import MAX_EXTENSION_MESSAGES
+from wesher.wire.knock import read_ping
+from wesher.wire.limits import MAX_EXTENSION_MESSAGES, MAX_USER_STATE_BYTES
 from wesher.wire.messages import (
     Ack,
     Alive,
@@ -81,10 +82,12 @@ from wesher.wire.messages import (
     Suspect,
     UserMessage,
 )
-from wesher.wire.packet import decrypt_packet
+from wesher.wire.packet import decode_packet, decrypt_datagram
 
 if TYPE_CHECKING:
     from random import Random
+
+    from wesher.swim.door import Door
 
 MAX_PINGS_PER_PACKET: Final = 4
 """Further pings in a packet are ignored, because each answer costs a packet. Honest nodes send only one."""
@@ -108,6 +111,7 @@ class Node:
     is_admitted            returns whether a node with this name and this metadata may be a member
     is_hidden              returns whether a member with this address and this metadata is hidden
     is_same_node           returns whether two sets of metadata are from the same node
+    door                   None in a mesh without an owner
 
     prober.py explains `round_trips` and `missed_pings`."""
 
@@ -128,7 +132,9 @@ class Node:
         is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
         is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool] = lambda *_: False,
         is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
+        door: Door | None = None,
     ) -> None:
+        self._door = door
         self.config = config
         self.keyring = keyring
         self.identity = identity
@@ -140,7 +146,7 @@ class Node:
         self._members = Members(rng)
         self._admission = AdmissionControl(self._members, seniority, config.max_members)
         self._address_book = AddressBook(self._members, self._admission)
-        self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book)
+        self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book, door)
         self._prober = Prober(
             config,
             identity,
@@ -154,10 +160,10 @@ class Node:
         )
         self.round_trips = self._prober.round_trips
         self.missed_pings = self._prober.missed_pings
-        self._stream_table = StreamTable(config, keyring)
+        self._stream_table = StreamTable(config, keyring, 0 if door is None else MAX_USER_STATE_BYTES)
         forgetting = ForgetStore()
         self._streams = Streams(
-            config, identity, self._outbox, self._stream_table, forgetting, self.counters, is_admitted
+            config, identity, self._outbox, self._stream_table, forgetting, self.counters, is_admitted, door
         )
         self._ended_incarnations = EndedIncarnations(config.max_members, ended_incarnations)
         self._membership = Membership(
@@ -178,6 +184,7 @@ class Node:
         self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
         self._link_answer_at = now
         self._introduce_at = now
+        self._knock_back_at = now
         self._haste = 1.0  # the fraction of the usual interval to wait after the next push/pull
         # As in memberlist, the first deadlines are random, so that nodes that start together don't act in step.
         self._gossip_at = now + rng.uniform(0, config.gossip_interval)
@@ -269,12 +276,22 @@ class Node:
         """Start a push/pull with each contact; a PushPullFinished event follows for each. `key` overrides the primary
         key, for a contact that was offline during a key rotation."""
         for contact in contacts:
-            self._on_stream_results(self._streams.start_push_pull(contact, now, join=True, key=key), now)
+            to = self._guess_correspondent(contact)
+            self._on_stream_results(self._streams.start_push_pull(to, now, join=True, key=key), now)
 
-    def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord], closed: Sequence[bytes] = ()) -> None:
-        """Encrypt with the first of `keys` and decrypt with any of them; `closed` keys decrypt only key requests
-        (view_query.py). Send `records` with each push/pull, and gossip the new ones."""
-        self.keyring.set_keys(keys, closed)
+    def visit(self, door: Endpoint, now: float) -> None:
+        """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no
+        live member advertises it, join there too."""
+        if any(member.endpoint == door for member in self.get_live_others()):
+            self._streams.start_knock(door, now)
+        else:
+            to = Correspondent(door)
+            self._on_stream_results(self._streams.start_push_pull(to, now, join=True, is_exact=True), now)
+
+    def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
+        """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
+        the new ones."""
+        self.keyring.set_keys(keys)
         former, self._streams.key_records = set(self._streams.key_records), tuple(records)
         current = set(self._streams.key_records)
         for record in former - current:
@@ -283,12 +300,12 @@ class Node:
             if record not in former:
                 self._outbox.broadcast_extension(record)
 
-    def set_statements(self, statements: Iterable[SignedStatement], now: float) -> None:
-        """Send the owners' `statements` with each push/pull, gossip new ones, and evict members no longer admitted."""
-        former, self._streams.statements = set(self._streams.statements), tuple(statements)
-        for statement in self._streams.statements:
-            if statement not in former:
-                self._outbox.broadcast_extension(StatementList((statement,)))
+    def broadcast_statements(self, statements: Iterable[SignedStatement]) -> None:
+        for statement in statements:
+            self._outbox.broadcast_extension(StatementList((statement,)))
+
+    def evict_refused(self, now: float) -> None:
+        """Remove the members that `is_admitted` no longer accepts."""
         self._membership.evict_refused(now)
 
     def set_reply_deferred(self, *, is_deferred: bool) -> None:
@@ -301,7 +318,7 @@ class Node:
     ) -> None:
         """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows. `key`
         encrypts the request, by default the primary key."""
-        self._on_stream_results(self._streams.start_view_query(to, now, request, key), now)
+        self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request, key), now)
 
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
         """Answer a ReportRequested event: send `report` to all members that wait for the answer to `request`."""
@@ -366,6 +383,12 @@ class Node:
         """Ask a member to ping `to`, and ignore any ack. Only Go nodes will ping an address that isn't a member's."""
         self._prober.request_ping(intermediary, to)
 
+    def _guess_correspondent(self, to: Endpoint) -> Correspondent:
+        """Add the gossip key of a live member that advertises `to`, which saves a knock. If another node answers there,
+        the request is repeated for that one."""
+        members = () if self._door is None else self.get_live_others()
+        return next((self._outbox.address(one) for one in members if one.endpoint == to), Correspondent(to))
+
     # --- input
 
     def receive_datagram(
@@ -376,7 +399,16 @@ class Node:
         if is_for_link and source == Endpoint(self.identity.own_ip, self.identity.port):
             return  # the kernel also delivers such a packet to its sender
         try:
-            packet = decrypt_packet(data, self.keyring)
+            plain, sender = decrypt_datagram(data, self.keyring), Correspondent(source)
+            if self._door is not None:
+                letter = self._door.admit_datagram(plain, now)
+                if letter is None:
+                    self._on_stranger_datagram(plain, source, now, local_ip)
+                    return
+                if self._door.is_news(letter):
+                    self._events.append(StatementsReceived(letter.chain[-1:]))
+                plain, sender = letter.message, Correspondent(source, letter.gossip_key)
+            packet = decode_packet(plain)
         except WireError as error:
             self.counters[error.code] += 1
             return
@@ -393,11 +425,30 @@ class Node:
                 break
             pings += isinstance(message, (Ping, IndirectPing))
             if pings <= MAX_PINGS_PER_PACKET or not isinstance(message, (Ping, IndirectPing)):
-                self._on_message(message, source, now, local_ip)
+                self._on_message(message, sender, now, local_ip)
             else:
                 self.counters["too many pings"] += 1
         if self.identity.is_hidden and is_answer:  # a stranger can replay old answers
             self._rejoin_restarted_member(packet.messages, now)
+
+    def _on_stranger_datagram(
+        self, plain: bytes, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None
+    ) -> None:
+        """Handle a datagram that only has the cluster key, by the table in door.py."""
+        if local_ip in ALL_ON_LINK.values():
+            self._maybe_join_link_sender(source, now)
+        elif (ping := read_ping(plain)) is None:
+            self.counters["not a member"] += 1
+            self._maybe_knock_back(source.ip, now)
+        elif not self.identity.is_for_former_address(ping, source.ip, local_ip):
+            self._prober.on_stranger_ping(ping, source)
+
+    def _maybe_knock_back(self, source: IPv4Address | IPv6Address | None, now: float) -> None:
+        """While this node has no certificate, ask those who call it for one, at most once per second. It may know
+        nobody else, because it has founded the mesh or lost its state."""
+        if self._door is not None and not self._door.authority.chain and source and now >= self._knock_back_at:
+            self._knock_back_at = now + 1.0
+            self._streams.start_knock(Endpoint(source, self.identity.port), now)
 
     def _rejoin_restarted_member(self, messages: Iterable[Message], now: float) -> None:
         """Start a push/pull, at most once per second, with a member that announced itself in its answer to a ping. It
@@ -441,8 +492,9 @@ class Node:
     # --- received messages
 
     def _on_message(
-        self, message: Message, source: Endpoint, now: float, local_ip: IPv4Address | IPv6Address | None
+        self, message: Message, sender: Correspondent, now: float, local_ip: IPv4Address | IPv6Address | None
     ) -> None:
+        source = sender.endpoint
         match message:
             case Alive():
                 self._membership.on_message(replace(message, port=message.port or self.identity.port), now)
@@ -453,13 +505,13 @@ class Node:
                 self._membership.on_message(message, now)
                 # The node has refuted the message. If the sender has forgotten this node, nobody else informs it.
                 if self.me.incarnation != before:
-                    self._outbox.send_only(source, self.me.as_alive())
+                    self._outbox.send_only(sender, self.me.as_alive())
             case Ping() if self.identity.is_for_former_address(message, source.ip, local_ip):
                 self.counters["ping where nobody lives"] += 1
             case Ping():
-                self._prober.on_ping(message, source)
+                self._prober.on_ping(message, sender)
             case IndirectPing():
-                self._prober.on_indirect_ping(message, source, now)
+                self._prober.on_indirect_ping(message, sender, now)
             case Ack(seq_no):
                 self._on_probe_steps(self._prober.on_ack(seq_no, source, now), now)
             case Nack(seq_no):
@@ -490,8 +542,7 @@ class Node:
                     self._events.append(KeyRecordReceived(message))
                 case (
                     StatementList()
-                    | KeyRequest()
-                    | SealedKey()
+                    | CertificateDigest()
                     | HandshakeRequest()
                     | HandshakeReport()
                     | TunnelRequest()
@@ -523,6 +574,8 @@ class Node:
         for result in results:
             if isinstance(result, PushPull):
                 self._merge(answer := result, now)
+            elif isinstance(result, StrangerAnswered):
+                self._maybe_knock_back(result.source, now)
             else:
                 if isinstance(result, PushPullFinished) and answer is not None:
                     self._revive_responder(answer, result.endpoint, now)
@@ -551,7 +604,7 @@ class Node:
         count: the member has merely stopped, its next run would refute this, and a Go member would log a warning."""
         for member in self._others():
             if member.endpoint == endpoint == self.locate(member) and member.state is NodeState.ALIVE:
-                self._outbox.send_only(endpoint, Suspect(member.incarnation, member.name, self.identity.name))
+                self._outbox.send_only(member, Suspect(member.incarnation, member.name, self.identity.name))
 
     def _merge(self, exchange: PushPull, now: float) -> None:
         """Apply a push/pull's entries as gossip messages, and then its extension messages."""
@@ -585,14 +638,14 @@ class Node:
         left = [m for m in self._members.gone if m.state is NodeState.LEFT and m.state_changed_at >= recently]
         for member in self._rng.sample(left, min(1, len(left))):
             if member.name != own:
-                self._outbox.gossip(member.endpoint, is_counted=False)
+                self._outbox.gossip(member, is_counted=False)
 
         def may_listen(member: Member) -> bool:
             is_there = member.is_live or (member.state is NodeState.DEAD and member.state_changed_at >= recently)
             return is_there and member.name != own
 
         for member in self._members.sample(self.config.gossip_nodes, may_listen):
-            if not self._outbox.gossip(member.endpoint):
+            if not self._outbox.gossip(member):
                 return
 
     def _probe_and_reap(self, now: float) -> None:
@@ -627,7 +680,7 @@ class Node:
 
         preferred = self._members.sample(1, is_answering) if own.is_hidden else []
         for member in preferred or self._members.sample(1, is_suitable):
-            self._on_stream_results(self._streams.start_push_pull(member.endpoint, now, join=False), now)
+            self._on_stream_results(self._streams.start_push_pull(self._outbox.address(member), now, join=False), now)
 
     def _finish_leave_if_done(self, now: float) -> None:
         is_done = self.identity.name not in self._outbox.broadcasts

@@ -1,15 +1,19 @@
-"""This node's outgoing messages: encrypted packets, topped up with queued broadcasts (protocol 5.10, 5.11)."""
+"""This node's outgoing messages: encrypted packets, topped up with queued broadcasts (protocol 5.10, 5.11).
+
+In a mesh with an owner, a packet is sealed for its recipient (door.py). The key comes from the certificate of the
+member that the packet is meant for, and never from the address, because a member can advertise another's address.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from wesher.swim.address_book import AddressBook
 from wesher.swim.broadcast import BroadcastQueue
 from wesher.swim.config import SwimConfig, retransmit_limit
-from wesher.swim.io import Action, Connect, Endpoint, SendDatagram, SendStream
-from wesher.swim.member import Identity
+from wesher.swim.io import Action, Correspondent, Endpoint, SendDatagram, SendStream
+from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.push_pull import make_push_pull
 from wesher.wire.codec import encode
@@ -21,9 +25,14 @@ from wesher.wire.limits import (
     ENCRYPTION_OVERHEAD_BYTES,
     UDP_BUFFER_SIZE,
 )
-from wesher.wire.messages import Message, Ping, StreamMessage, UserMessage
-from wesher.wire.packet import encrypt_packet
+from wesher.wire.messages import Message, Ping, UserMessage
+from wesher.wire.packet import encrypt_packet, join_parts
 from wesher.wire.stream import encrypt_stream
+
+if TYPE_CHECKING:
+    from wesher.swim.door import Door
+
+Recipient = Member | Correspondent
 
 _MAX_PAYLOAD_BYTES: Final = UDP_BUFFER_SIZE - ENCRYPTION_OVERHEAD_BYTES - COMPOUND_HEADER_BYTES
 
@@ -38,7 +47,9 @@ class Outbox:
         nonce: Callable[[], bytes],
         members: Members,
         address_book: AddressBook,
+        door: Door | None = None,
     ) -> None:
+        self._door = door
         self.broadcasts = BroadcastQueue()
         self._address_book = address_book
         self._config = config
@@ -46,7 +57,8 @@ class Outbox:
         self._nonce = nonce
         self._members = members
         self._actions: list[Action] = []
-        self._cached_push_pull: tuple[object, bytes] = (None, b"")
+        self._last_push_pull: tuple[object, bytes] = (None, b"")  # what it was made from, and the encoded message
+        self._last_ciphertext: tuple[bytes | None, bytes] = (None, b"")  # the cluster key, and that message under it
 
     @property
     def primary_key(self) -> bytes:
@@ -71,9 +83,15 @@ class Outbox:
         )
         return Ping(seq_no, name, *(() if is_detour else sender.get_source_fields()))
 
-    def connect(self, stream: int, to: Endpoint) -> None:
-        """Open a stream to the member that advertises `to`, at the address where it currently answers."""
-        self._actions.append(Connect(stream, self._address_book.locate(to)))
+    def locate(self, to: Endpoint) -> Endpoint:
+        """Return the address at which the member that advertises `to` currently answers."""
+        return self._address_book.locate(to)
+
+    def address(self, to: Recipient) -> Correspondent:
+        """Return the endpoint and the gossip key of a recipient."""
+        if isinstance(to, Correspondent):
+            return to
+        return Correspondent(to.endpoint, None if self._door is None else self._door.find_gossip_key(to.name, to.meta))
 
     def broadcast(self, name: str, message: Message) -> None:
         """Queue a message about the member `name`, replacing any earlier one about it."""
@@ -88,53 +106,75 @@ class Outbox:
         """Remove an extension message from the broadcast queue."""
         self.broadcasts.drop(_get_subject(message))
 
-    def gossip(self, to: Endpoint, *, is_counted: bool = True) -> bool:
+    def gossip(self, to: Recipient, *, is_counted: bool = True) -> bool:
         """Send a packet of queued messages, or return False if there are none. With `is_counted=False`, it doesn't
         count towards the retransmit limit."""
-        parts = self.broadcasts.take(_MAX_PAYLOAD_BYTES, self._compute_retransmit_limit(), is_counted=is_counted)
+        parts = self.broadcasts.take(self._room, self._compute_retransmit_limit(), is_counted=is_counted)
         if parts:
             self._send_packet(to, parts)
         return bool(parts)
 
-    def send(self, to: Endpoint, message: Message) -> None:
+    def send(self, to: Recipient, message: Message) -> None:
         """Send one message, and as many queued messages as fit into the packet."""
         data = encode(message)
-        room = _MAX_PAYLOAD_BYTES - COMPOUND_PART_OVERHEAD_BYTES - len(data)
+        room = self._room - COMPOUND_PART_OVERHEAD_BYTES - len(data)
         self._send_packet(to, [data, *self.broadcasts.take(room, self._compute_retransmit_limit())])
 
-    def send_only(self, to: Endpoint, *messages: Message) -> None:
+    def send_only(self, to: Recipient, *messages: Message) -> None:
         """Send these messages in one packet, without queued messages."""
         self._send_packet(to, [encode(message) for message in messages])
 
-    def send_exactly(self, to: Endpoint, *messages: Message) -> None:
-        """Like `send_only`, but to `to` itself, even if its member is otherwise reached at another address."""
-        packet = encrypt_packet([encode(message) for message in messages], self._keyring, self._nonce())
-        self._actions.append(SendDatagram(to, packet))
+    def send_exactly(self, to: Correspondent, *messages: Message) -> None:
+        """Like `send_only`, but to this very endpoint, even if its member is otherwise reached at another address."""
+        self._send_packet(to, [encode(message) for message in messages], at=to.endpoint)
 
-    def send_stream(self, stream: int, message: StreamMessage, key: bytes | None = None) -> int:
-        """Send one message on an open stream, encrypted with `key` or the primary key. Return the bytes sent."""
-        data = self._encrypt(message, key)
+    def send_on_link(self, link: Endpoint, *messages: Message) -> None:
+        """Send messages to all nodes on the link. No envelope can address them all, so where envelopes are required
+        they get a knock instead, which makes them start a push/pull just the same."""
+        if self._door is None or self._door.authority.admits_unsigned:
+            self.send_only(Correspondent(link), *messages)
+        else:
+            self.send_unsealed(link, self._door.knock())
+
+    def send_unsealed(self, to: Endpoint, plain: bytes) -> None:
+        """Send a datagram that anybody with the cluster key can read."""
+        self._actions.append(SendDatagram(to, encrypt_packet([plain], self._keyring, self._nonce())))
+
+    def encode_push_pull(self, *, join: bool, user_state: bytes) -> bytes:
+        """Return the message with all known members and `user_state`. It is cached until something changes, because an
+        attacker can replay requests."""
+        inputs = (self._members.revision, join, user_state)
+        if inputs != self._last_push_pull[0]:
+            self._last_push_pull = inputs, encode(make_push_pull(self._members, join=join, user_state=user_state))
+            self._last_ciphertext = None, b""
+        return self._last_push_pull[1]
+
+    def send_stream(self, stream: int, plain: bytes, key: bytes | None = None) -> int:
+        """Send `plain` on an open stream, encrypted with `key` or the primary key. Return the bytes sent. The cached
+        push/pull is encrypted only once."""
+        key, is_cached = key or self.primary_key, plain is self._last_push_pull[1]
+        if is_cached and self._last_ciphertext[0] == key:
+            data = self._last_ciphertext[1]
+        else:
+            data = encrypt_stream(plain, self._keyring, self._nonce(), key=key)
+        if is_cached:
+            self._last_ciphertext = key, data
         self._actions.append(SendStream(stream, data))
         return len(data)
 
-    def send_push_pull(self, stream: int, *, join: bool, user_state: bytes, key: bytes | None) -> int:
-        """Send all known members and `user_state`, and return the number of bytes. The ciphertext is cached until
-        something changes, because an attacker can replay requests."""
-        key = key or self.primary_key
-        inputs = (self._members.revision, join, user_state, key)
-        if inputs != self._cached_push_pull[0]:
-            message = make_push_pull(self._members, join=join, user_state=user_state)
-            self._cached_push_pull = inputs, self._encrypt(message, key)
-        data = self._cached_push_pull[1]
-        self._actions.append(SendStream(stream, data))
-        return len(data)
+    @property
+    def _room(self) -> int:
+        """The bytes that a packet has for its messages."""
+        return _MAX_PAYLOAD_BYTES - (0 if self._door is None else self._door.overhead)
 
-    def _encrypt(self, message: StreamMessage, key: bytes | None) -> bytes:
-        return encrypt_stream(encode(message), self._keyring, self._nonce(), key=key)
-
-    def _send_packet(self, to: Endpoint, parts: Sequence[bytes]) -> None:
-        packet = encrypt_packet(parts, self._keyring, self._nonce())
-        self._actions.append(SendDatagram(self._address_book.locate(to), packet))
+    def _send_packet(self, to: Recipient, parts: Sequence[bytes], at: Endpoint | None = None) -> None:
+        endpoint, gossip_key = self.address(to)
+        plain = join_parts(parts)
+        if self._door is not None and gossip_key is not None:
+            plain = bytes(self._door.seal(plain, gossip_key))
+        elif self._door is not None and not self._door.authority.admits_unsigned:
+            return  # one of the two nodes has no valid certificate
+        self.send_unsealed(at or self.locate(endpoint), plain)
 
     def _compute_retransmit_limit(self) -> int:
         return retransmit_limit(self._config.retransmit_mult, len(self._members))

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from wesher.swim.io import Endpoint
+from wesher.swim.io import Correspondent
+from wesher.swim.member import Member
 
 
 class ProbePurpose(Enum):
@@ -58,7 +59,7 @@ class StreamPing:
     """The member did not answer over UDP in time, so the probe needs a ping over a stream."""
 
     probe: Probe
-    to: Endpoint
+    to: Member
 
 
 ProbeStep = ProbeSucceeded | ProbeFailed | StreamPing
@@ -68,7 +69,7 @@ ProbeStep = ProbeSucceeded | ProbeFailed | StreamPing
 class ProxiedPing:
     """A ping that this node sends as an intermediary, on behalf of `requester`."""
 
-    requester: Endpoint
+    requester: Correspondent
     seq_no: int  # the requester's number for the ping
     nack: bool  # the requester wants a nack when there is no answer
     deadline: float

@@ -17,11 +17,12 @@ from wesher.swim.address_book import MAX_MISSED_PINGS, AddressBook
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.awareness import Awareness
 from wesher.swim.config import SwimConfig
-from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.io import Correspondent, Endpoint, make_endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, ProxiedPing, StreamPing
+from wesher.wire.codec import encode
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
 
 if TYPE_CHECKING:
@@ -102,18 +103,18 @@ class Prober:
         leave or death, so that a live member can refute it."""
         probe = self._start_probe(ProbePurpose.NAME_TAKEOVER, member, now)
         dead = member.as_dead(self._identity.name)
-        self._outbox.send_only(member.endpoint, self._make_ping(probe.seq_no, member.name), dead)
+        self._outbox.send_only(member, self._make_ping(probe.seq_no, member.name), dead)
 
     def probe_newcomer(self, member: Member, now: float) -> None:
         """Probe a new member, because the table is full. It must answer before it gets a place (admission.py)."""
         probe = self._start_probe(ProbePurpose.NEWCOMER, member, now)
-        self._outbox.send_only(member.endpoint, self._make_ping(probe.seq_no, member.name))
+        self._outbox.send_only(member, self._make_ping(probe.seq_no, member.name))
 
     def request_ping(self, intermediary: Member, to: Endpoint) -> None:
         """Ask `intermediary` to ping `to`. This starts no probe, so any ack is ignored."""
         name = self._identity.name
         request = IndirectPing(self._new_seq_no(), to.ip.packed, to.port, name, nack=False)
-        self._outbox.send_only(intermediary.endpoint, request)
+        self._outbox.send_only(intermediary, request)
 
     def advance(self, now: float) -> list[ProbeStep]:
         """Escalate or finish the probes that are due. Return results, and stream pings for the caller to start."""
@@ -151,10 +152,13 @@ class Prober:
 
     def try_addresses(self, name: str) -> None:
         """Ping a member at the other addresses that are worth a try."""
+        member = self._members.get(name)
+        if member is None:
+            return
         for to in self._address_book.list_worth_trying(name):
             seq_no = self._new_seq_no()
             self._address_book.add_ping(name, to.ip, seq_no)
-            self._outbox.send_exactly(to, Ping(seq_no, name))
+            self._outbox.send_exactly(self._outbox.address(member)._replace(endpoint=to), Ping(seq_no, name))
 
     def on_nack(self, seq_no: int) -> None:
         """Record that an intermediary is reachable, but got no ack from the member."""
@@ -170,9 +174,9 @@ class Prober:
         if member.state is NodeState.SUSPECT:
             # Both are in one packet, so that the member learns of the suspicion even if no other packet reaches it.
             suspicion = Suspect(member.incarnation, member.name, self._identity.name)
-            self._outbox.send_only(member.endpoint, ping, suspicion)
+            self._outbox.send_only(member, ping, suspicion)
         else:
-            self._outbox.send(member.endpoint, ping)
+            self._outbox.send(member, ping)
 
     def _start_probe(self, purpose: ProbePurpose, member: Member, now: float) -> Probe:
         """Register a probe and its deadlines. The caller sends the ping."""
@@ -202,8 +206,8 @@ class Prober:
             request = IndirectPing(
                 probe.seq_no, target.addr, target.port, target.name, nack, *self._identity.get_source_fields()
             )
-            self._outbox.send(intermediary.endpoint, request)
-        return [StreamPing(probe, target.endpoint)] if target.vsn[1] >= 3 else []
+            self._outbox.send(intermediary, request)
+        return [StreamPing(probe, target)] if target.vsn[1] >= 3 else []
 
     def _finish_expired(self, probe: Probe) -> ProbeStep:
         """Finish a probe that got no UDP ack: it succeeds if a stream ping was answered, and fails otherwise."""
@@ -257,14 +261,24 @@ class Prober:
 
     # --- pings from other members
 
-    def on_ping(self, ping: Ping, source: Endpoint) -> None:
+    def on_ping(self, ping: Ping, sender: Correspondent) -> None:
         """Answer a ping, unless it is for another node. A hidden sender may get news along with the ack."""
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
+        source = sender.endpoint
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
-        send(to, Ack(ping.seq_no), *self._take_news_for_hidden(ping, source))
+        send(sender._replace(endpoint=to), Ack(ping.seq_no), *self._take_news_for_hidden(ping, source))
+
+    def on_stranger_ping(self, ping: Ping, source: Endpoint) -> None:
+        """Send a bare ack to the address that a stranger's ping came from. It may name another port there, which is how
+        `wesher check` tests its own firewall."""
+        if ping.node in ("", self._identity.name):
+            named = (
+                make_endpoint(ping.source_addr, ping.source_port) if ping.source_addr and ping.source_port else source
+            )
+            self._outbox.send_unsealed(named if named.ip == source.ip else source, encode(Ack(ping.seq_no)))
 
     def _take_news_for_hidden(self, ping: Ping, source: Endpoint) -> list[Alive | Suspect | Dead]:
         """Return the message, if any, to add to the ack for a hidden member that this node doesn't know as alive, and
@@ -289,14 +303,14 @@ class Prober:
             return [me.as_alive()] if me is not None and me.is_live else []
         return [Suspect(known.incarnation, known.name, own) if known.is_live else known.as_dead(own)]
 
-    def on_indirect_ping(self, request: IndirectPing, source: Endpoint, now: float) -> None:
+    def on_indirect_ping(self, request: IndirectPing, sender: Correspondent, now: float) -> None:
         """Ping a member on another's behalf, unless MAX_PROXIED_PINGS are outstanding.
 
         The target must be a member at its advertised address, or an attacker with the key could aim this node's packets
         anywhere. A request that is already running is refused, or a stranger could replay it to crowd out others."""
         target = self._members.get(request.node)
         port = request.port or self._identity.port
-        requester = self._get_reply_endpoint(request, source)
+        requester = sender._replace(endpoint=self._get_reply_endpoint(request, sender.endpoint))
         is_running = (requester, request.seq_no) in (
             (proxied.requester, proxied.seq_no) for proxied in self._proxied_pings.values()
         )
@@ -307,7 +321,7 @@ class Prober:
         seq_no = self._new_seq_no()
         deadline = now + self._config.probe_timeout
         self._proxied_pings[seq_no] = ProxiedPing(requester, request.seq_no, request.nack, deadline)
-        self._outbox.send_only(target.endpoint, self._make_ping(seq_no, target.name))
+        self._outbox.send_only(target, self._make_ping(seq_no, target.name))
 
     def expire_proxied_pings(self, now: float) -> None:
         """Drop the proxied pings that have timed out, and send a nack to each requester that wants one."""

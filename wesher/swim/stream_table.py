@@ -14,8 +14,8 @@ from typing import Final
 from wesher.swim.config import SwimConfig
 from wesher.swim.io import Endpoint, StreamAccepted
 from wesher.swim.probe import Probe
-from wesher.swim.view_query import MAX_KEY_REQUEST_BYTES, ReportRequest
-from wesher.wire.extensions import KeyRequest
+from wesher.swim.view_query import ReportRequest
+from wesher.wire.extensions import Chain
 from wesher.wire.keyring import Keyring
 from wesher.wire.messages import PushPull
 from wesher.wire.stream import StreamReader
@@ -41,6 +41,7 @@ class StreamPurpose(Enum):
     VIEW_QUERY = auto()  # see view_query.py
     PING = auto()  # a part of a probe
     ADDRESS_CHECK = auto()  # a ping for a node that asks whether others reach it (view_query.py)
+    KNOCK = auto()  # to get the owners' statements from a node's door (door.py)
 
 
 @dataclass(slots=True)
@@ -58,12 +59,20 @@ class ActiveStream:
     source: IPv4Address | IPv6Address | None = None  # the address from which an accepted stream came
     local_ip: IPv4Address | IPv6Address | None = None  # the address of this host at which an accepted stream arrived
     deferred_request: PushPull | None = None  # a push/pull that is merged already, and not answered yet
+    dialled: Endpoint | None = None  # the address at which `endpoint` is reached
+    # The other fields are for a mesh with an owner.
+    gossip_key: bytes | None = None  # the other node's, if the request and its answer travel in envelopes
+    request_nonce: bytes = b""  # that of the request's envelope
+    chain: Chain = ()  # the certificate on the answer's envelope
+    is_knock: bool = False  # a knock is sent instead of the request
+    is_repeated: bool = False  # this is the second attempt, after the first one got the door's answer
 
 
 class StreamTable:
-    """The open streams by number."""
+    """The open streams by number. `extra_bytes` raises the limit for each, to make room for the owners' statements."""
 
-    def __init__(self, config: SwimConfig, keyring: Keyring) -> None:
+    def __init__(self, config: SwimConfig, keyring: Keyring, extra_bytes: int = 0) -> None:
+        self._extra_bytes = extra_bytes
         self._config = config
         self._keyring = keyring
         self._by_stream: dict[int, ActiveStream] = {}
@@ -98,11 +107,8 @@ class StreamTable:
             return None
         self._last_dialled += 2
         until = now + self._config.stream_timeout if probe is None else probe.deadline
-        # The answer to a key request may come under a closed key, but only under that of the request.
-        keyring = Keyring([key]) if isinstance(report_request, KeyRequest) and key is not None else self._keyring
-        reader = self._make_reader(keyring)
         self._by_stream[self._last_dialled] = ActiveStream(
-            purpose, reader, until, to, probe, key, report_request=report_request
+            purpose, self._make_reader(), until, to, probe, key, report_request=report_request
         )
         return self._last_dialled
 
@@ -111,7 +117,7 @@ class StreamTable:
         request takes milliseconds, so that one probably isn't a member's."""
         served = self._list_accepted()
         until = now + self._config.stream_timeout
-        reader = self._make_reader(self._keyring, closed_key_limit=MAX_KEY_REQUEST_BYTES)
+        reader = self._make_reader()
         exchange = ActiveStream(StreamPurpose.SERVE, reader, until, source=accepted.source, local_ip=accepted.local_ip)
         self._by_stream[accepted.stream] = exchange
         return served[0] if len(served) >= MAX_STREAMS else None
@@ -146,7 +152,7 @@ class StreamTable:
         """Return the accepted streams, the oldest first."""
         return [stream for stream, exchange in self._by_stream.items() if exchange.purpose is StreamPurpose.SERVE]
 
-    def _make_reader(self, keyring: Keyring, closed_key_limit: int = 0) -> StreamReader:
+    def _make_reader(self) -> StreamReader:
         """Return a reader for up to `max_members` entries. A larger push/pull would only delay the answers to pings."""
         limit = BASE_STREAM_BYTES + STREAM_BYTES_PER_MEMBER * self._config.max_members
-        return StreamReader(keyring, limit=limit, closed_key_limit=closed_key_limit)
+        return StreamReader(self._keyring, limit=limit + self._extra_bytes)

@@ -1,18 +1,25 @@
-"""The messages over streams: push/pulls, view queries, pings, and error messages (protocol 4)."""
+"""The messages over streams: push/pulls, view queries, pings, and error messages (protocol 4).
+
+In a mesh with an owner, a request and its answer travel in envelopes (door.py). A node that dials a mere address
+doesn't know whom to seal the request for, so it knocks, and repeats the request for the certificate in the door's
+answer. It does the same if it has guessed wrong.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from ipaddress import IPv4Address, IPv6Address
+from typing import TYPE_CHECKING, Final
 
 from wesher.swim.config import SwimConfig
-from wesher.swim.event import PushPullFinished, ReportRequested, ViewQueryFinished
+from wesher.swim.event import PushPullFinished, ReportRequested, StatementsReceived, TurnedAway, ViewQueryFinished
 from wesher.swim.forgetting import ForgetStore
 from wesher.swim.io import (
     CloseStream,
     Connect,
+    Correspondent,
     Endpoint,
     StreamAccepted,
     StreamConnected,
@@ -23,29 +30,28 @@ from wesher.swim.io import (
 )
 from wesher.swim.member import Identity
 from wesher.swim.outbox import Outbox
-from wesher.swim.probe import StreamPing
+from wesher.swim.probe import Probe, StreamPing
 from wesher.swim.rate_limit import RateLimit
 from wesher.swim.stream_table import ActiveStream, StreamPurpose, StreamTable
 from wesher.swim.view_query import (
     REPORT_TIMEOUT_S,
     ReportRequest,
     find_report_request,
-    make_statement_lists,
     make_view_query,
     read_address_report,
-    read_key_answer,
+    read_digest,
     read_reports,
 )
+from wesher.wire.codec import encode
 from wesher.wire.errors import Reason, WireError
 from wesher.wire.extensions import (
     AddressReport,
     AddressRequest,
     ExtensionMessage,
     KeyRecord,
-    KeyRequest,
-    SignedStatement,
     encode_extensions,
 )
+from wesher.wire.knock import DoorAnswer, decode_short_message, is_door_answer, read_knock
 from wesher.wire.messages import (
     RATE_LIMIT_ERROR_TEXT,
     Ack,
@@ -57,6 +63,9 @@ from wesher.wire.messages import (
     UserMessage,
 )
 
+if TYPE_CHECKING:
+    from wesher.swim.door import Door
+
 DEFERRED_REPLY_DELAY_S: Final = 0.05
 """The longest delay between merging a push/pull and answering it, while the agent adapts the metadata."""
 
@@ -67,17 +76,28 @@ MAX_ADDRESS_CHECKS: Final = 64
 """The limit on concurrent address checks, which any member may request. One address may use only an eighth of them, or
 a stranger could exhaust them by replaying a request."""
 
-StreamResult = PushPull | PushPullFinished | ViewQueryFinished | ReportRequested
-"""A push/pull to merge, the result of this node's request, or a member's request for a report."""
+
+@dataclass(frozen=True, slots=True)
+class StrangerAnswered:
+    """A stranger at `source` has got the door's answer."""
+
+    source: IPv4Address | IPv6Address | None
+
+
+StreamResult = PushPull | PushPullFinished | ViewQueryFinished | ReportRequested | StatementsReceived | StrangerAnswered
+"""A push/pull to merge, the result of this node's request, a member's request for a report, or news from a door."""
 
 
 NO_ANSWER: Final = "no answer in time"
 """The failure of a stream that took too long."""
 
+_REPORTED_PURPOSES: Final = (StreamPurpose.JOIN, StreamPurpose.PUSH_PULL, StreamPurpose.VIEW_QUERY)
+"""The streams whose result becomes an event."""
+
 
 @dataclass(eq=False, repr=False)
 class Streams:
-    """All streams of this node. The `key_records` and the `statements` are sent with each push/pull."""
+    """All streams of this node. The `key_records` are sent with each push/pull."""
 
     _config: SwimConfig
     _identity: Identity
@@ -86,10 +106,10 @@ class Streams:
     _forget_store: ForgetStore
     _counters: Counter[str]
     _is_admitted: Callable[[str, bytes], bool]
+    _door: Door | None = None
 
     def __post_init__(self) -> None:
         self.key_records: tuple[KeyRecord, ...] = ()
-        self.statements: tuple[SignedStatement, ...] = ()
         self._is_reply_deferred = False
         self._rate_limit = RateLimit()
 
@@ -100,37 +120,60 @@ class Streams:
 
     # --- requests of this node
 
-    def start_push_pull(self, to: Endpoint, now: float, *, join: bool, key: bytes | None = None) -> list[StreamResult]:
+    def start_push_pull(
+        self, to: Correspondent, now: float, *, join: bool, key: bytes | None = None, is_exact: bool = False
+    ) -> list[StreamResult]:
         """Start a push/pull, encrypted with `key` or the primary key. Return its failure if too many streams are open,
-        and otherwise an empty list."""
-        stream = self._stream_table.dial(StreamPurpose.JOIN if join else StreamPurpose.PUSH_PULL, to, now, key=key)
-        if stream is None:
-            self._counters["too many streams"] += 1
-            return [PushPullFinished(to, join, "too many streams")]
-        self._outbox.connect(stream, to)
-        return []
+        and otherwise an empty list. With `is_exact`, take no detour (address_book.py)."""
+        purpose = StreamPurpose.JOIN if join else StreamPurpose.PUSH_PULL
+        exchange = self._dial(purpose, to, now, key=key, is_exact=is_exact)
+        return [PushPullFinished(to.endpoint, join, "too many streams")] if exchange is None else []
 
     def start_view_query(
-        self, to: Endpoint, now: float, request: ReportRequest | None, key: bytes | None = None
+        self, to: Correspondent, now: float, request: ReportRequest | None, key: bytes | None = None
     ) -> list[StreamResult]:
         """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
-        stream = self._stream_table.dial(StreamPurpose.VIEW_QUERY, to, now, key=key, report_request=request)
-        if stream is None:
-            self._counters["too many streams"] += 1
-            return [ViewQueryFinished(to, "too many streams", request=request)]
-        if isinstance(request, AddressRequest):  # the answer depends on the path that the question takes
-            self._outbox.add_action(Connect(stream, to))
-        else:
-            self._outbox.connect(stream, to)
-        return []
+        is_exact = isinstance(request, AddressRequest)  # the answer depends on the path that the question takes
+        exchange = self._dial(StreamPurpose.VIEW_QUERY, to, now, key=key, request=request, is_exact=is_exact)
+        return [ViewQueryFinished(to.endpoint, "too many streams", request=request)] if exchange is None else []
 
     def start_ping(self, wanted: StreamPing, now: float) -> None:
         """Start a ping over a stream, unless too many are open. The answer is recorded in the probe."""
-        stream = self._stream_table.dial(StreamPurpose.PING, wanted.to, now, wanted.probe)
+        self._dial(StreamPurpose.PING, self._outbox.address(wanted.to), now, probe=wanted.probe)
+
+    def start_knock(self, to: Endpoint, now: float) -> None:
+        """Ask the door at this very address for the owners' statements, unless too many streams are open."""
+        self._dial(StreamPurpose.KNOCK, Correspondent(to), now, is_exact=True)
+
+    def _dial(
+        self,
+        purpose: StreamPurpose,
+        to: Correspondent,
+        now: float,
+        *,
+        probe: Probe | None = None,
+        key: bytes | None = None,
+        request: ReportRequest | None = None,
+        is_exact: bool = False,
+    ) -> ActiveStream | None:
+        stream = self._stream_table.dial(purpose, to.endpoint, now, probe, key, request)
         if stream is None:
             self._counters["too many streams"] += 1
-        else:
-            self._outbox.connect(stream, wanted.to)
+            return None
+        exchange = self._stream_table[stream]
+        exchange.gossip_key = to.gossip_key
+        exchange.is_knock = self._must_knock(exchange)
+        exchange.dialled = to.endpoint if is_exact else self._outbox.locate(to.endpoint)
+        self._outbox.add_action(Connect(stream, exchange.dialled))
+        return exchange
+
+    def _must_knock(self, exchange: ActiveStream) -> bool:
+        """Return whether a request can go neither in an envelope nor without one."""
+        if self._door is None or exchange.gossip_key is not None:
+            return False
+        authority = self._door.authority
+        is_open_to_strangers = isinstance(exchange.report_request, AddressRequest) and not authority.chain
+        return exchange.purpose is StreamPurpose.KNOCK or not (authority.admits_unsigned or is_open_to_strangers)
 
     # --- input
 
@@ -177,27 +220,23 @@ class Streams:
         self._answer_report_requests(self._stream_table.find_awaiting_report(request), report)
 
     def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
-        """Answer and close those of `streams` that await a report, adding the members or statements they need."""
+        """Answer and close those of `streams` that await a report. All but an address report go with the members."""
         for stream in streams:
             exchange = self._stream_table[stream]
             if exchange.purpose is StreamPurpose.SERVE and exchange.report_request is not None:
-                if isinstance(exchange.report_request, KeyRequest):
-                    self._reply_without_members(stream, exchange, [*make_statement_lists(self.statements), *report])
-                elif isinstance(exchange.report_request, AddressRequest):
-                    self._reply_without_members(stream, exchange, report)
+                user_state = encode_extensions(report)
+                if isinstance(exchange.report_request, AddressRequest):
+                    self._reply(stream, exchange, encode(PushPull(False, (), user_state)))
                 else:
-                    self._reply_push_pull(stream, exchange, join=False, user_state=encode_extensions(report))
+                    self._reply(stream, exchange, self._outbox.encode_push_pull(join=False, user_state=user_state))
                 self._finish(stream, "")
 
-    def _reply_without_members(self, stream: int, exchange: ActiveStream, report: Sequence[ExtensionMessage]) -> None:
-        """Answer a node that may have been evicted, or that does not need the members."""
-        answer = PushPull(False, (), encode_extensions(report))
-        self._rate_limit.count(exchange.source, self._outbox.send_stream(stream, answer, exchange.reader.key))
-
-    def _reply_push_pull(self, stream: int, exchange: ActiveStream, *, join: bool, user_state: bytes) -> None:
-        """Answer with all members, under the request's key, which after a key rotation may be the sender's only one."""
-        size = self._outbox.send_push_pull(stream, join=join, user_state=user_state, key=exchange.reader.key)
-        self._rate_limit.count(exchange.source, size)
+    def _reply(self, stream: int, exchange: ActiveStream, message: bytes) -> None:
+        """Answer in an envelope if the request had one, and under the request's cluster key, which after a key rotation
+        may be the sender's only one."""
+        if self._door is not None and exchange.gossip_key is not None:
+            message = bytes(self._door.seal(message, exchange.gossip_key, exchange.request_nonce))
+        self._rate_limit.count(exchange.source, self._outbox.send_stream(stream, message, exchange.reader.key))
 
     def _start_address_check(self, request: AddressRequest, key: bytes | None, now: float) -> None:
         """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
@@ -222,7 +261,7 @@ class Streams:
         """Register an incoming stream, closing the oldest if there are too many, or refuse a rate-limited source."""
         if not self._rate_limit.is_allowed(accepted.source, now):
             self._counters["asked too often"] += 1
-            self._outbox.send_stream(accepted.stream, ErrorReply(RATE_LIMIT_ERROR_TEXT))
+            self._outbox.send_stream(accepted.stream, encode(ErrorReply(RATE_LIMIT_ERROR_TEXT)))
             self._outbox.add_action(CloseStream(accepted.stream))
             return []
         displaced = self._stream_table.accept(accepted, now)
@@ -232,65 +271,168 @@ class Streams:
         return self._finish(displaced, "")
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
-        """Send the request that the stream was dialled for: a ping, a view query or a push/pull."""
-        if exchange.probe is not None:
-            ping = self._outbox.make_ping(exchange.probe.seq_no, exchange.probe.name, self._identity)
-            self._outbox.send_stream(stream, ping)
-        elif isinstance(exchange.report_request, AddressRequest) and exchange.purpose is StreamPurpose.ADDRESS_CHECK:
-            exchange.is_request_sent = True
-            self._outbox.send_stream(stream, Ping(stream, exchange.report_request.name), exchange.key)
-        else:
+        """Send the request that the stream was dialled for, or a knock in its place."""
+        exchange.is_request_sent = exchange.probe is None
+        if exchange.purpose not in (StreamPurpose.PING, StreamPurpose.ADDRESS_CHECK):
             exchange.deadline = now + self._config.stream_timeout
-            exchange.is_request_sent = True
-            if exchange.purpose is StreamPurpose.VIEW_QUERY:
-                self._outbox.send_stream(stream, make_view_query(exchange.report_request), exchange.key)
-            else:
-                join = exchange.purpose is StreamPurpose.JOIN
-                self._outbox.send_push_pull(stream, join=join, user_state=self._make_user_state(), key=exchange.key)
+        door = self._door
+        request = door.knock() if door is not None and exchange.is_knock else self._encode_request(stream, exchange)
+        if door is not None and exchange.gossip_key is not None:
+            envelope = door.seal(request, exchange.gossip_key)
+            request, exchange.request_nonce = bytes(envelope), envelope.nonce
+        self._outbox.send_stream(stream, request, exchange.key)
+
+    def _encode_request(self, stream: int, exchange: ActiveStream) -> bytes:
+        if exchange.probe is not None:
+            return encode(self._outbox.make_ping(exchange.probe.seq_no, exchange.probe.name, self._identity))
+        if isinstance(exchange.report_request, AddressRequest) and exchange.purpose is StreamPurpose.ADDRESS_CHECK:
+            return encode(Ping(stream, exchange.report_request.name))
+        if exchange.purpose is StreamPurpose.VIEW_QUERY:
+            return encode(make_view_query(exchange.report_request))
+        join = exchange.purpose is StreamPurpose.JOIN
+        return self._outbox.encode_push_pull(join=join, user_state=self._make_user_state())
 
     def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
         """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
         the reply is deferred. An unreadable message closes it too. Return what `Node` must merge or report."""
         exchange = self._stream_table[stream]
-        if exchange.purpose is StreamPurpose.SERVE:
+        is_served = exchange.purpose is StreamPurpose.SERVE
+        if is_served:
             self._rate_limit.count(exchange.source, len(data))
         try:
-            message = exchange.reader.feed(data)
-            is_served = exchange.purpose is StreamPurpose.SERVE
-            request = find_report_request(message) if is_served and isinstance(message, PushPull) else None
-            if exchange.reader.is_key_closed and not isinstance(request, KeyRequest):
-                raise WireError(Reason.UNDECRYPTABLE, "a closed key decrypts only a key request")
+            plain = exchange.reader.decrypt(data)
+            if plain is None:
+                return self._close_overfull_stream()
+            return (self._read_request if is_served else self._read_answer)(stream, exchange, plain, now)
         except WireError as error:
             self._counters[error.code] += 1
-            if exchange.purpose is StreamPurpose.SERVE:
+            if is_served:
                 # The text is fixed, so that a sender without the key learns no details.
-                self._outbox.send_stream(stream, ErrorReply("message could not be read"))
+                self._outbox.send_stream(stream, encode(ErrorReply("message could not be read")))
             has_other_key = error.code == Reason.UNDECRYPTABLE
             return self._finish(stream, f"answer could not be read: {error}", has_other_key=has_other_key)
-        if message is None:
-            return self._close_overfull_stream()
-        if exchange.purpose is StreamPurpose.SERVE:
-            self._identity.record_reached_at(exchange.local_ip)
-            if request is not None:
-                if isinstance(request, AddressRequest):
-                    request = replace(request, source=exchange.source)
-                    self._start_address_check(request, exchange.reader.key, now)
-                exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
-                if isinstance(message, PushPull) and not isinstance(request, KeyRequest | AddressRequest):
-                    return [message, ReportRequested(request)]
-                return [ReportRequested(request, exchange.source)]
-            if isinstance(message, PushPull) and message.nodes and self._is_reply_deferred:
-                exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
-                return [message]
+
+    # --- requests of other nodes
+
+    def _read_request(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
+        """Serve a member's request, or a stranger's. Raise WireError."""
+        if self._door is None:
+            return self._on_request(stream, exchange, exchange.reader.decode(plain), now)
+        letter = self._door.admit_request(plain)
+        if letter is None:
+            return self._on_stranger(self._door, stream, exchange, plain, now)
+        exchange.gossip_key, exchange.request_nonce = letter.gossip_key, letter.nonce
+        news = [StatementsReceived(letter.chain[-1:])] if self._door.is_news(letter) else []
+        return [*news, *self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)]
+
+    def _on_request(
+        self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float
+    ) -> list[StreamResult]:
+        """Answer a member's request, now or once the agent is ready, and return what `Node` must merge or report."""
+        self._identity.record_reached_at(exchange.local_ip)
+        if not isinstance(message, PushPull):
             self._serve(stream, exchange, message)
-            failure = ""
+            return self._finish(stream, "")
+        request = find_report_request(message)
+        if request is not None:
+            request = self._await_report(exchange, request, now)
+            return (
+                [ReportRequested(request)]
+                if isinstance(request, AddressRequest)
+                else [message, ReportRequested(request)]
+            )
+        if message.nodes and self._is_reply_deferred:
+            exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
         else:
-            failure = _handle_reply(exchange, message)
+            self._serve(stream, exchange, message)
+            self._finish(stream, "")
+        return [message]
+
+    def _on_stranger(
+        self, door: Door, stream: int, exchange: ActiveStream, plain: bytes, now: float
+    ) -> list[StreamResult]:
+        """Answer a stranger by the table in door.py. The agent doesn't hear of an address request, so it learns nothing
+        about its own address from it."""
+        message = decode_short_message(plain)
+        if isinstance(message, Ping):
+            self._serve(stream, exchange, message)
+            return self._finish(stream, "")
+        if isinstance(message, PushPull) and isinstance(request := find_report_request(message), AddressRequest):
+            self._await_report(exchange, request, now)
+            return []
+        if read_knock(plain) is None:
+            self._counters["not a member"] += 1
+        self._reply(stream, exchange, door.answer(plain))
+        return [*self._finish(stream, ""), StrangerAnswered(exchange.source)]
+
+    def _await_report(self, exchange: ActiveStream, request: ReportRequest, now: float) -> ReportRequest:
+        """Keep the stream open for `send_report`, and return the request that this must be called with."""
+        if isinstance(request, AddressRequest):
+            request = replace(request, source=exchange.source)
+            self._start_address_check(request, exchange.reader.key, now)
+        exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
+        return request
+
+    # --- answers to this node's requests
+
+    def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
+        """Take a member's answer or a door's, and finish the exchange or repeat it. Raise WireError."""
+        door = self._door
+        if is_door_answer(plain):
+            if door is None:
+                return self._finish(stream, TurnedAway.HAS_OWNER)
+            answer = DoorAnswer.from_bytes(plain)
+            statements = StatementsReceived((*answer.chain[-1:], *answer.statements))
+            return [statements, *self._repeat_after_door(door, stream, exchange, answer, now)]
+        if door is None:
+            return self._on_answer(stream, exchange, exchange.reader.decode(plain))
+        letter = door.admit_answer(plain, exchange.gossip_key, exchange.request_nonce)
+        if letter is None:
+            return self._on_unsealed_answer(stream, exchange, decode_short_message(plain))
+        exchange.chain = letter.chain
+        news = [StatementsReceived(letter.chain[-1:])] if door.is_news(letter) else []
+        return [*news, *self._on_answer(stream, exchange, exchange.reader.decode(letter.message))]
+
+    def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage) -> list[StreamResult]:
+        failure = _handle_reply(exchange, message)
         if failure or not isinstance(message, PushPull):
             return self._finish(stream, failure)
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return self._finish(stream, "", message)
         return [message, *self._finish(stream, "", message)]
+
+    def _on_unsealed_answer(
+        self, stream: int, exchange: ActiveStream, message: StreamMessage | None
+    ) -> list[StreamResult]:
+        """Accept only an error, or the answer to an address request or check that had no envelope either."""
+        is_open = isinstance(exchange.report_request, AddressRequest) and not (exchange.gossip_key or exchange.is_knock)
+        match message:
+            case ErrorReply(text) if exchange.is_knock and text != RATE_LIMIT_ERROR_TEXT:
+                return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)  # it has no owner at all
+            case ErrorReply():
+                return self._on_answer(stream, exchange, message)
+            case Ack() | PushPull(nodes=()) if is_open and message is not None:
+                return self._on_answer(stream, exchange, message)
+        return self._finish(stream, "the answer is not from the member that was asked")
+
+    def _repeat_after_door(
+        self, door: Door, stream: int, exchange: ActiveStream, answer: DoorAnswer, now: float
+    ) -> list[StreamResult]:
+        """Repeat a push/pull or view query once, in an envelope for the node that has answered. If this node has no
+        certificate, knock instead, which may bring it one."""
+        theirs, has_certificate = door.authority.authenticate(answer.chain), bool(door.authority.chain)
+        is_worth_it = theirs not in (None, exchange.gossip_key) if has_certificate else not exchange.is_knock
+        is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
+        if is_worth_it and is_repeatable and exchange.dialled is not None:
+            to = Correspondent(exchange.dialled, theirs if has_certificate else None)
+            again = self._dial(
+                exchange.purpose, to, now, key=exchange.key, request=exchange.report_request, is_exact=True
+            )
+            if again is not None:
+                again.endpoint, again.is_repeated, again.is_knock = exchange.endpoint, True, not has_certificate
+                self._close(stream)
+                return []
+        return self._finish(stream, TurnedAway.NOT_APPROVED if theirs is None else TurnedAway.NOT_ACCEPTED)
 
     def _close_overfull_stream(self) -> list[StreamResult]:
         """If streams buffer too much, close the fullest and return its failure, if the request was this node's."""
@@ -307,17 +449,21 @@ class Streams:
                 self._counters["ping where nobody lives"] += 1
             case Ping(seq_no, node):
                 if node in ("", self._identity.name):
-                    self._outbox.send_stream(stream, Ack(seq_no), exchange.reader.key)
+                    self._reply(stream, exchange, encode(Ack(seq_no)))
             case PushPull():
                 # Unless answers are deferred, the answer comes before the merge, as in memberlist.
-                self._reply_push_pull(stream, exchange, join=message.join, user_state=self._make_user_state())
+                user_state = self._make_user_state(message)
+                self._reply(stream, exchange, self._outbox.encode_push_pull(join=message.join, user_state=user_state))
             case UserMessage() | ErrorReply() | Ack():
                 self._counters["unexpected stream message"] += 1
 
-    def _make_user_state(self) -> bytes:
-        """Return the extension messages for each push/pull: cluster keys, forget messages, and owners' statements."""
-        statements = make_statement_lists(self.statements)
-        return encode_extensions([*self.key_records, *self._forget_store.list_messages(), *statements])
+    def _make_user_state(self, request: PushPull | None = None) -> bytes:
+        """Return the extension messages for a push/pull, or for the answer to `request`: cluster keys, forget messages,
+        and the owners' statements."""
+        messages: list[ExtensionMessage] = [*self.key_records, *self._forget_store.list_messages()]
+        if self._door is not None:
+            messages += self._door.authority.list_for_push_pull(None if request is None else read_digest(request))
+        return encode_extensions(messages)
 
     def _find_namesake(self, answer: PushPull) -> Endpoint | None:
         """Return the endpoint of another node that holds this node's name in `answer`, or None. A name is free again
@@ -329,30 +475,39 @@ class Streams:
                 return None if other == self._identity.endpoint or other in self._identity.former_endpoints else other
         return None
 
+    def _close(self, stream: int) -> ActiveStream:
+        self._outbox.add_action(CloseStream(stream))
+        return self._stream_table.pop(stream)
+
     def _finish(
-        self, stream: int, failure: str, answer: PushPull | None = None, *, has_other_key: bool = False
+        self,
+        stream: int,
+        failure: str,
+        answer: PushPull | None = None,
+        *,
+        has_other_key: bool = False,
+        is_unreadable: bool = False,
     ) -> list[StreamResult]:
         """Close a stream, and return the result event if it was this node's push/pull or view query. For an address
         check, send the requester its report instead. An empty `failure` means success."""
-        exchange = self._stream_table.pop(stream)
-        self._outbox.add_action(CloseStream(stream))
+        exchange = self._close(stream)
         if exchange.purpose is StreamPurpose.ADDRESS_CHECK:
             self._report_address(exchange, failure)
-        if exchange.endpoint is None or exchange.purpose in (StreamPurpose.PING, StreamPurpose.ADDRESS_CHECK):
+        if exchange.endpoint is None or exchange.purpose not in _REPORTED_PURPOSES:
             return []
-        unreadable = bool(failure) and exchange.is_request_sent and RATE_LIMIT_ERROR_TEXT not in failure
+        is_understood = not failure or isinstance(failure, TurnedAway) or RATE_LIMIT_ERROR_TEXT in failure
+        is_unreadable |= exchange.is_request_sent and not is_understood
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
-            request = exchange.report_request
-            if isinstance(request, KeyRequest):  # ignore any members, because the answer may be an attacker's
-                found = ((), None) if answer is None else read_key_answer(answer)
-                return [ViewQueryFinished(exchange.endpoint, failure, (), None, None, unreadable, request, *found)]
             view = ((), None, None) if answer is None else (answer.nodes, *read_reports(answer))
             address = None if answer is None else read_address_report(answer)
-            return [ViewQueryFinished(exchange.endpoint, failure, *view, unreadable, request, address=address)]
+            return [
+                ViewQueryFinished(exchange.endpoint, failure, *view, is_unreadable, exchange.report_request, address)
+            ]
         namesake = None if answer is None else self._find_namesake(answer)
         is_join = exchange.purpose is StreamPurpose.JOIN
         responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
-        return [PushPullFinished(exchange.endpoint, is_join, failure, unreadable, namesake, has_other_key, responder)]
+        details = is_unreadable, namesake, has_other_key, responder, exchange.chain, exchange.dialled
+        return [PushPullFinished(exchange.endpoint, is_join, failure, *details)]
 
 
 def _find_responder(answer: PushPull, dialled: Endpoint) -> str:

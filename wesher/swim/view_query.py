@@ -4,12 +4,8 @@ The request has no entries and the answer is not merged, so an operator can insp
 extension message in the request can ask for a tunnel report, which a wesher node gets from its helper. Go nodes ignore
 that message.
 
-In a mesh with an owner, a key request is a view query too. Its sender may have been offline during a key rotation, or
-may have been evicted, so the answer carries the owners' statements instead of members. If the sender is still a member,
-it also carries the newest cluster key in a sealed box. Only a key request may use a closed key.
-
-Before joining, a node sends an address request to ask whether others can connect to it. That answer has no members
-either.
+Before joining, a node sends an address request to ask whether others can connect to it. That answer has no members,
+so in a mesh with an owner it is the only view query that a stranger may send.
 """
 
 from __future__ import annotations
@@ -21,35 +17,29 @@ from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
     AddressReport,
     AddressRequest,
+    CertificateDigest,
     ExtensionMessage,
     Handshake,
     HandshakeReport,
     HandshakeRequest,
-    KeyRequest,
-    SealedKey,
-    SignedStatement,
-    StatementList,
     TunnelReport,
     TunnelRequest,
     decode_extensions,
     encode_extensions,
     is_extension_payload,
 )
-from wesher.wire.limits import MAX_HANDSHAKES, MAX_STATEMENTS
+from wesher.wire.limits import MAX_HANDSHAKES
 from wesher.wire.messages import PushPull
 
-ReportRequest = HandshakeRequest | TunnelRequest | KeyRequest | AddressRequest
+ReportRequest = HandshakeRequest | TunnelRequest | AddressRequest
 """A request that only the agent can answer."""
 
 HANDSHAKE_REQUEST: Final = HandshakeRequest()
 
-MAX_KEY_REQUEST_BYTES: Final = 1024
-"""The longest key request that a closed key decrypts. The longest certificate makes one of 300 bytes."""
-
 CALLBACK_TIMEOUT_S: Final = 2.0
 """How long to wait for an AddressRequest's answer. A member needs up to 1.2 s to give up on calling back."""
 
-REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, KeyRequest: 1.0, AddressRequest: 1.5}
+REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, AddressRequest: 1.5}
 """Seconds for which an answer waits for the report. The helper needs some hundredths of a second. For a tunnel report
 and an address report, the agent also opens a connection."""
 
@@ -80,18 +70,9 @@ def read_reports(answer: PushPull) -> tuple[tuple[Handshake, ...] | None, Tunnel
     return handshakes, next((message for message in messages if isinstance(message, TunnelReport)), None)
 
 
-def make_statement_lists(statements: Sequence[SignedStatement]) -> list[StatementList]:
-    """Split `statements` into messages of at most MAX_STATEMENTS."""
-    begins = range(0, len(statements), MAX_STATEMENTS)
-    return [StatementList(tuple(statements[begin : begin + MAX_STATEMENTS])) for begin in begins]
-
-
-def read_key_answer(answer: PushPull) -> tuple[tuple[SignedStatement, ...], bytes | None]:
-    """Return the statements in the answer to a key request, and the sealed box with the key, or None."""
-    messages = decode_user_state(answer.user_state)
-    lists = [message.statements for message in messages if isinstance(message, StatementList)]
-    boxes = (message.box for message in messages if isinstance(message, SealedKey))
-    return tuple(signed for statements in lists for signed in statements), next(boxes, None)
+def read_digest(request: PushPull) -> bytes | None:
+    found = (one.digest for one in decode_user_state(request.user_state) if isinstance(one, CertificateDigest))
+    return next(found, None)
 
 
 def read_address_report(answer: PushPull) -> AddressReport | None:

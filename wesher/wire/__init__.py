@@ -10,6 +10,7 @@ The modules, from the innermost layer outwards:
     lzw -> compression              LZW codes; the compress message around them
     compound                        several messages in one
     keyring                         AES-GCM with the cluster keys
+    envelope, knock                 with an owner: a message encrypted for one node; what strangers exchange
     packet, stream                  the layers of a UDP datagram, and of one direction of a TCP connection
 
 wesher/swim/__init__.py explains the terms of the gossip. "Protocol 1.4" in a docstring means section 1.4 of

@@ -11,10 +11,7 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
                                                                    last handshake, and its peer. 0xffffffff: none yet
     statements          kind 5: (length u8 | signature, 64 bytes |  what owners have signed (mesh/statements.py)
                                 statement) …
-    key request         kind 6: epoch u32 | signature | statement  seal your newest cluster key for the member of this
-                                                                   certificate, if its epoch is higher. Signature and
-                                                                   statement are missing if the sender has none
-    sealed key          kind 7: 80 bytes                           the cluster key, encrypted for that member alone
+    certificate digest  kind 6: 32 bytes                           a hash of the sender's certificates and tokens
     tunnel request      kind 9: name                               report in the answer how you reach the member `name`
     tunnel report       kind 10: age u32 | received u64 | sent u64 | missed pings u8 | TCP u8 | source | refusal
                                                                    the tunnel to that member, as `TunnelReport` explains
@@ -27,7 +24,7 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
-Kinds 5 to 7 are used only in a mesh with an owner. docs/internals/compatibility.md has all kinds that are taken.
+Kinds 5 and 6 are used only in a mesh with an owner. docs/internals/compatibility.md has all kinds that are taken.
 
 An unknown kind comes from a later version, and becomes an UnknownExtension rather than an error. All other checks are
 strict, because only wesher writes this format. A payload that does not begin with "wesher" belongs to another
@@ -37,14 +34,21 @@ application.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 from wesher.wire.errors import Reason, WireError
-from wesher.wire.limits import MAX_EXTENSION_MESSAGES, MAX_HANDSHAKES, MAX_NAME_BYTES, SIGNATURE_SIZE
+from wesher.wire.limits import (
+    DIGEST_SIZE,
+    MAX_EXTENSION_MESSAGES,
+    MAX_HANDSHAKES,
+    MAX_NAME_BYTES,
+    MAX_STATEMENTS,
+    SIGNATURE_SIZE,
+)
 
 MAGIC: Final = b"wesher"
 _VERSION: Final = 1
@@ -53,8 +57,7 @@ _KEY: Final = 2
 _HANDSHAKE_REQUEST: Final = 3
 _HANDSHAKE_REPORT: Final = 4
 _STATEMENTS: Final = 5
-_KEY_REQUEST: Final = 6
-_SEALED_KEY: Final = 7
+_CERTIFICATE_DIGEST: Final = 6
 _TUNNEL_REQUEST: Final = 9
 _TUNNEL_REPORT: Final = 10
 _ADDRESS_REQUEST: Final = 11
@@ -67,7 +70,6 @@ _NO_HANDSHAKE: Final = 0xFFFF_FFFF
 _TUNNEL: Final = struct.Struct(">IQQBB16s")
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
-_SEALED_KEY_BYTES: Final = 80
 MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
 
 
@@ -120,6 +122,10 @@ class SignedStatement:
         return self.signature + self.statement
 
 
+Chain = tuple[SignedStatement, ...]
+"""A node's certificate, followed by the token that has signed it, if any."""
+
+
 @dataclass(frozen=True, slots=True)
 class StatementList:
     """Statements that members pass on."""
@@ -128,19 +134,10 @@ class StatementList:
 
 
 @dataclass(frozen=True, slots=True)
-class KeyRequest:
-    """A request for the newest cluster key, if its epoch (u32) is higher than that of the sender's key. `certificate`
-    says for which member the key must be sealed. It is None if the sender has none."""
+class CertificateDigest:
+    """A hash of DIGEST_SIZE bytes. A node whose own hash differs sends its certificates in the answer."""
 
-    epoch: int
-    certificate: SignedStatement | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class SealedKey:
-    """A cluster key in a sealed box of 80 bytes, which only the member with the private WireGuard key can open."""
-
-    box: bytes
+    digest: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,8 +219,7 @@ ExtensionMessage = (
     ForgetMessage
     | KeyRecord
     | StatementList
-    | KeyRequest
-    | SealedKey
+    | CertificateDigest
     | HandshakeRequest
     | HandshakeReport
     | TunnelRequest
@@ -259,6 +255,16 @@ def decode_extensions(data: bytes) -> tuple[ExtensionMessage, ...]:
     return messages
 
 
+def make_statement_lists(statements: Sequence[SignedStatement]) -> list[StatementList]:
+    """Split `statements` into messages of at most MAX_STATEMENTS."""
+    begins = range(0, len(statements), MAX_STATEMENTS)
+    return [StatementList(tuple(statements[begin : begin + MAX_STATEMENTS])) for begin in begins]
+
+
+def encode_statements(statements: Iterable[SignedStatement]) -> bytes:
+    return b"".join(bytes([len(signed.statement)]) + bytes(signed) for signed in statements)
+
+
 def _split(data: bytes, header: struct.Struct, max_parts: int) -> Iterator[tuple[int, bytes]]:
     """Yield (number, body) for each part of `data`, whose `header` holds a number and the body's length. Raise
     WireError if a part is truncated, or there are more than `max_parts`."""
@@ -283,11 +289,9 @@ def _encode(message: ExtensionMessage) -> bytes:
         case KeyRecord(key, epoch, grace, phase):
             kind, body = _KEY, _KEY_RECORD.pack(epoch, grace, phase, key)
         case StatementList(statements):
-            kind, body = _STATEMENTS, b"".join(bytes([len(s.statement)]) + bytes(s) for s in statements)
-        case KeyRequest(epoch, certificate):
-            kind, body = _KEY_REQUEST, _INCARNATION.pack(epoch) + (bytes(certificate) if certificate else b"")
-        case SealedKey(body):
-            kind = _SEALED_KEY
+            kind, body = _STATEMENTS, encode_statements(statements)
+        case CertificateDigest(body):
+            kind = _CERTIFICATE_DIGEST
         case HandshakeRequest():
             kind, body = _HANDSHAKE_REQUEST, b""
         case HandshakeReport(tunnels):
@@ -331,9 +335,6 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         if kind == _KEY:
             epoch, grace, phase, key = _KEY_RECORD.unpack(body)
             return KeyRecord(key, epoch, grace, _decode_phase(phase))
-        if kind == _KEY_REQUEST:
-            (epoch,), certificate = _INCARNATION.unpack_from(body), body[4:]
-            return KeyRequest(epoch, _decode_signed(certificate) if certificate else None)
         if kind == _TUNNEL_REPORT:
             return _decode_tunnel_report(body)
         if kind == _ADDRESS_REPORT:
@@ -348,10 +349,10 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         return HandshakeReport(tuple(Handshake(_decode_name(name), _decode_age(age)) for age, name in tunnels))
     if kind == _STATEMENTS:
         return StatementList(tuple(_split_statements(body)))
-    if kind == _SEALED_KEY:
-        if len(body) != _SEALED_KEY_BYTES:
-            raise WireError(Reason.MALFORMED, f"a sealed key of {len(body)} bytes")
-        return SealedKey(body)
+    if kind == _CERTIFICATE_DIGEST:
+        if len(body) != DIGEST_SIZE:
+            raise WireError(Reason.MALFORMED, f"a digest of {len(body)} bytes")
+        return CertificateDigest(body)
     if kind == _TUNNEL_REQUEST:
         return TunnelRequest(_decode_name(body))
     if kind == _ADDRESS_REQUEST:

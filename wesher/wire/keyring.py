@@ -23,37 +23,30 @@ _CIPHERTEXT_OFFSET = 1 + NONCE_SIZE
 
 class Keyring:
     """This node's cluster keys, in the order in which decryption tries them. The first, the primary key, also encrypts.
-    Closed keys have been replaced, and decrypt only when a caller explicitly allows it. Keys never appear in a repr or
-    an error."""
+    Keys never appear in a repr or an error."""
 
-    __slots__ = ("_ciphers", "_closed")
+    __slots__ = ("_ciphers",)
 
     def __init__(self, keys: Sequence[bytes]) -> None:
         """Raise ValueError unless there is at least one key, and each has 16, 24 or 32 bytes."""
         self._ciphers: dict[bytes, AESGCM] = {}
-        self._closed: dict[bytes, AESGCM] = {}
         self.set_keys(keys)
 
     def __repr__(self) -> str:
         return f"<Keyring of {len(self._ciphers)}>"
 
     def keys(self) -> tuple[bytes, ...]:
-        """Return all keys except closed ones, the primary key first."""
+        """Return all keys, the primary key first."""
         return tuple(self._ciphers)
 
-    def set_keys(self, keys: Sequence[bytes], closed: Sequence[bytes] = ()) -> None:
+    def set_keys(self, keys: Sequence[bytes]) -> None:
         """Replace all keys. The first one becomes the primary key. Raise ValueError as the constructor does."""
         if not keys:
             raise ValueError("a keyring needs a key")
-        for key in (*keys, *closed):
+        for key in keys:
             if len(key) not in _KEY_SIZES:
                 raise ValueError(f"a key of {len(key)} bytes: must be 16, 24 or 32")
         self._ciphers = {key: AESGCM(key) for key in keys}
-        self._closed = {key: AESGCM(key) for key in closed}
-
-    def is_closed(self, key: bytes) -> bool:
-        """Return whether `key` is not among the active keys: it has been replaced, or is unknown."""
-        return key not in self._ciphers
 
     def encrypt(self, plaintext: bytes, aad: bytes, nonce: bytes, key: bytes | None = None) -> bytes:
         """Return the encrypted blob. `aad` is authenticated, but not included. Never reuse a nonce with the same key.
@@ -62,27 +55,25 @@ class Keyring:
         if len(nonce) != NONCE_SIZE:
             raise ValueError(f"a nonce of {len(nonce)} bytes: must be {NONCE_SIZE}")
         primary = next(iter(self._ciphers.values()))
-        cipher = primary if key is None else (self._closed | self._ciphers).get(key, primary)
+        cipher = primary if key is None else self._ciphers.get(key, primary)
         return bytes([_VERSION]) + nonce + cipher.encrypt(nonce, plaintext, aad)
 
     def decrypt(self, blob: bytes, aad: bytes) -> bytes:
         """Return the plaintext. Raise WireError if the blob is bad, or if no key decrypts it."""
         return self.decrypt_and_get_key(blob, aad)[0]
 
-    def decrypt_and_get_key(self, blob: bytes, aad: bytes, *, with_closed: bool = False) -> tuple[bytes, bytes]:
-        """Return the plaintext, and the key that decrypts the blob. `with_closed` also tries the closed keys. Raise
-        WireError as `decrypt` does."""
+    def decrypt_and_get_key(self, blob: bytes, aad: bytes) -> tuple[bytes, bytes]:
+        """Return the plaintext, and the key that decrypts the blob. Raise WireError as `decrypt` does."""
         check_encryption_version(blob)
         if len(blob) < ENCRYPTION_OVERHEAD_BYTES:
             raise WireError(Reason.TRUNCATED, f"an encrypted blob of {len(blob)} bytes")
         nonce, ciphertext = blob[1:_CIPHERTEXT_OFFSET], blob[_CIPHERTEXT_OFFSET:]
-        ciphers = self._ciphers | self._closed if with_closed else self._ciphers
-        for key, cipher in ciphers.items():
+        for key, cipher in self._ciphers.items():
             try:
                 return cipher.decrypt(nonce, ciphertext, aad), key
             except InvalidTag:
                 continue
-        raise WireError(Reason.UNDECRYPTABLE, f"none of {len(ciphers)} keys decrypts it")
+        raise WireError(Reason.UNDECRYPTABLE, f"none of {len(self._ciphers)} keys decrypts it")
 
 
 def check_encryption_version(blob: bytes) -> None:

@@ -33,6 +33,9 @@ CLUSTER_KEY_SIZE: Final = 32
 SIGNATURE_SIZE: Final = 64
 """Bytes of an owner's signature."""
 
+DIGEST_SIZE: Final = 32
+"""Bytes of the hash by which two nodes compare their sets of certificates."""
+
 NONCE_SIZE: Final = 12
 """Bytes of AES-GCM's nonce. It is sent in cleartext, after the version byte of the encryption."""
 
@@ -119,6 +122,9 @@ MAX_FORGET_MESSAGES: Final = 64
 
 MAX_STATEMENTS: Final = 204
 """Statements of owners in one extension message. With the longest ones, they fill the 65535 bytes of a message."""
+
+MAX_SENT_STATEMENTS: Final = 4800
+"""Statements of owners in one push/pull. With the longest certificates, they nearly fill MAX_USER_STATE_BYTES."""
 
 MAX_HANDSHAKES: Final = 252
 """Handshakes of tunnels in one extension message. With the longest names, they fill the 65535 bytes of a message."""

@@ -38,12 +38,18 @@ class DecryptedPacket:
     damage: tuple[WireError, ...]  # the errors of the parts that could not be decoded
 
 
-def encrypt_packet(parts: Sequence[bytes], keyring: Keyring, nonce: bytes) -> bytes:
-    """Return the datagram with `parts`, which are encoded messages. Several parts become a compound. Raise
-    UnsendableError if a part is empty, or if the parts are too many or too long."""
+def join_parts(parts: Sequence[bytes]) -> bytes:
+    """Return the only part, or a compound of several. Raise UnsendableError as `encrypt_packet` does."""
     plain = parts[0] if len(parts) == 1 else join_compound(parts)
     if not plain:
         raise UnsendableError("an empty message")
+    return plain
+
+
+def encrypt_packet(parts: Sequence[bytes], keyring: Keyring, nonce: bytes) -> bytes:
+    """Return the datagram with `parts`, which are encoded messages. Several parts become a compound. Raise
+    UnsendableError if a part is empty, or if the parts are too many or too long."""
+    plain = join_parts(parts)
     datagram = keyring.encrypt(plain, _NO_AAD, nonce)
     if len(datagram) > MAX_DATAGRAM_BYTES:
         raise UnsendableError(f"a datagram of {len(datagram)} bytes")
@@ -53,8 +59,22 @@ def encrypt_packet(parts: Sequence[bytes], keyring: Keyring, nonce: bytes) -> by
 def decrypt_packet(data: bytes, keyring: Keyring) -> DecryptedPacket:
     """Return the messages of a datagram. Raise WireError if no key decrypts it, or if its CRC is wrong. A single
     message that cannot be decoded only adds an error to `damage`."""
+    return decode_packet(decrypt_datagram(data, keyring))
+
+
+def decrypt_datagram(data: bytes, keyring: Keyring) -> bytes:
+    """Return the plaintext of a datagram. Raise WireError if it is undecryptable or empty."""
+    _check_encrypted(data)
+    plain = keyring.decrypt(data, _NO_AAD)
+    if not plain:
+        raise WireError(Reason.EMPTY, "an encrypted datagram without a message")
+    return plain
+
+
+def decode_packet(plain: bytes) -> DecryptedPacket:
+    """Return the messages in a plaintext that isn't empty. Raise WireError if its CRC is wrong."""
     decoder = _PacketDecoder()
-    decoder.unwrap(decoder.strip_crc(decoder.decrypt(data, keyring)))
+    decoder.unwrap(decoder.strip_crc(plain))
     return DecryptedPacket(tuple(decoder.layers), tuple(decoder.messages), tuple(decoder.damage))
 
 
@@ -62,19 +82,10 @@ class _PacketDecoder:
     """A decoder that removes the layers of one datagram. Its limits apply to all layers together."""
 
     def __init__(self) -> None:
-        self.layers: list[str] = []
+        self.layers = ["encrypt"]
         self.messages: list[PacketMessage] = []
         self.damage: list[WireError] = []
         self._bytes_left = MAX_DECOMPRESSED_PACKET_BYTES
-
-    def decrypt(self, data: bytes, keyring: Keyring) -> bytes:
-        """Return the plaintext and record the layer. Raise WireError if it is undecryptable or empty."""
-        _check_encrypted(data)
-        plain = keyring.decrypt(data, _NO_AAD)
-        self.layers.append("encrypt")
-        if not plain:
-            raise WireError(Reason.EMPTY, "an encrypted datagram without a message")
-        return plain
 
     def strip_crc(self, plain: bytes) -> bytes:
         """Verify, record and remove the CRC layer, if there is one. Raise WireError on a mismatch."""

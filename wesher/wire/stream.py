@@ -11,6 +11,8 @@ keep this node waiting for it. The header and the blob's first byte are therefor
 """
 
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from wesher.wire.codec import decode_stream_message
 from wesher.wire.compression import decompress_message
@@ -38,23 +40,16 @@ class StreamReader:
     """An incremental reader for a stream's single message. Once that is complete, `layers` names the removed layers,
     outermost first, and `key` is the key that decrypted it."""
 
-    def __init__(self, keyring: Keyring, *, limit: int = MAX_STREAM_BLOB_BYTES, closed_key_limit: int = 0) -> None:
-        """Accept a blob of at most `limit` bytes. Its decompressed message may not be longer either. Closed keys
-        decrypt an uncompressed blob of at most `closed_key_limit` bytes."""
+    def __init__(self, keyring: Keyring, *, limit: int = MAX_STREAM_BLOB_BYTES) -> None:
+        """Accept a blob of at most `limit` bytes. Its decompressed message may not be longer either."""
         self.layers: tuple[str, ...] = ()
         self.key: bytes | None = None
         self._keyring = keyring
         self._limit = limit
-        self._closed_key_limit = closed_key_limit
         self._max_decompressed_bytes = min(limit, MAX_DECOMPRESSED_STREAM_BYTES)
         self._buffer = bytearray()
         self._done = False
         self._error: WireError | None = None
-
-    @property
-    def is_key_closed(self) -> bool:
-        """Whether a closed key decrypted the message, in which case the sender may have been evicted."""
-        return self.key is not None and self._keyring.is_closed(self.key)
 
     @property
     def buffered_bytes(self) -> int:
@@ -64,16 +59,34 @@ class StreamReader:
     def feed(self, data: bytes) -> StreamMessage | None:
         """Take the next bytes. Return the message when it is complete, and None before and after that. Raise WireError
         as soon as the bytes show an error. After that, each further call raises it again."""
+        plain = self.decrypt(data)
+        return None if plain is None else self.decode(plain)
+
+    def decrypt(self, data: bytes) -> bytes | None:
+        """Like `feed`, but return the plaintext, which the caller may then `decode`."""
+        with self._failing_for_good():
+            return self._decrypt(data)
+
+    def decode(self, plain: bytes) -> StreamMessage:
+        """Return the message in a plaintext, decompressing it if necessary. Raise WireError."""
+        with self._failing_for_good():
+            if plain[:1] == bytes([MessageType.COMPRESS]):
+                plain = decompress_message(plain[1:], self._max_decompressed_bytes)
+                self.layers = ("encrypt", "compress")
+            return decode_stream_message(plain)
+
+    @contextmanager
+    def _failing_for_good(self) -> Iterator[None]:
         if self._error is not None:
             raise self._error
         try:
-            return self._feed(data)
+            yield
         except WireError as error:
             self._error = error.strip_traceback()
             self._buffer.clear()
             raise
 
-    def _feed(self, data: bytes) -> StreamMessage | None:
+    def _decrypt(self, data: bytes) -> bytes | None:
         if self._done:
             return None
         rest = self._fill(data, _HEADER.size)
@@ -83,7 +96,7 @@ class StreamReader:
         end = _HEADER.size + self._read_blob_size()
         self._fill(rest, end)
         _check_blob_version(self._buffer)
-        return self._decrypt_and_decode() if len(self._buffer) == end else None
+        return self._consume() if len(self._buffer) == end else None
 
     def _fill(self, data: bytes, end: int) -> bytes:
         """Buffer the bytes that are missing up to `end`, and return the rest."""
@@ -100,20 +113,14 @@ class StreamReader:
             raise WireError(Reason.TRUNCATED, f"an encrypted blob of {size} bytes announced")
         return size
 
-    def _decrypt_and_decode(self) -> StreamMessage:
-        """Consume the buffer, set `key` and `layers`, and return the message, decompressing it if necessary."""
+    def _consume(self) -> bytes:
+        """Empty the buffer, set `key` and `layers`, and return the plaintext."""
         header, blob = bytes(self._buffer[: _HEADER.size]), bytes(self._buffer[_HEADER.size :])
         self._buffer.clear()
         self._done = True
-        with_closed = len(blob) <= self._closed_key_limit
-        plain, self.key = self._keyring.decrypt_and_get_key(blob, header, with_closed=with_closed)
+        plain, self.key = self._keyring.decrypt_and_get_key(blob, header)
         self.layers = ("encrypt",)
-        if plain[:1] == bytes([MessageType.COMPRESS]):
-            if self.is_key_closed:  # or a revoked node could get around `closed_key_limit`
-                raise WireError(Reason.UNDECRYPTABLE, "a closed key decrypts no compressed message")
-            plain = decompress_message(plain[1:], self._max_decompressed_bytes)
-            self.layers = ("encrypt", "compress")
-        return decode_stream_message(plain)
+        return plain
 
 
 def _check_first_byte(buffer: bytearray) -> None:

@@ -56,6 +56,8 @@ MAX_ASKED: Final = 3  # members that are asked at the same time
 MIN_INTERVAL_S: Final = 10.0  # between two queries
 MIN_INTERVAL_FOR_NEWS_S: Final = 1.0  # the same, if there is an address that hasn't been asked yet
 
+KNOCK_TIMEOUT_S: Final = 1.0  # in a mesh with an owner, a request may have to wait for a knock
+
 HIDDEN_INTERVAL_S: Final = 600.0
 """How often a hidden node asks again, in case the router or firewall has started to let connections in."""
 
@@ -210,8 +212,9 @@ class OuterAddress:
         answers: list[AddressAnswer] = []
         referrals: list[Address] = []
         tasks = [asyncio.ensure_future(query) for query in queries]
+        timeout = CALLBACK_TIMEOUT_S + (KNOCK_TIMEOUT_S if self._local_node.ownership.chain else 0.0)
         try:
-            for task in asyncio.as_completed(tasks, timeout=CALLBACK_TIMEOUT_S):
+            for task in asyncio.as_completed(tasks, timeout=timeout):
                 found = await task
                 referrals += self._list_referrals(found.nodes)
                 if found.address is None or not is_conclusive(found.endpoint.ip, found.address, identity):

@@ -1,8 +1,8 @@
 """The requests that a running agent serves on its control socket.
 
-    GET   /status /members /graph /key /keys /invitation /metrics
+    GET   /status /members /graph /key /keys /invitation /signed /metrics
           /events /events/old /events/new, which are streams
-    POST  /leave /forget /key/rotate /key/use /key/order /key/replace /statements /tunnel
+    POST  /leave /forget /key/rotate /key/use /key/replace /statements /tunnel
 
 Anyone who can connect to the socket may send all of them. Reading the cluster key needs no further permission, because
 such a user can already take the node out of the mesh.
@@ -83,6 +83,7 @@ class ControlApi:
             "/key": self.get_cluster_key,
             "/keys": self._keys.rotation.list_keys,
             "/invitation": self.get_invitation,
+            "/signed": self._keys.statements.list_statements,
             "/events": self.stream_events,
             "/events/old": partial(self.stream_events, new=False),
             "/events/new": partial(self.stream_events, old=False),
@@ -96,7 +97,6 @@ class ControlApi:
             "/forget": self.forget_member,
             "/key/rotate": self._keys.rotation.rotate_key,
             "/key/use": self._keys.rotation.use_key,
-            "/key/order": self._keys.rotation.order_key,
             "/key/replace": self._keys.rotation.replace_keys,
             "/statements": self._keys.statements.add_statements,
             "/tunnel": self.query_tunnel_ends,
@@ -109,6 +109,7 @@ class ControlApi:
     async def _build_status(self, unix_time: float) -> dict[str, Any]:
         return build_status(
             session=self._local_node.session,
+            gossip_key=self._local_node.ownership.gossip_key,
             me=self._node.me,
             uptime=monotonic() - self._started_at,
             health_score=self._node.health_score,
@@ -137,8 +138,7 @@ class ControlApi:
             seconds_since_2020=seconds_since_2020(),
             retained=self._tunnels.peer_sync.retained,
             known_nodes=self._core.known_nodes.nodes,
-            is_certified=ownership.is_certified if ownership.has_owner else None,
-            revoked=ownership.revoked,
+            ownership=ownership if ownership.has_owner else None,
         )
 
     async def query_graph(self) -> dict[str, Any]:

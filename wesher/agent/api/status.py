@@ -1,22 +1,23 @@
 """The stable JSON of `wesher status` and `wesher members`: each member's state in gossip, and the state of its tunnel.
 
 These are separate facts, since a member that gossip considers failed may still have a working tunnel. `build_members`
-also lists the members that gossip has dropped. Of those, `build_status` keeps the failed ones, but not those that left
-or were revoked.
+also lists the members that gossip has dropped, and nodes of which only a certificate is known. Of all those,
+`build_status` keeps only the failed ones.
 """
 
 from __future__ import annotations
 
 import base64
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from ipaddress import ip_address
 from typing import Any, Final
 
 from privhelper.protocol import Peer, PeerStatus
 from wesher.agent.tunnels.session import HelperSession
-from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden
+from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked
+from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.io import Endpoint, make_endpoint
@@ -32,6 +33,7 @@ STATE_NAMES: Final[Mapping[NodeState, str]] = {
 }
 
 _REVOKED: Final = "evicted"  # an owner has revoked the node's key, so gossip ignores it
+_ABSENT: Final = "absent"  # an owner has approved the node, but it has never joined or has been forgotten
 
 _PEER_FIELDS: Final = (
     "name",
@@ -62,6 +64,7 @@ def build_status(
     missed_pings: Mapping[str, int],
     failed_dials: Mapping[Endpoint, int],
     unix_time: float,
+    gossip_key: bytes = b"",
     problems: Sequence[str] = (),
     networks: Sequence[Mapping[str, Any]] = (),
     routes: Sequence[Mapping[str, Any]] = (),
@@ -76,7 +79,7 @@ def build_status(
     networks         the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
     """
-    entries = [entry for entry in members if entry["in_gossip"] or entry["state"] not in ("left", _REVOKED)]
+    entries = [entry for entry in members if entry["in_gossip"] or entry["state"] == "failed"]
     own = next(entry for entry in entries if entry["name"] == me.name)
     states = Counter(entry["state"] for entry in entries)
     round_trip = {name: round(seconds * 1000, 2) for name, seconds in round_trips.items()}
@@ -90,6 +93,7 @@ def build_status(
             "name": me.name,
             "overlay_addr": str(session.address),
             "public_key": _encode_base64(pinned.public_key),
+            "gossip_key": _encode_base64(gossip_key) or None,
             "gossip_addr": str(me.endpoint),
             "local_addr": None if own_meta is None or own_meta.local_addr is None else str(own_meta.local_addr),
             "hidden": is_hidden(me.endpoint.ip, me.meta),
@@ -131,19 +135,16 @@ def build_members(
     seconds_since_2020: int,
     retained: Collection[Peer] = (),
     known_nodes: Iterable[SavedNode] = (),
-    is_certified: Callable[[str, NodeMeta], bool] | None = None,
-    revoked: Collection[bytes] = (),
+    ownership: Ownership | None = None,
 ) -> list[dict[str, Any]]:
     """Return the answer to `wesher members`: gossip's `members`, the `retained` peers and the `known_nodes`.
 
-    `now` is monotonic. Ages are in seconds, or None if unknown.
-
-    is_certified    tells whether an owner has approved a name with this metadata; None in a mesh without an owner
-    revoked         the public keys that an owner has revoked
+    `now` is monotonic. Ages are in seconds, or None if unknown. `ownership` is None in a mesh without an owner.
     """
     in_gossip = {member.name: member for member in members}
     kept = {peer.name: peer for peer in retained}
     remembered = {node.name: node for node in known_nodes}
+    approved = {} if ownership is None else {one.name: one for one in ownership.statements.certificates}
 
     def build_entry(name: str) -> dict[str, Any]:
         member, peer, node = in_gossip.get(name), kept.get(name), remembered.get(name)
@@ -158,16 +159,17 @@ def build_members(
         elif node is not None:
             meta, endpoint = node.meta, make_endpoint(ip_address(node.gossip_addr).packed, me.port)
         found = decode_or_none(meta)
-        is_revoked = found is not None and found.public_key in revoked
-        is_signed = found is not None and is_certified is not None and is_certified(name, found)
+        is_evicted = ownership is not None and is_revoked(meta, ownership.statements.revoked)
+        is_absent = member is None and peer is None and node is None
+        is_signed = is_absent or (ownership is not None and ownership.find_certificate(name, meta or b"") is not None)
         return {
             "name": name,
-            "state": _REVOKED if is_revoked else STATE_NAMES[state],
+            "state": _REVOKED if is_evicted else _ABSENT if is_absent else STATE_NAMES[state],
             "retained": peer is not None and not is_live,
             "since_s": last_seen if member is None else round(max(0.0, now - member.state_changed_at), 1),
             "gossip_addr": None if endpoint is None else str(endpoint),
-            **_build_meta_fields(found, peer),
-            "signed": None if is_certified is None else is_signed and not is_revoked,
+            **_build_meta_fields(found, approved[name].as_peer() if is_absent else peer),
+            "signed": None if ownership is None else is_signed,
             "chooses_peers": found is not None and found.chooses_peers,
             "networks": [] if found is None else [str(one.network) for one in found.networks],
             "certificate": _encode_certificate(found),
@@ -176,7 +178,7 @@ def build_members(
             "in_gossip": member is not None,
         }
 
-    return [build_entry(name) for name in sorted({*in_gossip, *kept, *remembered})]
+    return [build_entry(name) for name in sorted({*in_gossip, *kept, *remembered, *approved})]
 
 
 def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, str | None]:
@@ -194,7 +196,7 @@ def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, st
 
 
 def _encode_certificate(meta: NodeMeta | None) -> str | None:
-    """Return a member's certificate in base64: empty while it awaits approval, and None if it advertises none."""
+    """Return a member's certificate in base64, as its metadata has it, or None if it advertises none."""
     return None if meta is None or meta.certificate is None else _encode_base64(meta.certificate)
 
 

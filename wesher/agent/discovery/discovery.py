@@ -77,6 +77,11 @@ class MemberDiscovery:
         addresses = MemberAddresses(core.node.identity, core.local_node.session.pinned.accepted_subnets)
         return cls(core.config, core.node, core.local_node, core.known_nodes, core.rng, addresses, ask_address)
 
+    @property
+    def is_turned_away(self) -> bool:
+        """Whether this node is alone although a contact has answered."""
+        return self._cluster_join.contact_fault is Fault.NOT_ACCEPTED and not self._node.get_live_others()
+
     def list_problems(self, *, is_refusal_explained: bool) -> list[str]:
         """Return the encoded faults of the contacts.
 

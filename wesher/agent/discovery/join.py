@@ -18,7 +18,6 @@ from ipaddress import ip_address
 from random import Random
 from typing import Final
 
-from wesher.agent.keys.statements import REQUEST_INTERVAL_S
 from wesher.agent.local_node import LocalNode
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault
@@ -28,6 +27,7 @@ from wesher.mesh.metadata import decode_or_none
 from wesher.options import Contact
 from wesher.swim.event import (
     PushPullFinished,
+    TurnedAway,
 )
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
@@ -36,6 +36,9 @@ from wesher.text import abbreviate_list
 
 MAX_CONCURRENT_CONTACTS: Final = 64
 """Half of the streams that a node may dial at once. With more contacts, each attempt takes a random sample."""
+
+KNOCK_INTERVAL_S: Final = 3.0
+"""How often a node that awaits approval asks its contacts for its certificate."""
 
 _MAX_LOGGED_FAILURES: Final = 5  # per log line
 
@@ -114,20 +117,22 @@ class ClusterJoin:
         """
         self.contact_fault = Fault.NO_ANSWER
         while True:
+            ownership = self._local_node.ownership
+            was_waiting = ownership.needs_approval  # this attempt may bring the certificate
             answers, unresolved = await self._try_contacts()
             if not answers and not unresolved:
                 break  # every contact is this node
             self.contact_fault = _find_contact_fault(answers.values())
             members = self._list_live_endpoints()
-            has_answer = any(not answer.failure for answer in answers.values())
-            if members and (has_answer or not members.isdisjoint(answers)):
+            if members and (any(not answer.failure for answer in answers.values()) or not members.isdisjoint(answers)):
                 break
             wait = self._backoff.take_next_delay()
-            if has_answer and self._local_node.ownership.needs_approval:
-                wait = min(wait, REQUEST_INTERVAL_S)
+            has_answer = self.contact_fault is Fault.NOT_ACCEPTED
+            if has_answer and was_waiting and not ownership.is_evicted:
+                wait = min(wait, KNOCK_INTERVAL_S)
             if members:
                 log.debug("no contact has answered yet, retrying in %.1fs", wait)
-            elif has_answer and self._local_node.ownership.is_refused:
+            elif has_answer and (was_waiting or ownership.is_refused):
                 log.debug("the other nodes ignore this one, retrying in %.1fs", wait)  # keys/statements.py logs why
             else:
                 refusals = [f"{endpoint}: {answer.failure}" for endpoint, answer in answers.items() if answer.failure]
@@ -221,7 +226,7 @@ async def resolve(host: str, port: int) -> list[Endpoint]:
 
 def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:
     """Return why this node is still alone, judging by the most promising answer."""
-    if any(not answer.failure for answer in answers):
+    if any(not answer.failure or isinstance(answer.failure, TurnedAway) for answer in answers):
         return Fault.NOT_ACCEPTED
     return Fault.OTHER_KEY if any(answer.has_other_key for answer in answers) else Fault.NO_ANSWER
 

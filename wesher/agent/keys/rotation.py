@@ -11,8 +11,8 @@ If the disk is full, only step 4 is skipped, so the node still understands the o
 idempotent, so running the command again on any node resumes an interrupted rotation. With `--key-file`, it calls
 `replace_keys` instead.
 
-In a mesh with an owner, nobody sends or trusts key records. There the command calls `order_key`, and the owner signs an
-order for the new key. mesh/ordered_keys.py has the rules, and keys/exchange.py delivers the key to the members.
+A mesh with an owner never rotates its key, which admits nobody there. Nobody sends or trusts key records, or a stolen
+node could cut a member off by giving it a key of its own.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from wesher.agent.local_node import LocalNode
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names
 from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh import cluster_keys, ordered_keys
+from wesher.mesh import cluster_keys
 from wesher.mesh.cluster_keys import (
     MAX_GRACE_S,
     MIN_GRACE_S,
@@ -38,11 +38,9 @@ from wesher.mesh.cluster_keys import (
     ClusterKeys,
     HeldKey,
     KeyRole,
-    digest_key,
 )
 from wesher.mesh.key_holders import KeyHolders, find_key_holders
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none
 from wesher.swim.members import MIN_VALID_TIME_S
 from wesher.swim.node import Node
 from wesher.wire.extensions import KeyPhase, KeyRecord
@@ -112,21 +110,6 @@ class KeyRotation:
         self._age_keys()
         self._set_keys(cluster_keys.merge_record(self._local_node.keys, record, seconds_since_2020()))
 
-    def on_order_changed(self) -> None:
-        """Wake `run`, which switches to the key that the owner has ordered if this node has it."""
-        self._changed.set()
-
-    async def add_ordered_key(self, key: bytes) -> bool:
-        """Add the key from a sealed box, and use it. Return False if the highest order does not name this key."""
-        order = self._ownership.statements.order
-        if order is None or digest_key(key) != order.digest:
-            return False
-        self._age_keys()
-        if key not in self._local_node.keys.raw_keys:
-            self._set_keys(ordered_keys.add_key(self._local_node.keys, key, order, 0))
-        await self._apply()
-        return True
-
     async def run(self) -> None:
         """Apply changes, and drop keys as they expire. Never return."""
         while True:
@@ -173,7 +156,6 @@ class KeyRotation:
                     "not_sealing": holders.get_members_not_using(key.fingerprint),
                 }
                 for key in sorted(self._local_node.keys.held, key=lambda key: key.rank, reverse=True)
-                if not key.is_closed
             ],
         }
 
@@ -234,26 +216,6 @@ class KeyRotation:
         await self._save_and_apply(lambda keys: cluster_keys.use_key(keys, key.fingerprint))
         return {"fingerprint": key.fingerprint.hex()}
 
-    async def order_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
-        """Create and save a key, and return what the owner's order needs: its epoch, digest and number of revocations.
-
-        The key is used only once an owner has signed the order. Raise CommandRefused if there is no owner, or a member
-        would not get it. `revoking` lists the public keys that are revoked along with this order. Each counts once,
-        because no node hands out the key if the order counts more revocations than there are.
-        """
-        revoking = arguments.get("revoking", [])
-        if not isinstance(revoking, list) or not all(isinstance(text, str) for text in revoking):
-            raise CommandRefused(Fault.BAD_REQUEST.encode())
-        if not self._ownership.has_owner:
-            raise CommandRefused(Fault.NO_OWNER_HERE.encode())
-        if unsigned := self._list_unsigned_members():
-            raise CommandRefused(Fault.UNSIGNED_MEMBERS.encode(encode_names(unsigned, _MAX_LISTED_MEMBERS)))
-        key, today, statements = secrets.token_bytes(CLUSTER_KEY_SIZE), seconds_since_2020(), self._ownership.statements
-        keys = await self._save_and_apply(lambda keys: ordered_keys.add_key(keys, key, statements.order, today))
-        epoch = next(held.epoch for held in keys.held if held.key == key)
-        revoked = {*revoking, *(base64.b64encode(known).decode("ascii") for known in statements.revocations)}
-        return {"epoch": epoch, "digest": digest_key(key).hex(), "revocations": len(revoked)}
-
     async def replace_keys(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Replace all keys with `cluster_key` from `arguments`, immediately and on this node only.
 
@@ -271,18 +233,7 @@ class KeyRotation:
 
     def _require_no_owner(self) -> None:
         if self._ownership.has_owner:
-            raise CommandRefused(Fault.OWNER_ORDERS_KEYS.encode())
-
-    def _list_unsigned_members(self) -> list[str]:
-        """Return the live or remembered members that are admitted without a certificate. They get no sealed key."""
-        found = []
-        live = (member for member in self._node.members() if member.is_live)
-        for name, meta in self._known_nodes.get_metadata(live).items():
-            decoded = decode_or_none(meta)
-            is_certified = decoded is not None and self._ownership.is_certified(name, decoded)
-            if self._ownership.is_admitted(name, meta) and not is_certified:
-                found.append(name)
-        return sorted(found)
+            raise CommandRefused(Fault.OWNER_REVOKES.encode())
 
     def _require_no_go_members(self) -> None:
         if go := self._find_key_holders().go_nodes:
@@ -331,9 +282,6 @@ class KeyRotation:
         can invent them.
         """
         is_new = monotonic() < self._switch_until
-        if self._ownership.has_owner:
-            holders = find_key_holders(self._node.get_live_others(), ())
-            return ordered_keys.choose_encryption_key(keys, holders, is_new=is_new)
         holders = self._find_key_holders()
         lagging = {member.name for member in self._node.members() if member.is_live} & {*holders.go_nodes}
         if is_new:
@@ -355,17 +303,10 @@ class KeyRotation:
         return left is None or (left <= MIN_GRACE_S and key.fingerprint in self._needed_keys)
 
     def _age_keys(self) -> None:
-        """Deduct the elapsed time from each key, and wake `run` if one expires. With an owner, it is then closed.
-        Otherwise it is dropped, unless a missing member needs it; `_known_nodes` is refreshed to check that."""
+        """Deduct the elapsed time from each key, and wake `run` if one expires. It is then dropped, unless a missing
+        member needs it; `_known_nodes` is refreshed to check that."""
         now = monotonic()
         before = self._local_node.keys
-        if self._ownership.has_owner:
-            order = self._ownership.statements.order
-            self._local_node.keys = ordered_keys.advance_time(before, now - self._advanced_at, order)
-            self._advanced_at = now
-            if self._local_node.keys.open_keys != before.open_keys:
-                self._changed.set()
-            return
         if before.seconds_until_next_drop is not None and now >= self._observed_at + MIN_APPLY_INTERVAL_S:
             self._observed_at = now
             self._known_nodes.observe(self._node.members(), seconds_since_2020(), self._node.get_answered_keys())
@@ -396,8 +337,7 @@ class KeyRotation:
         for key in keys.held:
             is_pending = key.key not in known and key.phase is KeyPhase.INSTALLED
             if is_pending and self._take_log_slot(("coming", key.fingerprint)):
-                state = "waiting for the owner's order" if self._ownership.has_owner else "received, not in use yet"
-                log.info("cluster key %s: %s", key.fingerprint.hex(), state)
+                log.info("cluster key %s: received, not in use yet", key.fingerprint.hex())
         for name in {key.fingerprint for key in before.held} - {key.fingerprint for key in keys.held}:
             if self._take_log_slot(("dropped", name)):
                 log.warning(

@@ -1,10 +1,7 @@
-"""The owners' signed statements, such as approvals and revocations. They arrive from members or from commands.
+"""The owners' signed statements, such as approvals and revocations. They arrive from other nodes or from commands.
 
 A new statement goes to gossip at once, and a revocation to the helper as well, so a revoked node loses its tunnels even
 if the disk is full. The state file and the helper's own file keep the statements for the next run.
-
-Members ignore a node that has no certificate. It therefore polls a random member with a push/pull every
-REQUEST_INTERVAL_S, and picks up its certificate soon after an owner has approved it.
 """
 
 from __future__ import annotations
@@ -14,75 +11,67 @@ import base64
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from random import Random
 from typing import Any, Final
 
+from wesher.agent.core import Core
 from wesher.agent.events import MemberLog
-from wesher.agent.local_node import LocalNode
-from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
-from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names, read_fault
 from wesher.host.clock import monotonic
-from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none, is_hidden, read_public_key
-from wesher.mesh.statements import Statements
-from wesher.swim.node import Node
+from wesher.mesh.metadata import decode_or_none, is_revoked
+from wesher.mesh.statements import Certificate, Revocation, read_statement
+from wesher.swim.event import TurnedAway
+from wesher.swim.io import Endpoint
 from wesher.wire.extensions import SignedStatement
 
-REQUEST_INTERVAL_S: Final = 5.0
+RETRY_INTERVAL_S: Final = 5.0  # for a revocation that the helper could not store
+
+MAX_NEWS: Final = 16
+"""A few new statements are news, which this node gossips and logs. More at once mean that it is catching up with what
+the others already know."""
 
 IGNORED_EXPIRY_S: Final = 60.0
 """How long an ignored node is reported after its last message. Push/pulls are usually more frequent."""
 
-MAX_IGNORED_NAMES: Final = 3  # an attacker with the cluster key can invent names forever
+MAX_IGNORED_NAMES: Final = 3  # a member can invent names forever
 
 log = logging.getLogger("agent")
 
 
 class StatementExchange:
-    """Applies new statements to gossip, the helper and the state file. `on_changed` is called when some arrive."""
+    """Applies new statements to gossip, the helper and the state file, and then calls `on_applied`."""
 
-    def __init__(
-        self,
-        node: Node,
-        gossip: GossipTransport,
-        local_node: LocalNode,
-        known_nodes: KnownNodes,
-        helper: HelperClient,
-        peer_sync: PeerSync,
-        member_log: MemberLog,
-        on_changed: Callable[[], None],
-        rng: Random,
-    ) -> None:
-        self._node = node
-        self._gossip = gossip
-        self._local_node = local_node
-        self._ownership = local_node.ownership
-        self._known_nodes = known_nodes
+    def __init__(self, core: Core, helper: HelperClient, member_log: MemberLog, on_applied: Callable[[], None]) -> None:
+        self._node = core.node
+        self._gossip = core.gossip
+        self._local_node = core.local_node
+        self._ownership = core.local_node.ownership
+        self._known_nodes = core.known_nodes
+        self._rng = core.rng
         self._helper = helper
-        self._peer_sync = peer_sync
         self._member_log = member_log
-        self._rng = rng
+        self._on_applied = on_applied
         self._revoked_in_helper: set[bytes] = set()
-        self._on_changed = on_changed
         self._helper_error = 0  # the errno of the last revocation that the helper could not store
         self._logged_problem = ""
-        self._ignored: dict[str, tuple[float, bytes | None]] = {}  # the time and the public key, by name
+        self._ignored: dict[str, tuple[float, bytes]] = {}  # the time and the metadata, by name
+        self._turned_away = ""  # the encoded fault, since a member last joined
         self._revoking = asyncio.Lock()  # a command and the task may be sending the same revocations
         self._changed = asyncio.Event()
-        self._changed.set()
+
+    # --- problems
 
     @property
     def problems(self) -> list[str]:
         """The encoded faults that concern ownership."""
+        others = self._node.get_live_others()
+        turned_away = "" if others or self._ownership.is_evicted else self._turned_away
         if not self._ownership.has_owner:
-            metas = [decode_or_none(member.meta) for member in self._node.members() if member.is_live]
-            return [Fault.OWNER_MISSING.encode()] * any(meta and meta.certificate for meta in metas)
-        own, ignored = self._own_problem, self.ignored_names
-        found = [own] if own else []
-        return [*found, Fault.UNSIGNED_IGNORED.encode(encode_names(ignored))] if ignored else found
+            is_owned = any((meta := decode_or_none(member.meta)) and meta.is_signed for member in others)
+            return [Fault.OWNER_MISSING.encode()] if is_owned or turned_away else []
+        ignored = Fault.UNSIGNED_IGNORED.encode(encode_names(names)) if (names := self.ignored_names) else turned_away
+        return [problem for problem in (self._own_problem, ignored) if problem]
 
     @property
     def _own_problem(self) -> str:
@@ -93,102 +82,115 @@ class StatementExchange:
 
     @property
     def ignored_names(self) -> list[str]:
-        """Up to MAX_IGNORED_NAMES nodes that are trying to join without approval.
+        """Up to MAX_IGNORED_NAMES nodes that gossip mentions, but that this node's owners haven't approved.
 
         Empty if this node is revoked, which is reason enough for it to ignore everyone.
         """
         if self._ownership.is_evicted:
             return []
-        others = {member.name for member in self._node.members()}
-        others |= {certificate.name for certificate in self._ownership.statements.waiting}
-        now, revoked = monotonic(), self._ownership.revoked
-        recent = [(name, key) for name, (at, key) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]
-        return [name for name, key in recent if name not in others and key not in revoked]
+        statements, now = self._ownership.statements, monotonic()
+        recent = [(name, meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]
+        others = {one.name for one in self._node.members()} | {one.name for one in statements.certificates}
+        return [name for name, meta in recent if name not in others and not is_revoked(meta, statements.revoked)]
 
     def explain_absence(self, name: str) -> str:
         """Return an encoded fault if the node `name` is unapproved or revoked, else an empty string."""
         if name in self.ignored_names:
             return Fault.PEER_NOT_SIGNED.encode()
-        key = read_public_key(self._known_nodes.get_metadata(self._node.members()).get(name))
-        return Fault.PEER_REVOKED.encode() if key in self._ownership.revoked else ""
+        meta = self._known_nodes.get_metadata(self._node.members()).get(name)
+        return Fault.PEER_REVOKED.encode() if is_revoked(meta, self._ownership.statements.revoked) else ""
 
     def on_node_ignored(self, name: str, meta: bytes) -> None:
-        """Record that an unapproved node tried to join. Revoked nodes don't count, since they may try forever."""
-        key = read_public_key(meta)
-        if key in self._ownership.revoked:
+        """Record that gossip has mentioned an unapproved node. Revoked nodes don't count."""
+        if is_revoked(meta, self._ownership.statements.revoked):
             return
         now = monotonic()
         self._ignored = {known: seen for known, seen in self._ignored.items() if now - seen[0] < IGNORED_EXPIRY_S}
         if name in self._ignored or len(self._ignored) < MAX_IGNORED_NAMES:
-            self._ignored[name] = now, key
+            self._ignored[name] = now, meta
+
+    def on_turned_away(self, endpoint: Endpoint, reason: TurnedAway) -> None:
+        """Record that the node at `endpoint` disagrees about the owner. That is a problem only for a lone node."""
+        if reason is not TurnedAway.NOT_ACCEPTED and not self._node.get_live_others():
+            self._turned_away = Fault.UNSIGNED_IGNORED.encode(encode_names([str(endpoint.ip)]))
+
+    def on_member_joined(self) -> None:
+        self._turned_away = ""
+
+    # --- statements
 
     def on_statements_received(self, statements: Sequence[SignedStatement]) -> None:
-        """Merge statements from a member or a command. If any are new, report them and wake the tasks that apply them.
-
-        `Ownership` gives up on a batch after too many bad signatures, so they are shuffled: every valid one gets
-        through eventually.
-        """
-        before, shuffled = self._ownership.statements, self._rng.sample(statements, len(statements))
-        if self._ownership.merge(shuffled, self._node.members()):
-            self._changed.set()
-            self._on_changed()
-            self._report_changes(before, self._ownership.statements)
-
-    def _report_changes(self, before: Statements, now: Statements) -> None:
-        """Report the nodes that an owner has just approved or revoked."""
-        for certificate in now.waiting:
-            if certificate not in before.waiting:
-                self._member_log.report("signed", certificate.name)
-        revoked = now.revocations.keys() - before.revocations.keys()
-        for name, meta in self._known_nodes.get_metadata(self._node.members()).items() if revoked else ():
-            if read_public_key(meta) in revoked:
-                self._member_log.report("evicted", name)
+        """Merge another node's statements. `Ownership` gives up on a batch after too many bad signatures, so they are
+        shuffled: every valid one gets through eventually."""
+        unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
+        if self._ownership.merge(self._rng.sample(unknown, len(unknown))):
+            self._on_merged(unknown)
 
     async def add_statements(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Add statements that a command has signed, and return once this node has applied them.
 
-        Raise CommandRefused unless all of them are signed by one of this node's owners.
+        Raise CommandRefused, and add none, unless all of them are valid here.
         """
         try:
             found = [base64.b64decode(text, validate=True) for text in arguments["statements"]]
             statements = [*map(SignedStatement.from_bytes, found)]
         except (KeyError, TypeError, ValueError):
             raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
-        if not all(map(self._ownership.is_signed, statements)):
+        if not self._ownership.is_valid_batch(statements):
             raise CommandRefused(Fault.WRONG_SIGNATURE.encode())
-        self.on_statements_received(statements)
+        unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
+        if self._ownership.merge_local(statements):
+            self._on_merged(unknown)
         await self._apply()
         return {}
 
+    async def list_statements(self) -> dict[str, Any]:
+        """Return the whole set in base64, for a command that checks the signatures itself."""
+        return {
+            "statements": [base64.b64encode(bytes(signed)).decode("ascii") for signed in self._ownership.statements]
+        }
+
+    def _on_merged(self, candidates: Sequence[SignedStatement]) -> None:
+        """Gossip and report those of `candidates` that have made it into the set, and wake the task that applies them.
+        Revoked members go at once, before gossip can tell them anything else."""
+        new = [signed for signed in candidates if self._ownership.has_statement(signed)]
+        decoded = [read_statement(signed) for signed in new]
+        if len(new) <= MAX_NEWS:
+            self._node.broadcast_statements(new)
+            for name in (one.name for one in decoded if isinstance(one, Certificate)):
+                self._member_log.report("signed", name)
+        if revoked := {one.public_key for one in decoded if isinstance(one, Revocation)}:
+            for name, meta in self._known_nodes.get_metadata(self._node.members()).items():
+                if is_revoked(meta, revoked):
+                    self._member_log.report("evicted", name)
+        self._node.evict_refused(monotonic())
+        self._changed.set()
+
     async def run(self) -> None:
-        """Apply new statements, and poll for approval, until cancelled. Return at once if there is no owner."""
-        if not self._ownership.has_owner:
-            return
-        while True:
+        """Apply new statements until cancelled. Return at once if there is no owner."""
+        while self._ownership.has_owner:
             self._changed.clear()
             await self._apply()
             while not self._changed.is_set():
-                is_unfinished = self._ownership.needs_approval or self._helper_error
-                await wait_for_event(self._changed, REQUEST_INTERVAL_S if is_unfinished else None)
-                if not self._changed.is_set():
-                    await self._revoke_in_helper()
-                    await self._poll_for_approval()
+                is_unfinished = self._logged_problem or self._helper_error
+                await wait_for_event(self._changed, RETRY_INTERVAL_S if is_unfinished else None)
+                await self._revoke_in_helper()
+                self._log_own_problem()  # this node may have moved to the address that was signed for it
 
     async def _apply(self) -> None:
-        """Pass the statements to gossip and the helper, resync peers, save, and advertise this node's certificate."""
+        """Pass revocations to the helper, save, and advertise this node's certificate."""
         self._log_own_problem()
-        self._node.set_statements(self._ownership.statements.signed, monotonic())
         self._gossip.process_output()
         await self._revoke_in_helper()
-        self._peer_sync.request_sync()  # a peer without a member can be revoked too
         await self._local_node.save()
         self._local_node.advertise()
+        self._on_applied()
 
     async def _revoke_in_helper(self) -> None:
         """Send the helper the revocations that it lacks. Any that it can't store are sent again later."""
         async with self._revoking:
             previous_error, self._helper_error = self._helper_error, 0
-            for key, signed in self._ownership.statements.revocations.items():
+            for key, signed in list(self._ownership.statements.revoked.items()):
                 if key not in self._revoked_in_helper:
                     try:
                         await self._helper.revoke(key, signed.signature)
@@ -207,15 +209,3 @@ class StatementExchange:
             log.warning("%s", read_fault(self._logged_problem))
         elif previous and not self._logged_problem:
             log.info("an owner has approved this node")
-
-    async def _poll_for_approval(self) -> None:
-        """If this node awaits approval, poll a random member for its certificate. Log any change in that state.
-
-        It has no tunnels yet, so it prefers a public member that is known to answer.
-        """
-        members = self._node.get_live_others()
-        members = [member for member in members if not is_hidden(member.endpoint.ip, member.meta)] or members
-        members = [member for member in members if member.name in self._node.working_addresses] or members
-        if members and self._ownership.needs_approval:
-            await self._local_node.join(self._rng.choice(members).endpoint)
-        self._log_own_problem()  # LocalNode may have found the certificate

@@ -7,17 +7,20 @@ mesh/address_claims.py decides which claim is better. A move takes three steps:
         covers that address, the helper refuses it, and the one after it is tried.
     3   Save the new claim, and only then advertise it: once members know it, a restart must not forget it.
 
-Other nodes keep their tunnels to the old address until they hear of the new one."""
+Other nodes keep their tunnels to the old address until they hear of the new one.
+
+A certificate is valid for one address, so an approved node moves only to an address that has been signed for it. It
+does so even without a conflict if its current address isn't one of those."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network, derive
 from wesher.agent.local_node import LocalNode
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.peer_sync import PeerSync
@@ -59,21 +62,30 @@ class AddressConflictResolver:
     async def run(self) -> None:
         """Check the claims after each membership change, and move if necessary. Raises HelperGone."""
         while True:
-            await wait_for_event(self._changed, RETRY_INTERVAL_S if self.problem else None)
+            await wait_for_event(self._changed, RETRY_INTERVAL_S if self.problem or self._is_misplaced else None)
             self._changed.clear()
             if self._find_rival() is not None and self._list_free_attempts():
                 await asyncio.sleep(self._backoff.get_delay(monotonic()))
             rival = self._find_rival()
             if rival is not None:
-                await self._change_address(rival)
+                await self._give_way_to(rival)
             else:
                 self.problem = ""
+                if self._is_misplaced and (address := await self._move(self._list_free_attempts())):
+                    log.info("this node has moved to %s, the overlay address in its certificate", address)
             await asyncio.sleep(MIN_CHECK_INTERVAL_S)
 
+    @property
+    def _is_misplaced(self) -> bool:
+        """Whether this node has certificates, but none for its current address."""
+        ownership = self._local_node.ownership
+        return bool(ownership.signed_addresses) and not ownership.chain
+
     def _find_rival(self) -> str | None:
-        """Return the name of a live member with a better claim to this node's overlay address, or None."""
-        session, revoked = self._local_node.session, self._local_node.ownership.revoked
-        return find_better_claimant(self._node.members(), session.build_policy(revoked), session.claim)
+        """Return the name of a node with a better claim to this node's overlay address, or None."""
+        session, ownership = self._local_node.session, self._local_node.ownership
+        policy = session.build_policy(ownership.revoked)
+        return ownership.find_address_holder() or find_better_claimant(self._node.members(), policy, session.claim)
 
     def _list_free_attempts(self) -> list[int]:
         """Return the attempts whose addresses no known member has, or none if `--address` fixes the address."""
@@ -84,31 +96,41 @@ class AddressConflictResolver:
         taken = {address for address in live if address is not None}
         taken |= {peer.overlay_addr for peer in self._peer_sync.active_peers.values()}
         absent = self._known_nodes.get_overlay_addrs()
-        return find_free_attempts(pinned.overlay_net, pinned.node_name, attempt, taken, absent, self._own_subnets)
+        net, name, signed = pinned.overlay_net, pinned.node_name, self._local_node.ownership.signed_addresses
+        free = find_free_attempts(net, name, attempt, taken, absent, self._own_subnets)
+        return [other for other in free if not signed or derive(net, name.encode("ascii"), other) in signed]
 
-    async def _change_address(self, rival: str) -> None:
+    async def _give_way_to(self, rival: str) -> None:
         """Move to the first free address that the helper accepts, or set `problem` if there is none."""
         before, free = self._local_node.session, self._list_free_attempts()
         if free:
             self._backoff.record_move(monotonic())  # even if every attempt fails, to limit requests to the helper
-        for attempt in free:
-            try:
-                address = await self._helper.set_address(attempt)
-            except HelperRefused:
-                continue
+        if address := await self._move(free):
+            self.problem = ""
             log.warning(
                 "overlay address %s belongs to %s, which claimed it first; this node has moved to %s",
                 before.address,
                 rival,
                 address,
             )
-            self.problem = ""
+            return
+        fault = Fault.SIGNED_ADDRESS_TAKEN if self._local_node.ownership.chain else Fault.ADDRESS_TAKEN
+        if before.claim.attempt == PINNED_ATTEMPT:
+            fault = Fault.GIVEN_ADDRESS_TAKEN
+        self._set_and_log_problem(fault.encode(before.address, escape_name(rival)))
+
+    async def _move(self, attempts: Iterable[int]) -> Address | None:
+        """Take the address of the first attempt that the helper accepts, and return it."""
+        for attempt in attempts:
+            try:
+                address = await self._helper.set_address(attempt)
+            except HelperRefused:
+                continue
             self._peer_sync.request_sync()
             claim = AddressClaim(attempt, seconds_since_2020())
-            await self._local_node.change(session=replace(before, address=address, claim=claim))
-            return
-        fault = Fault.GIVEN_ADDRESS_TAKEN if before.claim.attempt == PINNED_ATTEMPT else Fault.ADDRESS_TAKEN
-        self._set_and_log_problem(fault.encode(before.address, escape_name(rival)))
+            await self._local_node.change(session=replace(self._local_node.session, address=address, claim=claim))
+            return address
+        return None
 
     def _set_and_log_problem(self, problem: str) -> None:
         if problem != self.problem:

@@ -15,7 +15,7 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from errno import ENODEV, EPROTONOSUPPORT
 from ipaddress import ip_network
 from typing import Final, NamedTuple, Self
@@ -52,12 +52,14 @@ class PinnedPolicy(Pinned):
     public_key: bytes
     active_peer_count: int
     chooses_peers: bool = False  # whether the helper has --peers
+    private_gossip_key: bytes = field(default=b"", repr=False)  # empty in a mesh without an owner
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
         values = parse_pinned(json.loads(text))
         values["backend"] = Backend(values["backend"])
-        values["public_key"] = bytes.fromhex(values["public_key"])
+        for name in ("public_key", "private_gossip_key"):
+            values[name] = bytes.fromhex(values[name])
         return cls(**values)
 
 
@@ -148,11 +150,6 @@ class HelperClient:
                 problems.append(Fault.NETWORK_OVERLAPS.encode(ip_network(f"{address}/{handshake}")))
         self.problems = problems
         return statuses
-
-    async def open_box(self, box: bytes) -> bytes:
-        """Return the cluster key in a box that was sealed for this node. Only the helper can get the private key."""
-        reply = await self._request(Op.OPEN_BOX, protocol.BOX.pack(box))
-        return reply.body
 
     async def revoke(self, public_key: bytes, signature: bytes) -> None:
         """Have the helper refuse `public_key` from now on, even after a restart. `signature` is an owner's."""

@@ -1,0 +1,74 @@
+"""What an owner signs, and whether a peer's certificate holds. Statements are byte strings:
+
+    certificate   01 | name length u8 | name | WireGuard key, 32 | gossip key, 32 | overlay address, 4 or 16
+    revocation    02 | WireGuard key or token key, 32
+    token         04 | token key, 32 | name prefix
+
+A certificate is signed either by an owner, or by a token key that an owner has signed for a prefix of the peer's name.
+The peer's record already has its name, WireGuard key and address, so `Peer.certificate` holds only the rest (`Proof`).
+"""
+
+import struct
+from typing import Final, NamedTuple, Self
+
+from privhelper.addressing import Address, Network, is_derived
+from privhelper.protocol import Peer
+
+CERTIFICATE, REVOCATION, TOKEN = b"\x01", b"\x02", b"\x04"
+
+PROOF: Final = struct.Struct("!32s 64s 32s 64s B")
+
+
+class Proof(NamedTuple):
+    """The fields of `Peer.certificate`. Those that a peer doesn't have are zero."""
+
+    gossip_key: bytes
+    signature: bytes  # of the certificate
+    token_key: bytes
+    token_signature: bytes  # the owner's
+    prefix_length: int  # 0 unless a token has signed the certificate
+
+    @classmethod
+    def unpack(cls, data: bytes) -> Self:
+        """Trailing zeros may be left out."""
+        return cls(*PROOF.unpack(data.ljust(PROOF.size, b"\0")))
+
+
+def certificate_statement(name: str, public_key: bytes, gossip_key: bytes, address: Address) -> bytes:
+    return CERTIFICATE + bytes([len(name)]) + name.encode("ascii") + public_key + gossip_key + address.packed
+
+
+def revocation_statement(key: bytes) -> bytes:
+    return REVOCATION + key
+
+
+def token_statement(token_key: bytes, prefix: str) -> bytes:
+    return TOKEN + token_key + prefix.encode("ascii")
+
+
+def list_revocable_keys(public_key: bytes, certificate: bytes) -> list[bytes]:
+    """Return the keys whose revocation excludes a peer: its own, and that of the token which has admitted it."""
+    proof = Proof.unpack(certificate)
+    return [public_key, proof.token_key] if proof.prefix_length else [public_key]
+
+
+def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
+    """Return whether one of `owners` has approved `peer`, directly or through a token. Revocations aren't checked."""
+    proof = Proof.unpack(peer.certificate)
+    statement = certificate_statement(peer.name, peer.public_key, proof.gossip_key, peer.overlay_addr)
+    if not proof.prefix_length:
+        return is_signed(owners, net, statement, proof.signature)
+    prefix = peer.name[: proof.prefix_length]
+    return (
+        len(prefix) == proof.prefix_length
+        and is_derived(net, peer.name.encode("ascii"), peer.overlay_addr)  # only an owner hands out static addresses
+        and is_signed(owners, net, token_statement(proof.token_key, prefix), proof.token_signature)
+        and is_signed((proof.token_key,), net, statement, proof.signature)
+    )
+
+
+def is_signed(signers: tuple[bytes, ...], net: Network, statement: bytes, signature: bytes) -> bool:
+    """Return whether one of the public Ed25519 keys `signers` has signed `statement` for the mesh with `net`."""
+    from privhelper import signatures  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+
+    return signatures.is_signed(signers, net, statement, signature)

@@ -1,0 +1,60 @@
+"""Known doors: the addresses at which public members have answered this node, and where it goes to ask for revocations.
+
+Until a laptop that was asleep hears of a revocation, the revoked node is still a member to it. That member can tell it
+to forget all the others, or that they have moved to addresses which never answer, and no encryption helps against a
+member's lie. So each node keeps a list that gossip cannot change, and visits two of its entries every 15 s. It gets
+round all sixteen in two minutes.
+
+Only a completed push/pull adds an entry, and each WireGuard key has at most one, so a thief occupies a single slot.
+Nodes that a token has admitted get none, because a token's holder can make any number of keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
+
+from wesher.swim.io import Endpoint
+
+MAX_DOORS: Final = 16
+VISIT_INTERVAL_S: Final = 15.0
+DOORS_PER_VISIT: Final = 2
+
+
+class KnownDoor(NamedTuple):
+    public_key: bytes
+    endpoint: Endpoint
+
+
+class KnownDoors:
+    """The doors of the members that have answered last, starting with the `saved` ones."""
+
+    def __init__(self, saved: Iterable[KnownDoor] = ()) -> None:
+        self._endpoints = dict(list(saved)[-MAX_DOORS:])  # the latest answer comes last
+        self._queue = list(self._endpoints)  # the next to visit comes first
+
+    @property
+    def doors(self) -> tuple[KnownDoor, ...]:
+        return tuple(KnownDoor(*door) for door in self._endpoints.items())
+
+    def record_answer(self, door: KnownDoor) -> bool:
+        """Record an answered push/pull, and return whether the list is worth saving at once. Replacing one member with
+        another is not: in a large mesh, nearly every push/pull does that."""
+        former = self._endpoints.pop(door.public_key, None)
+        self._endpoints[door.public_key] = door.endpoint
+        if former is None:
+            self._queue.append(door.public_key)
+        if len(self._endpoints) > MAX_DOORS:
+            self.remove([next(iter(self._endpoints))])
+            return False
+        return former != door.endpoint
+
+    def remove(self, keys: Collection[bytes]) -> None:
+        self._endpoints = {key: endpoint for key, endpoint in self._endpoints.items() if key not in keys}
+        self._queue = [key for key in self._queue if key not in keys]
+
+    def take_next(self) -> list[Endpoint]:
+        """Return the doors that are next in turn."""
+        due = self._queue[:DOORS_PER_VISIT]
+        self._queue = self._queue[DOORS_PER_VISIT:] + due
+        return [self._endpoints[key] for key in due]

@@ -1,0 +1,86 @@
+"""What nodes of a mesh with an owner exchange outside envelopes, protected only by the cluster key.
+
+    knock           f1 | the WireGuard key of the node that knocks, 32
+    door's answer   f2 | extension messages of kind 5: first the sender's own certificate, then other statements
+
+Anybody with the cluster key can read and forge both, which does no harm because each statement is signed. The only
+other messages that count without an envelope are short, and `decode_short_message` and `read_ping` decode them.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from wesher.wire.codec import decode_packet_message, decode_stream_message
+from wesher.wire.errors import Reason, WireError
+from wesher.wire.extensions import (
+    Chain,
+    SignedStatement,
+    StatementList,
+    decode_extensions,
+    encode_extensions,
+    make_statement_lists,
+)
+from wesher.wire.messages import MessageType, Ping, StreamMessage
+
+MAX_SHORT_MESSAGE_BYTES: Final = 160
+"""Enough for a ping, an ack, an error, and an address request or report, with the longest name that a node can have."""
+
+MAX_PING_BYTES: Final = 9216  # `wesher check` pads its pings to measure the MTU, up to a jumbo frame
+
+_KNOCK_BYTES: Final = 33
+
+
+def encode_knock(public_key: bytes) -> bytes:
+    return bytes([MessageType.KNOCK]) + public_key
+
+
+def read_knock(data: bytes) -> bytes | None:
+    """Return the WireGuard key in a knock, or None if `data` is something else."""
+    return data[1:] if len(data) == _KNOCK_BYTES and data[0] == MessageType.KNOCK else None
+
+
+@dataclass(frozen=True, slots=True)
+class DoorAnswer:
+    """`chain` is the sender's certificate, and is empty if it has none. No signature has been checked."""
+
+    chain: Chain
+    statements: tuple[SignedStatement, ...] = ()
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> DoorAnswer:
+        """Raise WireError unless `data` is a door's answer."""
+        if not is_door_answer(data):
+            raise WireError(Reason.UNSUPPORTED_TYPE, "not the answer to a knock")
+        first, *others = decode_extensions(data[1:])
+        if not isinstance(first, StatementList):
+            raise WireError(Reason.MALFORMED, "the answer to a knock lacks its certificate")
+        lists = (one.statements for one in others if isinstance(one, StatementList))
+        return cls(first.statements, tuple(signed for statements in lists for signed in statements))
+
+    def __bytes__(self) -> bytes:
+        messages = [StatementList(self.chain), *make_statement_lists(self.statements)]
+        return bytes([MessageType.DOOR_ANSWER]) + encode_extensions(messages)
+
+
+def is_door_answer(data: bytes) -> bool:
+    return data[:1] == bytes([MessageType.DOOR_ANSWER])
+
+
+def decode_short_message(data: bytes) -> StreamMessage | None:
+    """Return the stream message in `data`, or None if it is too long, compressed or invalid."""
+    with suppress(WireError):
+        if len(data) <= MAX_SHORT_MESSAGE_BYTES:
+            return decode_stream_message(data)
+    return None
+
+
+def read_ping(data: bytes) -> Ping | None:
+    """Return the ping that is a datagram's whole plaintext, or None if `data` is anything else."""
+    with suppress(WireError):
+        if data[:1] == bytes([MessageType.PING]) and len(data) <= MAX_PING_BYTES:
+            message = decode_packet_message(data)
+            return message if isinstance(message, Ping) else None
+    return None
