@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from typing import TypeVar
@@ -84,13 +84,6 @@ class Bye:
 
 
 @dataclass(frozen=True, slots=True)
-class OpenBox:
-    """A request for the content of a sealed box, 80 bytes. Only the helper can get this node's private key."""
-
-    box: bytes
-
-
-@dataclass(frozen=True, slots=True)
 class Revoke:
     """A request to refuse a public key for ever. `signature` is that of an owner."""
 
@@ -98,7 +91,7 @@ class Revoke:
     signature: bytes
 
 
-Request = Hello | GetActivePeers | SetAddr | SetPeers | WriteHosts | Status | Bye | OpenBox | Revoke
+Request = Hello | GetActivePeers | SetAddr | SetPeers | WriteHosts | Status | Bye | Revoke
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,13 +150,6 @@ class ByeReply:
 
 
 @dataclass(frozen=True, slots=True)
-class OpenedBox:
-    """The reply to OpenBox: the cluster key that was in the box, 32 bytes."""
-
-    content: bytes = field(repr=False)  # a repr ends up in logs
-
-
-@dataclass(frozen=True, slots=True)
 class RevokedKey:
     """The reply to Revoke: the key has no tunnel any more, and gets none after a restart."""
 
@@ -185,7 +171,6 @@ Reply = (
     | HostsWritten
     | StatusPart
     | ByeReply
-    | OpenedBox
     | RevokedKey
     | OperationFailure
 )
@@ -222,8 +207,6 @@ def encode_request(sequence: int, request: Request) -> bytes:
             return encode_message(Op.STATUS, Flag.NONE, sequence, [protocol.PART.pack(part)])
         case Bye():
             return encode_message(Op.BYE, Flag.NONE, sequence, [])
-        case OpenBox(box):
-            return encode_message(Op.OPEN_BOX, Flag.NONE, sequence, [protocol.BOX.pack(box)])
         case Revoke(key, signature):
             return encode_message(Op.REVOKE, Flag.NONE, sequence, [protocol.REVOCATION.pack(key, signature)])
 
@@ -274,9 +257,6 @@ def decode_reply(data: bytes, *, has_owner: bool = False) -> tuple[int, Reply | 
         case Op.BYE:
             unpack_records(body, protocol.PART, count, exactly=0)
             return sequence, ByeReply()
-        case Op.OPEN_BOX:
-            ((key,),) = unpack_records(body, protocol.CLUSTER_KEY, count, exactly=1)
-            return sequence, OpenedBox(key)
         case Op.REVOKE:
             unpack_records(body, protocol.PART, count, exactly=0)
             return sequence, RevokedKey()

@@ -14,8 +14,6 @@ from tests.lab.helper_protocol import (
     GetActivePeers,
     Hello,
     HostsWritten,
-    OpenBox,
-    OpenedBox,
     OperationFailure,
     Overlap,
     OwnAddress,
@@ -45,7 +43,6 @@ def decode_request(data: bytes, *, has_owner: bool = False) -> tuple[int, Reques
         Op.WRITE_HOSTS: WriteHosts,
         Op.STATUS: lambda: Status(request.part),
         Op.BYE: Bye,
-        Op.OPEN_BOX: lambda: OpenBox(request.box),
         Op.REVOKE: lambda: Revoke(request.public_key, request.signature),
     }
     return request.sequence, of[request.op]()
@@ -79,8 +76,6 @@ def encode_reply(sequence: int, reply: Reply) -> bytes:
             return encode_message(Op.STATUS, Flag.REPLY | more, sequence, bodies)
         case ByeReply():
             return encode_message(Op.BYE, Flag.REPLY, sequence, [])
-        case OpenedBox(content):
-            return encode_message(Op.OPEN_BOX, Flag.REPLY, sequence, [protocol.CLUSTER_KEY.pack(content)])
         case RevokedKey():
             return encode_message(Op.REVOKE, Flag.REPLY, sequence, [])
         case OperationFailure(op, errno):
