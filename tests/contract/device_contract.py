@@ -66,9 +66,6 @@ class Device(Protocol):
     def read(self) -> dict[PeerStatus, AllowedIps] | None:
         """Return every peer with its allowed IPs. Return None if another program changed the key."""
 
-    def read_private_key(self) -> bytes:
-        """Return the private key, or nothing if the device has none."""
-
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], placed: Collection[bytes] = ()) -> None:
         """Remove peers by public key, then add or change others. The `placed` ones keep the endpoint that they have."""
 
@@ -153,16 +150,6 @@ def reset_gives_key_and_port_and_forgets_every_peer(subject: Subject) -> None:
     assert_has(subject)
     subject.device.reset(PRIVATE)
     assert (PUBLIC, PORT) == (subject.read().public_key, subject.read().port)
-
-
-@claim
-def the_private_key_can_be_read_next_to_many_peers(subject: Subject) -> None:
-    """The kernel then answers in several parts, and only the first one has the key. Without a key, there is none."""
-    fields = [((i + 256).to_bytes(2, "big") * 16, ip_address(f"fd00::{i:x}")) for i in range(600)]
-    subject.device.apply([], [Peer(key, V6.endpoint, address, "n") for key, address in fields])
-    assert public_key_of(subject.device.read_private_key()) == PUBLIC
-    subject.device.reset(bytes(32))
-    assert subject.device.read_private_key() == b""
 
 
 @claim

@@ -74,7 +74,6 @@ class FakeDevice:
     received: dict[bytes, int] = field(default_factory=dict)
     """The bytes that each peer has sent, by public key. A test sets them, too."""
     _given: bytes | None = None
-    _private_key: bytes = b""
 
     def reset(self, private_key: bytes) -> None:
         """Set another key or none, and remove all peers."""
@@ -84,7 +83,6 @@ class FakeDevice:
         self.key = None if is_none else public_half(private_key)
         self.port = 51820
         self._given = self.key
-        self._private_key = b"" if is_none else private_half(private_key)
         self.peers.clear()
         self.handshakes.clear()
         self.received.clear()
@@ -106,11 +104,6 @@ class FakeDevice:
             )
             for key, endpoint in self.peers.items()
         }
-
-    def read_private_key(self) -> bytes:
-        """Return the private key, or nothing if the device has none."""
-        self.kernel.step("read", None)
-        return self._private_key
 
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
         """Remove and set peers step by step, so that a failure leaves half of the change."""
@@ -146,14 +139,9 @@ class FakeDevice:
         self.allowed = {address: owner for address, owner in self.allowed.items() if owner != key}
 
 
-def private_half(text: bytes) -> bytes:
-    """Return the private key that `FakeDevice` makes of `text`: the text itself, or its hash if it is no key."""
-    return text if len(text) == 32 else hashlib.sha256(text).digest()
-
-
 def public_half(text: bytes) -> bytes:
-    """Return the public key that belongs to `private_half`."""
-    return public_key_of(private_half(text))
+    """Return the public key that `FakeDevice` derives from `text`, which is hashed first unless it is a private key."""
+    return public_key_of(text if len(text) == 32 else hashlib.sha256(text).digest())
 
 
 @dataclass

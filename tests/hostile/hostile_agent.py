@@ -60,15 +60,10 @@ class ConnectionClosed(Exception):
     """The helper has closed the connection."""
 
 
-def sign(peer: Peer, owner: Owner) -> Peer:
-    """Return the peer with a certificate of `owner`."""
-    return replace(peer, certificate=owner.approve(peer.name, peer.public_key).signature)
-
-
 def _sign_peers(request: Request, owner: Owner) -> Request:
     if not isinstance(request, SetPeers):
         return request
-    return replace(request, peers=tuple(sign(peer, owner) for peer in request.peers))
+    return replace(request, peers=tuple(map(owner.certify, request.peers)))
 
 
 class HostileAgent:

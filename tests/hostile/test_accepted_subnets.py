@@ -12,7 +12,7 @@ from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import Peer, ViolationCode
 from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
-from tests.hostile.hostile_agent import At, sign
+from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA
 from tests.lab.helper_protocol import SetPeers, StagedPart
 
@@ -22,7 +22,7 @@ V = ViolationCode
 OFFICE, CLUSTER = "192.168.7.0/24", "10.42.0.0/16"
 ACCEPTING = ("--accept-routes", f"{OFFICE},{CLUSTER}")
 CHOOSY = (*OWNED, "--accept-routes", f"{OFFICE}={ALPHA.name}+{BETA.name},{CLUSTER}")
-SIGNED_ALPHA, SIGNED_BETA, SIGNED_GAMMA = (sign(peer, OWNER) for peer in (ALPHA, BETA, GAMMA))
+SIGNED_ALPHA, SIGNED_BETA, SIGNED_GAMMA = map(OWNER.certify, (ALPHA, BETA, GAMMA))
 OK = (PeerVerdict.ACCEPTED, HostsVerdict.ACCEPTED)
 
 

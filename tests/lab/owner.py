@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address, ip_network
 
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import Network, derive
-from privhelper.certificates import certificate_statement, revocation_statement, token_statement
+from privhelper.certificates import PROOF, certificate_statement, revocation_statement, token_statement
+from privhelper.protocol import Peer
 from wesher.options import describe_value
 from wesher.wire.extensions import SignedStatement
 
@@ -48,6 +49,13 @@ class Owner:
     def grant(self, token: Owner, prefix: str) -> SignedStatement:
         """Return the statement that lets `token`, which signs like an owner, approve names with this prefix."""
         return self.sign(token_statement(token.public_key, prefix))
+
+    def certify(self, peer: Peer, token: Owner | None = None, prefix: str = "") -> Peer:
+        """Return `peer` with the certificate that the helper expects, signed directly or by a `token` for `prefix`."""
+        gossip_key = peer.public_key[::-1]  # any key will do for the helper
+        own = (token or self).approve(peer.name, peer.public_key, gossip_key, str(peer.overlay_addr))
+        grant = (b"", b"", 0) if token is None else (token.public_key, self.grant(token, prefix).signature, len(prefix))
+        return replace(peer, certificate=PROOF.pack(gossip_key, own.signature, *grant))
 
     def revoke(self, public_key: bytes) -> SignedStatement:
         """Return the revocation of a public key."""

@@ -13,6 +13,7 @@ from tests.lab.owner import NET, Owner
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.mesh.cluster_keys import ClusterKeys
+from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import AddressClaim, MetaFormat
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
@@ -22,6 +23,7 @@ from wesher.swim.io import Connect, Endpoint
 from wesher.swim.node import Node
 
 TODAY = 217_000_000
+GOSSIP_KEY = b"\x02" * 32
 
 
 class Transport(GossipTransport):
@@ -74,10 +76,6 @@ def make_session(address: str = "10.0.0.7", owner: Owner | None = None) -> Any:
     return SimpleNamespace(pinned=pinned, address=IPv4Address(address), claim=AddressClaim(0, TODAY), active_peers={})
 
 
-async def fetch_no_key(_: object) -> bool:
-    return False
-
-
 def make_local_node(
     node: Node,
     gossip: Any,
@@ -89,8 +87,6 @@ def make_local_node(
     """Return a local node that knows no other node. `setting` None lets the Go members decide the format."""
     known = KnownNodes((), own_name="me", forget_after=60, max_nodes=10, now=TODAY)
     file: Any = disk
-    session, saved = make_session(owner=owner), SavedState(None, (), None)
-    ownership = Ownership(session.pinned, session.pinned.public_key, session.address, saved)
-    return LocalNode(
-        node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, fetch_no_key
-    )
+    session = make_session(owner=owner)
+    ownership = Ownership(session.pinned, session.pinned.public_key, GOSSIP_KEY if owner else b"", session.address, ())
+    return LocalNode(node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, KnownDoors())

@@ -52,6 +52,7 @@ def status(
         "name": name,
         "overlay_addr": "10.9.9.9",
         "public_key": "AAAA",
+        "gossip_key": None,
         "gossip_addr": "192.0.2.1:7946",
         "local_addr": None,
         "hidden": False,

@@ -53,7 +53,7 @@ A, B, C = (peer(name, number, number) for number, name in enumerate(("node-a", "
 
 def signed(of: Peer) -> Peer:
     """Return the peer with a certificate of the owner."""
-    return replace(of, certificate=OWNER.approve(of.name, of.public_key).signature)
+    return OWNER.certify(of)
 
 
 def line(of: Peer) -> tuple[Address, str]:
