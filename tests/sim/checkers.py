@@ -145,7 +145,7 @@ def memory(machine: Machine, node: Node) -> Iterator[str]:
     members = {member.name: member for member in node.members()}
     suspects = {name for name, member in members.items() if member.state is NodeState.SUSPECT}
     membership, probing, exchanges = node._membership, node._prober, node._stream_table
-    expected: set[Hashable] = {(KeyRecord, record.epoch) for record in node._streams.key_records}
+    expected: set[Hashable] = {(KeyRecord, record.epoch) for record in node._server.key_records}
     expected |= {(ForgetMessage, message.node) for message in membership._forget_store.list_messages()}
     # Only an owner can sign more of them. A certificate may be queued still when its node announces it.
     expected |= {subject for subject in node._outbox.broadcasts._by_subject if isinstance(subject, StatementList)}

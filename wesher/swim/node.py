@@ -6,7 +6,8 @@ same seed and input always produce the same bytes.
 
     membership   the members as this node sees them: messages in, decisions and events out
     prober       this node's probes, and help with those of other members
-    streams      push/pulls, view queries, and pings over streams
+    streams      this node's push/pulls, view queries, and pings over streams
+    server       the answers to those of other nodes
     outbox       packets, and the queued broadcasts that go with them
     door         in a mesh with an owner: tells members from strangers, and seals envelopes
 """
@@ -45,8 +46,9 @@ from wesher.swim.outbox import Outbox
 from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
 from wesher.swim.prober import Prober
 from wesher.swim.push_pull import make_gossip_message
+from wesher.swim.stream_server import StrangerAnswered, StreamServer
 from wesher.swim.stream_table import StreamTable
-from wesher.swim.streams import NO_ANSWER, StrangerAnswered, StreamResult, Streams
+from wesher.swim.streams import NO_ANSWER, StreamResult, Streams
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
@@ -162,8 +164,9 @@ class Node:
         self.missed_pings = self._prober.missed_pings
         self._stream_table = StreamTable(config, keyring, 0 if door is None else MAX_USER_STATE_BYTES)
         forgetting = ForgetStore()
+        self._server = StreamServer(identity, self._outbox, self._stream_table, forgetting, self.counters, door)
         self._streams = Streams(
-            config, identity, self._outbox, self._stream_table, forgetting, self.counters, is_admitted, door
+            config, identity, self._outbox, self._stream_table, self._server, self.counters, is_admitted, door
         )
         self._ended_incarnations = EndedIncarnations(config.max_members, ended_incarnations)
         self._membership = Membership(
@@ -292,11 +295,11 @@ class Node:
         """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip
         the new ones."""
         self.keyring.set_keys(keys)
-        former, self._streams.key_records = set(self._streams.key_records), tuple(records)
-        current = set(self._streams.key_records)
+        former, self._server.key_records = set(self._server.key_records), tuple(records)
+        current = set(self._server.key_records)
         for record in former - current:
             self._outbox.drop_extension(record)
-        for record in self._streams.key_records:
+        for record in self._server.key_records:
             if record not in former:
                 self._outbox.broadcast_extension(record)
 
@@ -311,7 +314,7 @@ class Node:
     def set_reply_deferred(self, *, is_deferred: bool) -> None:
         """Set whether to merge a push/pull before answering it, which lets the agent adapt the metadata first. Turning
         this off sends the answers that are waiting."""
-        self._streams.set_reply_deferred(is_deferred=is_deferred)
+        self._server.set_reply_deferred(is_deferred=is_deferred)
 
     def start_view_query(
         self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST, key: bytes | None = None
@@ -322,7 +325,7 @@ class Node:
 
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
         """Answer a ReportRequested event: send `report` to all members that wait for the answer to `request`."""
-        self._streams.send_report(request, report)
+        self._server.send_report(request, report)
 
     def update_meta(self, meta: bytes) -> None:
         """Announce new metadata. While leaving, do nothing, because an alive message would cancel the leave."""

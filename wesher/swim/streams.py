@@ -1,4 +1,4 @@
-"""The messages over streams: push/pulls, view queries, pings, and error messages (protocol 4).
+"""This node's requests over streams: push/pulls, view queries and pings (protocol 4). stream_server.py answers them.
 
 In a mesh with an owner, a request and its answer travel in envelopes (door.py). A node that dials a mere address
 doesn't know whom to seal the request for, so it knocks, and repeats the request for the certificate in the door's
@@ -8,14 +8,12 @@ answer. It does the same if it has guessed wrong.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, IPv6Address
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from wesher.swim.config import SwimConfig
-from wesher.swim.event import PushPullFinished, ReportRequested, StatementsReceived, TurnedAway, ViewQueryFinished
-from wesher.swim.forgetting import ForgetStore
+from wesher.swim.event import PushPullFinished, StatementsReceived, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
     CloseStream,
     Connect,
@@ -31,15 +29,12 @@ from wesher.swim.io import (
 from wesher.swim.member import Identity
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, StreamPing
-from wesher.swim.rate_limit import RateLimit
+from wesher.swim.stream_server import ServerResult, StreamServer
 from wesher.swim.stream_table import ActiveStream, StreamPurpose, StreamTable
 from wesher.swim.view_query import (
-    REPORT_TIMEOUT_S,
     ReportRequest,
-    find_report_request,
     make_view_query,
     read_address_report,
-    read_digest,
     read_reports,
 )
 from wesher.wire.codec import encode
@@ -47,11 +42,8 @@ from wesher.wire.errors import Reason, WireError
 from wesher.wire.extensions import (
     AddressReport,
     AddressRequest,
-    ExtensionMessage,
-    KeyRecord,
-    encode_extensions,
 )
-from wesher.wire.knock import DoorAnswer, decode_short_message, is_door_answer, read_knock
+from wesher.wire.knock import DoorAnswer, decode_short_message, is_door_answer
 from wesher.wire.messages import (
     RATE_LIMIT_ERROR_TEXT,
     Ack,
@@ -60,31 +52,12 @@ from wesher.wire.messages import (
     Ping,
     PushPull,
     StreamMessage,
-    UserMessage,
 )
 
 if TYPE_CHECKING:
     from wesher.swim.door import Door
 
-DEFERRED_REPLY_DELAY_S: Final = 0.05
-"""The longest delay between merging a push/pull and answering it, while the agent adapts the metadata."""
-
-ADDRESS_CHECK_TIMEOUT_S: Final = 1.2
-"""Seconds within which a node must accept a connection and answer. The kernel retransmits after 1 s."""
-
-MAX_ADDRESS_CHECKS: Final = 64
-"""The limit on concurrent address checks, which any member may request. One address may use only an eighth of them, or
-a stranger could exhaust them by replaying a request."""
-
-
-@dataclass(frozen=True, slots=True)
-class StrangerAnswered:
-    """A stranger at `source` has got the door's answer."""
-
-    source: IPv4Address | IPv6Address | None
-
-
-StreamResult = PushPull | PushPullFinished | ViewQueryFinished | ReportRequested | StatementsReceived | StrangerAnswered
+StreamResult = ServerResult | PushPullFinished | ViewQueryFinished
 """A push/pull to merge, the result of this node's request, a member's request for a report, or news from a door."""
 
 
@@ -97,21 +70,16 @@ _REPORTED_PURPOSES: Final = (StreamPurpose.JOIN, StreamPurpose.PUSH_PULL, Stream
 
 @dataclass(eq=False, repr=False)
 class Streams:
-    """All streams of this node. The `key_records` are sent with each push/pull."""
+    """Reads all streams, and carries out this node's requests. Those of other nodes go to the `_server`."""
 
     _config: SwimConfig
     _identity: Identity
     _outbox: Outbox
     _stream_table: StreamTable
-    _forget_store: ForgetStore
+    _server: StreamServer
     _counters: Counter[str]
     _is_admitted: Callable[[str, bytes], bool]
     _door: Door | None = None
-
-    def __post_init__(self) -> None:
-        self.key_records: tuple[KeyRecord, ...] = ()
-        self._is_reply_deferred = False
-        self._rate_limit = RateLimit()
 
     @property
     def deadline(self) -> float:
@@ -181,7 +149,7 @@ class Streams:
         """Handle a stream event, send any request or answer that it makes due, and return the results."""
         match event:
             case StreamAccepted():
-                return self._on_accepted(event, now)
+                self._server.accept(event, now)
             case StreamConnected(stream) if stream in self._stream_table:
                 self._on_connected(stream, self._stream_table[stream], now)
             case StreamData(stream, data) if stream in self._stream_table:
@@ -197,78 +165,8 @@ class Streams:
     def expire(self, now: float) -> list[StreamResult]:
         """Close the streams that have timed out, and return the failures of this node's requests. Other nodes' requests
         that are still waiting for a report or for metadata are answered first."""
-        self._answer_report_requests(self._stream_table.find_expired(now), ())
-        self._send_deferred_replies(self._stream_table.find_expired(now))
+        self._server.answer_overdue(now)
         return [result for stream in self._stream_table.find_expired(now) for result in self._finish(stream, NO_ANSWER)]
-
-    def set_reply_deferred(self, *, is_deferred: bool) -> None:
-        """Set whether to merge a push/pull before answering it. Turning this off sends the answers that are waiting."""
-        self._is_reply_deferred = is_deferred
-        if not is_deferred:
-            self._send_deferred_replies(self._stream_table.find_deferred())
-
-    def _send_deferred_replies(self, streams: list[int]) -> None:
-        """Answer and close those of `streams` that hold a deferred push/pull."""
-        for stream in streams:
-            exchange = self._stream_table[stream]
-            if exchange.deferred_request is not None:
-                self._serve(stream, exchange, exchange.deferred_request)
-                self._finish(stream, "")
-
-    def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
-        """Send `report` to all nodes that wait for the answer to `request`."""
-        self._answer_report_requests(self._stream_table.find_awaiting_report(request), report)
-
-    def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
-        """Answer and close those of `streams` that await a report. All but an address report go with the members."""
-        for stream in streams:
-            exchange = self._stream_table[stream]
-            if exchange.purpose is StreamPurpose.SERVE and exchange.report_request is not None:
-                user_state = encode_extensions(report)
-                if isinstance(exchange.report_request, AddressRequest):
-                    self._reply(stream, exchange, encode(PushPull(False, (), user_state)))
-                else:
-                    self._reply(stream, exchange, self._outbox.encode_push_pull(join=False, user_state=user_state))
-                self._finish(stream, "")
-
-    def _reply(self, stream: int, exchange: ActiveStream, message: bytes) -> None:
-        """Answer in an envelope if the request had one, and under the request's cluster key, which after a key rotation
-        may be the sender's only one."""
-        if self._door is not None and exchange.gossip_key is not None:
-            message = bytes(self._door.seal(message, exchange.gossip_key, exchange.request_nonce))
-        self._rate_limit.count(exchange.source, self._outbox.send_stream(stream, message, exchange.reader.key))
-
-    def _start_address_check(self, request: AddressRequest, key: bytes | None, now: float) -> None:
-        """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
-        to a datagram would prove nothing, because NAT and firewalls let replies in."""
-        if request.source is None:
-            return
-        to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_address_check_targets()
-        if len(checked) >= MAX_ADDRESS_CHECKS or checked.count(to) >= MAX_ADDRESS_CHECKS // 8:
-            return
-        stream = self._stream_table.dial(StreamPurpose.ADDRESS_CHECK, to, now, key=key, report_request=request)
-        if stream is not None:
-            self._stream_table[stream].deadline = now + ADDRESS_CHECK_TIMEOUT_S
-            self._outbox.add_action(Connect(stream, to))
-
-    def _report_address(self, check: ActiveStream, failure: str) -> None:
-        """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
-        request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
-        if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
-            self.send_report(request, [AddressReport(request.source, is_reached=not failure)])
-
-    def _on_accepted(self, accepted: StreamAccepted, now: float) -> list[StreamResult]:
-        """Register an incoming stream, closing the oldest if there are too many, or refuse a rate-limited source."""
-        if not self._rate_limit.is_allowed(accepted.source, now):
-            self._counters["asked too often"] += 1
-            self._outbox.send_stream(accepted.stream, encode(ErrorReply(RATE_LIMIT_ERROR_TEXT)))
-            self._outbox.add_action(CloseStream(accepted.stream))
-            return []
-        displaced = self._stream_table.accept(accepted, now)
-        if displaced is None:
-            return []
-        self._counters["too many streams"] += 1
-        return self._finish(displaced, "")
 
     def _on_connected(self, stream: int, exchange: ActiveStream, now: float) -> None:
         """Send the request that the stream was dialled for, or a knock in its place."""
@@ -290,7 +188,7 @@ class Streams:
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return encode(make_view_query(exchange.report_request))
         join = exchange.purpose is StreamPurpose.JOIN
-        return self._outbox.encode_push_pull(join=join, user_state=self._make_user_state())
+        return self._outbox.encode_push_pull(join=join, user_state=self._server.make_user_state())
 
     def _on_data(self, stream: int, data: bytes, now: float) -> list[StreamResult]:
         """Buffer `data`. Once the message is complete, serve it or take it as the answer, and close the stream unless
@@ -298,12 +196,14 @@ class Streams:
         exchange = self._stream_table[stream]
         is_served = exchange.purpose is StreamPurpose.SERVE
         if is_served:
-            self._rate_limit.count(exchange.source, len(data))
+            self._server.rate_limit.count(exchange.source, len(data))
         try:
             plain = exchange.reader.decrypt(data)
             if plain is None:
                 return self._close_overfull_stream()
-            return (self._read_request if is_served else self._read_answer)(stream, exchange, plain, now)
+            if is_served:
+                return [*self._server.read_request(stream, exchange, plain, now)]
+            return self._read_answer(stream, exchange, plain, now)
         except WireError as error:
             self._counters[error.code] += 1
             if is_served:
@@ -311,67 +211,6 @@ class Streams:
                 self._outbox.send_stream(stream, encode(ErrorReply("message could not be read")))
             has_other_key = error.code == Reason.UNDECRYPTABLE
             return self._finish(stream, f"answer could not be read: {error}", has_other_key=has_other_key)
-
-    # --- requests of other nodes
-
-    def _read_request(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
-        """Serve a member's request, or a stranger's. Raise WireError."""
-        if self._door is None:
-            return self._on_request(stream, exchange, exchange.reader.decode(plain), now)
-        letter = self._door.admit_request(plain)
-        if letter is None:
-            return self._on_stranger(self._door, stream, exchange, plain, now)
-        exchange.gossip_key, exchange.request_nonce = letter.gossip_key, letter.nonce
-        news = [StatementsReceived(letter.chain[-1:])] if self._door.is_news(letter) else []
-        return [*news, *self._on_request(stream, exchange, exchange.reader.decode(letter.message), now)]
-
-    def _on_request(
-        self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float
-    ) -> list[StreamResult]:
-        """Answer a member's request, now or once the agent is ready, and return what `Node` must merge or report."""
-        self._identity.record_reached_at(exchange.local_ip)
-        if not isinstance(message, PushPull):
-            self._serve(stream, exchange, message)
-            return self._finish(stream, "")
-        request = find_report_request(message)
-        if request is not None:
-            request = self._await_report(exchange, request, now)
-            return (
-                [ReportRequested(request)]
-                if isinstance(request, AddressRequest)
-                else [message, ReportRequested(request)]
-            )
-        if message.nodes and self._is_reply_deferred:
-            exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
-        else:
-            self._serve(stream, exchange, message)
-            self._finish(stream, "")
-        return [message]
-
-    def _on_stranger(
-        self, door: Door, stream: int, exchange: ActiveStream, plain: bytes, now: float
-    ) -> list[StreamResult]:
-        """Answer a stranger by the table in door.py. The agent doesn't hear of an address request, so it learns nothing
-        about its own address from it."""
-        message = decode_short_message(plain)
-        if isinstance(message, Ping):
-            self._serve(stream, exchange, message)
-            return self._finish(stream, "")
-        if isinstance(message, PushPull) and isinstance(request := find_report_request(message), AddressRequest):
-            self._await_report(exchange, request, now)
-            return []
-        if read_knock(plain) is None:
-            self._counters["not a member"] += 1
-        self._reply(stream, exchange, door.answer(plain))
-        return [*self._finish(stream, ""), StrangerAnswered(exchange.source)]
-
-    def _await_report(self, exchange: ActiveStream, request: ReportRequest, now: float) -> ReportRequest:
-        """Keep the stream open for `send_report`, and return the request that this must be called with."""
-        if isinstance(request, AddressRequest):
-            request = replace(request, source=exchange.source)
-            self._start_address_check(request, exchange.reader.key, now)
-        exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
-        return request
 
     # --- answers to this node's requests
 
@@ -442,29 +281,6 @@ class Streams:
         self._counters["too much buffered"] += 1
         return self._finish(largest, "too much is buffered")
 
-    def _serve(self, stream: int, exchange: ActiveStream, message: StreamMessage) -> None:
-        """Answer a ping for this node or a push/pull, and ignore any other message. The stream stays open."""
-        match message:
-            case Ping() if self._identity.is_for_former_address(message, exchange.source, exchange.local_ip):
-                self._counters["ping where nobody lives"] += 1
-            case Ping(seq_no, node):
-                if node in ("", self._identity.name):
-                    self._reply(stream, exchange, encode(Ack(seq_no)))
-            case PushPull():
-                # Unless answers are deferred, the answer comes before the merge, as in memberlist.
-                user_state = self._make_user_state(message)
-                self._reply(stream, exchange, self._outbox.encode_push_pull(join=message.join, user_state=user_state))
-            case UserMessage() | ErrorReply() | Ack():
-                self._counters["unexpected stream message"] += 1
-
-    def _make_user_state(self, request: PushPull | None = None) -> bytes:
-        """Return the extension messages for a push/pull, or for the answer to `request`: cluster keys, forget messages,
-        and the owners' statements."""
-        messages: list[ExtensionMessage] = [*self.key_records, *self._forget_store.list_messages()]
-        if self._door is not None:
-            messages += self._door.authority.list_for_push_pull(None if request is None else read_digest(request))
-        return encode_extensions(messages)
-
     def _find_namesake(self, answer: PushPull) -> Endpoint | None:
         """Return the endpoint of another node that holds this node's name in `answer`, or None. A name is free again
         once its holder has left, or has died and been forgotten. A node that isn't admitted holds no name."""
@@ -474,6 +290,12 @@ class Streams:
                 other = make_endpoint(entry.addr, entry.port or self._identity.port)
                 return None if other == self._identity.endpoint or other in self._identity.former_endpoints else other
         return None
+
+    def _report_address(self, check: ActiveStream, failure: str) -> None:
+        """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
+        request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
+        if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
+            self._server.send_report(request, [AddressReport(request.source, is_reached=not failure)])
 
     def _close(self, stream: int) -> ActiveStream:
         self._outbox.add_action(CloseStream(stream))

@@ -74,6 +74,7 @@ SETS: Final = {
             "wesher.swim.member": ALL,
             "wesher.swim.node": ALL,
             "wesher.swim.streams": ALL,
+            "wesher.swim.stream_server": ALL,
             "wesher.swim.rate_limit": ALL,
             "wesher.swim.stream_table": ALL,
             "wesher.swim.io": ("make_endpoint",),
@@ -119,12 +120,8 @@ SETS: Final = {
             "Node.__init__: 1.0 -> 2.0": "the fraction is capped at 1 before its first use",
             "Node._maybe_join_link_sender: * < self.config.gossip_nodes -> * <= *": "at the threshold, both are right",
             "Node._merge: len(entries) > * -> len(entries) >= *": "at the threshold, both are right",
-            "Streams._on_connected: isinstance(* -> exchange.purpose is StreamPurpose.ADDRESS_CHECK": (
+            "Streams._encode_request: isinstance(* -> exchange.purpose is StreamPurpose.ADDRESS_CHECK": (
                 "an address check always has an address request"
-            ),
-            "Streams._on_data: is_served and * -> isinstance(message, PushPull)": "only a served request is used",
-            "Streams._on_data: * -> not isinstance(request, KeyRequest | AddressRequest)": (
-                "only a push/pull carries a request"
             ),
             "_find_responder: 0 -> *1": "the port is not compared",
             "Streams._report_address: * -> isinstance(request, AddressRequest) and (not is_unclear)": (

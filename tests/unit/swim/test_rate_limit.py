@@ -113,7 +113,7 @@ def test_a_refused_stream_gets_the_reason_and_is_closed():
     node = make_node_with("b")
     node.receive_stream(StreamAccepted(1, HERE), START)
     node.receive_stream(StreamData(1, bytes(1000)), START)
-    node._streams._rate_limit.count(HERE, BURST_BYTES)
+    node._server.rate_limit.count(HERE, BURST_BYTES)
     node.drain_actions()
     ask(node, 3, PushPull(True, ()))
     assert take_stream_actions(node) == [(3, ErrorReply(RATE_LIMIT_ERROR_TEXT)), (3, "close")]

@@ -25,7 +25,7 @@ from wesher.swim.event import (
     PushPullFinished,
 )
 from wesher.swim.io import Endpoint
-from wesher.swim.streams import DEFERRED_REPLY_DELAY_S
+from wesher.swim.stream_server import DEFERRED_REPLY_DELAY_S
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, PushPull
 from wesher.wire.packet import decrypt_packet
 from wesher.wire.stream import StreamReader
