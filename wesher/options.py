@@ -283,9 +283,9 @@ def parse_directory(text: str) -> str:
 
 
 def parse_owners(text: str) -> tuple[bytes, ...]:
-    """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. They are
-    sorted, because their order doesn't matter."""
-    owners = tuple(sorted(_parse_owner_key(word.strip()) for word in text.split(",")))
+    """Return the owners' 32-byte public keys, given the second word of each one's ssh-ed25519 public key file. The
+    order is kept, because a node shows the first owner's certificate."""
+    owners = tuple(_parse_owner_key(word.strip()) for word in text.split(","))
     if len(set(owners)) != len(owners) or len(owners) > MAX_OWNERS:
         raise ValueError(f"{len(owners)} owners are listed; list 1 to {MAX_OWNERS}, each only once")
     return owners

@@ -110,6 +110,8 @@ def _suggest_setting(path: str, name: str, value: str) -> str:
 def _parse_to_same_value(name: str, text: str, value: str) -> bool:
     parse = _OPTIONS[name].parse
     try:
+        if name == "WESHER_OWNER":  # each node may list them in its own order
+            return {*parse(text)} == {*parse(value)}
         return bool(parse(text) == parse(value))
     except ValueError:
         return False
