@@ -50,6 +50,7 @@ _ENABLE_NAT_TRAVERSAL: Final = (
 )
 
 _NOT_APPROVED: Final = "the other nodes ignore this one, because no owner has approved it"
+_ASK_OWNER: Final = "have the owner run `wesher-owner HOST approve` for this host"
 _REVOKED: Final = "an owner has revoked this node's key"
 
 
@@ -87,7 +88,7 @@ class Fault(Enum):
         "overlay address {address} belongs to {name}, which claimed it first, but --address assigns it to this node",
         "choose another ADDRESS for one of the two, then [--address ADDRESS] on it")
     SIGNED_ADDRESS_TAKEN = ("overlay address {address} was approved both for this node and for {name}",
-        "have the owner approve this node again; `wesher approve` then suggests a free address")
+        f"{_ASK_OWNER}, which picks a free address")
     ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, and this node has no alternative left",
         "use a larger --overlay-net, or rename one of the two")
@@ -107,7 +108,7 @@ class Fault(Enum):
     CLOCK_BEHIND = ("the clock is {number} minutes behind the last run, so other nodes may refuse this node's tunnels",
         "set the clock")
     NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command for the owner"
-    NOT_SIGNED_YET = _NOT_APPROVED, "have the owner run on a node of the mesh: {command}"
+    NOT_SIGNED_YET = _NOT_APPROVED, f"{_ASK_OWNER}, or with their key on a node of the mesh: {{command}}"
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
         "if the key here starts with the output of `sudo wg show {interface} public-key` on this host, have the owner "
         "run on a node of the mesh: {command}")
@@ -155,7 +156,8 @@ class Fault(Enum):
     # refused commands
     IS_THIS_NODE = "{name} is this node itself", "to take it out of the mesh, run: sudo wesher leave"
     IS_ALIVE = ("{name} is alive",
-        "first run on that node: sudo wesher leave; if it was stolen, run here: sudo wesher revoke {name}")
+        "first run on that node: sudo wesher leave; if it was stolen, have the owner run: "
+        "wesher-owner HOST revoke {name}")
     NOT_KNOWN = "this node does not know {name}", "see: sudo wesher members"
     CLOCK_NOT_SET = "this node's clock is not set, so the other nodes would ignore this", "set the clock"
     WRONG_GRACE = "the grace period must be between {least_number} seconds and {most_number} days", ""
@@ -166,7 +168,7 @@ class Fault(Enum):
     GO_MEMBERS = ("Go nodes cannot change their key, and these nodes are or may be Go nodes: {names}",
         "replace them, or if they are gone, run: sudo wesher forget NAME")
     OWNER_REVOKES = ("this mesh has an owner, so its cluster key admits nobody and is never rotated",
-        "to remove a node, have the owner run: sudo wesher revoke NAME")
+        "to remove a node, have the owner run: wesher-owner HOST revoke NAME")
     KEY_NOT_SAVED = "the state file cannot be written (see the log)", "nothing has changed"
     LEAVE_INTERRUPTED = "the daemon exited before it had left the mesh", "see its log"
     LEAVE_INCOMPLETE = "the helper could not remove everything: {error}", ""
@@ -333,6 +335,8 @@ class Fault(Enum):
         "on both nodes, [--mtu {mtu}]")
 
     # `wesher status --check`
+    ACCEPTS_UNSIGNED = ("unsigned=all lets anyone with the cluster key in, even without the owner's approval",
+        "repeat the `wesher-owner init` that was interrupted, or if all nodes are approved, [without --unsigned]")
     FEW_ANSWERS = ("this node gets too few answers (health score {number})",
         "check whether it is short of CPU time, or its network is losing packets")
     SHARED_ADDRESS = ("{names} advertise the same address, {endpoint}, so other nodes reach only one of them",

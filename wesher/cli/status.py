@@ -32,7 +32,7 @@ from wesher.control.answers import (
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import is_peer_degraded, is_unused_by_choice, list_stale_tunnels
-from wesher.faults import Fault
+from wesher.faults import Fault, use_service
 from wesher.messages import UserError
 from wesher.text import (
     Colour,
@@ -115,8 +115,13 @@ def _read_status(daemon: Daemon) -> NodeStatus:
 def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
     """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+    from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
     findings = TunnelExaminer(daemon, answer).explain_status()
+    # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
+    if daemon.settings.find("unsigned") == "all":
+        use_service(find_helper_service(daemon.interface))
+        findings.append(str(Fault.ACCEPTS_UNSIGNED()))
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:

@@ -195,6 +195,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         gossip_key = GossipKey(config.node_keys.private_gossip_key).public_key
         settings |= {
             "owner": describe_value(pinned.owners),
+            "unsigned": "all" if "" in pinned.unsigned else ",".join(pinned.unsigned),
             "address": pinned.address or "",
             "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
             "gossip-key": base64.b64encode(gossip_key).decode("ascii"),
