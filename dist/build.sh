@@ -233,6 +233,7 @@ add_wesher() {
   install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{service,socket}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
+  install -m 755 "$checkout/dist/wesher-owner" "$tree/bin"
   mkdir -p "$usr/share/man/man1"
   run_python "$checkout/dist/manpages.py" "$usr/share/man/man1"
   gzip -9n "$usr"/share/man/man1/*
@@ -381,6 +382,7 @@ main() {
   check_imports
   ! wants sources || pack_sources "$work/out/wesher-$release-sources.tar"
   cd "$work/out"
+  install "$checkout/dist/wesher-owner" .
   sha256sum -- * | tee SHA256SUMS
   mv -- * "$output"
 }

@@ -39,7 +39,7 @@ def test_another_user_gets_the_same_bytes_from_the_archive_of_sources(factory: M
         offline = ["unshare", "--net", "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "env", "-i"]
         subprocess.run([*offline, "PATH=/usr/bin", *command], cwd=top, check=True)
         again = (top / "wesher/dist/out/SHA256SUMS").read_text().splitlines()
-        assert len(again) == 4
+        assert len(again) == 5
         assert again == (first / "SHA256SUMS").read_text().splitlines()
 
 

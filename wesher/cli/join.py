@@ -37,7 +37,7 @@ from wesher.joining.token import Invitation, decode_token, is_token
 from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.saved_state import SavedNode
 from wesher.messages import CommandError, UserError, warn
-from wesher.options import Contact, parse_cluster_key, parse_join
+from wesher.options import Contact, parse_cluster_key, parse_join, parse_owners
 from wesher.settings.service import settle_trial
 from wesher.text import Name, replace_unprintable
 from wesher.wire.extensions import KeyPhase, KeyRecord
@@ -62,7 +62,8 @@ _NO_CONTACT: Final = (Fault.NO_ANSWER, Fault.OTHER_KEY)
     shell_complete=complete_service,
 )
 @click.option("--files", metavar="DIR", help="Only write the settings for containers to this directory.")
-def join(target: str | None, unit: str, files: str | None) -> None:
+@click.option("--owner", metavar="KEY,...", default="", help="Refuse a token unless it has exactly these owners.")
+def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
     """Prompts for the token that `wesher invite` prints on an existing node. If you pass HOST, the name or address of
     such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
     the argument too, but then other users and your shell's history can see it.
@@ -81,10 +82,12 @@ def join(target: str | None, unit: str, files: str | None) -> None:
     if os.geteuid() != 0:
         raise CommandError("only root can start the service; use sudo")
     host, token = (None, target) if target and is_token(target) else (target, None)
+    if owner and (host or files):
+        raise click.UsageError("--owner cannot be used with HOST or --files; leave it out")
     try:
         if files is None:
             settle_trial(unit, warn)
-            _join(find_service(unit), host, token)
+            _join(find_service(unit), host, token, owner)
         elif host is None:
             write_container_files(files, _read_invitation(token))
             click.echo(f"wrote agent.env, helper.env and cluster-key to {files}")
@@ -102,7 +105,7 @@ def _read_invitation(token: str | None) -> Invitation:
     return decode_token(token)
 
 
-def _join(service: InstalledService, host: str | None, token: str | None) -> None:
+def _join(service: InstalledService, host: str | None, token: str | None, owner: str) -> None:
     """Run the three steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
     use_interface(service.interface)
     if host:
@@ -113,6 +116,8 @@ def _join(service: InstalledService, host: str | None, token: str | None) -> Non
         invitation = _read_invitation(token)
         contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
+        if owner and {*parse_owners(owner)} != {*invitation.owners}:
+            raise CommandError("the token does not have the owners in --owner; nothing was changed")
     saved, former = service.load_state(), read_text(service.settings_file)
     if not host and service.find_setting("WESHER_JOIN", strip_join_settings(former)):
         variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
@@ -205,8 +210,8 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
     commands = [one.values["command"] for one in status.problems if "command" in one.values]
     if commands:
         click.echo(
-            f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run this on one of "
-            f"its nodes:\n    {commands[0]}"
+            f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run "
+            f"`wesher-owner HOST approve` for this host, or this on a node that has their key:\n    {commands[0]}"
         )
     return bool(commands)
 

@@ -48,6 +48,7 @@ _COMMANDS: Final = {
     "members": _Entry("status", "List all nodes, including those that failed or left."),
     "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
     "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
+    "roster": _Entry("owner", ""),
     "service": _Entry("service", ""),
     "set": _Entry("set", "Show or change the settings of this node."),
     "status": _Entry("status", "Show this node, its tunnels and any problems."),

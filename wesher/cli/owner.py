@@ -6,19 +6,19 @@ Both sign statements with the owner's private key and hand them to the local dae
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 import click
 
-from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
+from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
 from privhelper.certificates import certificate_statement, revocation_statement
 from wesher.cli.key import wait_option
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import wait_for_nodes
-from wesher.control.answers import ListedMember
+from wesher.control.answers import ListedMember, NodeStatus, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command
 from wesher.faults import Fault
@@ -28,6 +28,8 @@ from wesher.messages import CommandError
 from wesher.options import parse_node_name
 from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
 from wesher.owner.record import add_to_record
+from wesher.owner.remote import RemoteKey
+from wesher.owner.roster import list_roster
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")
@@ -36,8 +38,8 @@ _LIVE_STATES: Final = ("alive", "suspect")
 owner_key_option: Final = click.option(
     "--owner-key",
     metavar="FILE",
-    help="The owner's private key to sign with, or a .pub file to use ssh-agent. Defaults to ~/.ssh/wesher of the "
-    "user who ran sudo.",
+    help="The owner's private key, if it is on this host. Defaults to ~/.ssh/wesher of the user who ran sudo. "
+    "wesher-owner passes `-`, and signs on the owner's computer instead.",
 )
 
 
@@ -56,9 +58,6 @@ class Candidate(NamedTuple):
     @property
     def certificate(self) -> bytes:
         return certificate_statement(self.name.raw, self.public_key, self.gossip_key, self.address)
-
-    def format_command(self, net: Network) -> str:
-        return make_approve_command(self.name, self.keys, describe_given_address(net, self.name, self.address))
 
 
 @click.command()
@@ -83,27 +82,36 @@ def approve(
     """Signs the node's NAME, public KEY and overlay ADDRESS with the owner's key. `wesher status` on that node shows
     the full command to run. ADDRESS defaults to the one that follows from the name.
 
+    Without arguments, approves this node itself, at the next free address if its own was approved for another.
+
     With --all, lists the names and keys of the unapproved nodes, and asks before signing them.
     """
-    if is_all == (key is not None) or (name is None) != (key is None):
-        raise click.UsageError("pass the NAME and KEY of a node, or --all")
+    if (is_all and name is not None) or (name is None) != (key is None):
+        raise click.UsageError("pass the NAME and KEY of a node, or --all, or nothing to approve this node")
     mesh = open_mesh(owner_key, daemon)
-    statements = mesh.read_statements()
-    if name is None or key is None:
+    statements, yes = mesh.read_statements(), yes or isinstance(mesh.key, RemoteKey)  # wesher-owner asks by itself
+    if is_all:
         candidates, replaced = _show_approval_candidates(mesh, statements), set[str]()
         if not candidates:
             click.echo("no live node is waiting for approval")
             return
         _confirm(f"Approve {'this node' if len(candidates) == 1 else f'these {len(candidates)} nodes'}?", yes=yes)
     else:
-        candidates = [_parse_candidate(mesh.net, name, key, address)]
+        if name is None or key is None:
+            statements = _select_for_this_node(mesh, statements)
+            candidates = [_read_this_node(mesh, statements)]
+        else:
+            candidates = [_parse_candidate(mesh.net, name, key, address)]
         _check_candidate(mesh, statements, candidates[0])
         replaced = _find_former_keys(mesh, statements, candidates[0])
         if replaced:
             click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
-    mesh.sign_and_send([*map(_make_unsigned_revocation, replaced), *(one.certificate for one in candidates)])
-    signed = [f"signed {one.name.raw} {encode_key(one.public_key)}" for one in candidates]
+        elif name is None and _is_done(mesh, candidates[0]):
+            click.echo(f"{candidates[0].name} is already approved")
+            return
+    mesh.sign_and_send([*map(_make_unsigned_revocation, sorted(replaced)), *(one.certificate for one in candidates)])
+    signed = [f"signed {one.name.raw} {one.address} {encode_key(one.public_key)}" for one in candidates]
     add_to_record(mesh.key, [*signed, *(f"revoked {former}" for former in replaced)])
 
     def find_unapproved() -> tuple[int, Sequence[Name]]:
@@ -112,6 +120,38 @@ def approve(
 
     if late := wait_for_nodes(find_unapproved, "approved", wait):
         click.echo(f"offline: {abbreviate_list(late)}; the mesh keeps the approval until the node joins")
+
+
+def _select_for_this_node(mesh: OwnedMesh, statements: Statements) -> Statements:
+    """Return the statements that can stand in the way of this node's approval. If it is approved already, those of
+    other owners don't, or the thief of an owner's key could sign a double of each node and so block his replacement."""
+    if not any(one.name.raw == mesh.own_name and mesh.is_signed(one) for one in mesh.read_members()):
+        return statements
+    return Statements(one for one in statements if mesh.has_signed(one))
+
+
+def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
+    """Return this node as its helper describes it. The agent only gets to pick among the addresses of its name."""
+    settings, name = mesh.daemon.settings, mesh.own_name
+    gossip_key = settings.find("gossip-key")
+    if gossip_key is None:
+        raise CommandError(
+            "cannot read this node's keys from the helper; pass the NAME and KEY in `sudo wesher status`"
+        )
+    candidate = _parse_candidate(mesh.net, name, join_keys(mesh.own_key, gossip_key), settings.find("address") or None)
+    if settings.find("address"):
+        return candidate
+    if is_derived(mesh.net, name.encode(), current := mesh.daemon.get(NodeStatus).node.overlay_addr):
+        candidate = candidate._replace(address=current)
+    taken = _list_taken_addresses(mesh, statements, name)
+    free = _find_free_address(mesh.net, name, taken) if candidate.address in taken else None
+    return candidate._replace(address=free or candidate.address)
+
+
+def _is_done(mesh: OwnedMesh, candidate: Candidate) -> bool:
+    """Return whether the daemon already has this owner's signature of the candidate."""
+    held = mesh.daemon.get(StatementSet).statements
+    return any(one.statement == candidate.certificate and mesh.has_signed(one) for one in held)
 
 
 def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> Candidate:
@@ -140,17 +180,42 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
     holders |= {one.name for one in statements.certificates if one.public_key == candidate.public_key}
     if other := min(holders - {name}, default=None):
         raise CommandError(str(Fault.COPIED_KEY(name=Name(other))))
-    taken = {one.address: one.name for one in statements.certificates if one.name.lower() != name.lower()}
+    taken = _list_taken_addresses(mesh, statements, name)
     if candidate.address in taken:
-        others = (derive(mesh.net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1))
-        free = next((one for one in others if one not in taken and not is_edge(mesh.net, one)), None)
-        fix = "rename the node" if free is None else f"run: {candidate._replace(address=free).format_command(mesh.net)}"
+        free = _find_free_address(mesh.net, name, taken)
+        fix = "rename the node" if free is None else f"run: {_suggest(mesh, candidate._replace(address=free))}"
         raise CommandError(f"{candidate.address} was approved for {Name(taken[candidate.address])}; {fix}")
 
 
+def _list_taken_addresses(mesh: OwnedMesh, statements: Statements, name: str) -> dict[Address, str]:
+    """Return the addresses that are approved for other names, with those names."""
+    record = mesh.read_record()
+    revoked = {*record.revoked, *map(encode_key, statements.revoked)}
+    taken = {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
+    taken |= {one.address: one.name for one in statements.certificates}
+    return {address: holder for address, holder in taken.items() if holder.lower() != name.lower()}
+
+
+def _find_free_address(net: Network, name: str, taken: Container[Address]) -> Address | None:
+    addresses = (derive(net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1))
+    return next((one for one in addresses if one not in taken and not is_edge(net, one)), None)
+
+
+def _suggest(mesh: OwnedMesh, candidate: Candidate) -> str:
+    """Return the command that approves the candidate, for the place where the user has typed this one."""
+    command = make_approve_command(
+        candidate.name, candidate.keys, describe_given_address(mesh.net, candidate.name, candidate.address)
+    )
+    if isinstance(mesh.key, RemoteKey):
+        return f"wesher-owner {Name(mesh.own_name)}{command.removeprefix('sudo wesher')}"
+    return command
+
+
 def _find_former_keys(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> set[str]:
-    """Return the other unrevoked keys signed for the candidate's name."""
-    revoked = {*mesh.read_record().revoked, *map(encode_key, statements.revoked)}
+    """Return the other keys signed for the candidate's name, unless they are revoked. A revocation in the record may
+    never have reached the mesh, so it doesn't count while the mesh has the certificate."""
+    certified = {encode_key(one.public_key) for one in statements.certificates}
+    revoked = {*(mesh.read_record().revoked - certified), *map(encode_key, statements.revoked)}
     return mesh.find_keys(candidate.name.raw, statements) - revoked - {encode_key(candidate.public_key)}
 
 
@@ -164,7 +229,7 @@ def _show_approval_candidates(mesh: OwnedMesh, statements: Statements) -> list[C
             if any(other.public_key == one.public_key or other.address == one.address for other in chosen):
                 raise CommandError("another unapproved node has the same key or address")
             if mesh.find_keys(one.name.raw, statements) - {encode_key(one.public_key)}:
-                command = one.format_command(mesh.net)
+                command = _suggest(mesh, one)
                 raise CommandError(f"it was approved with a different key; if its key has changed, run: {command}")
         except CommandError as error:
             click.echo(f"skipped {one.name}: {error}")
@@ -199,6 +264,13 @@ def _confirm(question: str, *, yes: bool) -> None:
         )
     if not click.confirm(question):
         raise CommandError("nothing was signed")
+
+
+@click.command(hidden=True)
+@pass_daemon
+def roster(daemon: Daemon) -> None:
+    """Describes this node and its mesh to wesher-owner."""
+    click.echo("\n".join(list_roster(daemon)))
 
 
 @click.command()

@@ -1,8 +1,7 @@
 """Sign statements with the owner's SSH key, by running `ssh-keygen -Y sign`.
 
-The key is an ordinary pair of FILE and FILE.pub. If it lives on another computer, ssh-agent signs instead. The OpenSSH
-programs run as the key's user, because some agents only answer their own user. And since sudo strips SSH_AUTH_SOCK from
-the environment, we look for it in our ancestor processes, up to the user's shell.
+This is for a key on the node itself, an ordinary pair of FILE and FILE.pub; remote.py has the recommended way.
+ssh-keygen runs as the key's user.
 """
 
 from __future__ import annotations
@@ -18,23 +17,14 @@ from typing import Final
 
 from privhelper.addressing import Network
 from privhelper.signatures import is_signed, make_namespace
-from wesher.host.programs import ProgramResult, run_program
+from wesher.host.programs import run_program
 from wesher.host.users import Credentials
 from wesher.messages import CommandError
-from wesher.options import describe_value, parse_owners
+from wesher.options import parse_owners
 from wesher.text import replace_unprintable
 from wesher.wire.limits import SIGNATURE_SIZE
 
-_AGENT_VARIABLE: Final = "SSH_AUTH_SOCK"
-
-_AGENT_TIMEOUT_S: Final = 20.0  # a forwarded ssh-agent hangs when its connection has died
-
 _PROMPT_TIMEOUT_S: Final = 300.0  # leaves time to type a passphrase
-
-_NO_AGENT: Final = (
-    "ssh-agent cannot sign; run `ssh-add ~/.ssh/wesher` on the computer that has the owner's key, and log in here "
-    "with `ssh -A`"
-)
 
 _NOISE: Final = re.compile(r"@.*|(?:Signing|Write signature to) .*|\s*")
 """Lines from ssh-keygen that don't explain a failure."""
@@ -42,7 +32,7 @@ _NOISE: Final = re.compile(r"@.*|(?:Signing|Write signature to) .*|\s*")
 
 @dataclass(frozen=True, slots=True)
 class OwnerKey:
-    """An owner's key pair, which belongs to `user`. The private key at `path` need not exist on this host."""
+    """An owner's key pair, which belongs to `user`."""
 
     path: str
     public_key: bytes
@@ -67,33 +57,36 @@ class OwnerKey:
         can't be written, and CommandError."""
         # The user of the key file may not be able to enter root's own TMPDIR.
         with TemporaryDirectory(prefix="wesher-", dir="/tmp") as directory:
-            key_file = self.path if os.path.exists(self.path) else f"{directory}/owner.pub"
             paths = [f"{directory}/{number}" for number in range(len(statements))]
-            public_key = f"ssh-ed25519 {describe_value((self.public_key,))}\n".encode("ascii")
-            for path, statement in zip((f"{directory}/owner.pub", *paths), (public_key, *statements), strict=True):
+            for path, statement in zip(paths, statements, strict=True):
                 with open(path, "wb") as file:
                     file.write(statement)
                 os.chmod(path, 0o644)  # only this user can enter the directory
             if os.geteuid() == 0:
                 os.chown(directory, self.user.uid, self.user.gid)
-            self._sign_with_ssh_keygen(namespace, key_file, paths)
+            self._sign_with_ssh_keygen(namespace, paths)
             try:
                 return [_read_signature(f"{path}.sig") for path in paths]
             except (OSError, ValueError):
                 return [b""] * len(paths)
 
-    def _sign_with_ssh_keygen(self, namespace: str, key_file: str, paths: Sequence[str]) -> None:
-        done = _run_as(self.user, "ssh-keygen", "-Y", "sign", "-n", namespace, "-f", key_file, *paths)
-        if done.returncode == 0:
-            return
-        if not os.path.exists(self.path):
-            raise CommandError(_NO_AGENT)
-        raise CommandError(f"ssh-keygen cannot sign with {self.path}: {_find_failure_reason(done.stderr)}")
+    def _sign_with_ssh_keygen(self, namespace: str, paths: Sequence[str]) -> None:
+        command = "ssh-keygen", "-Y", "sign", "-n", namespace, "-f", self.path, *paths
+        try:
+            done = run_program(*command, timeout_s=_PROMPT_TIMEOUT_S, user=self.user if os.geteuid() == 0 else None)
+        except FileNotFoundError:
+            raise CommandError(
+                "ssh-keygen is not installed, but signing needs it; install the OpenSSH client"
+            ) from None
+        except TimeoutError as error:
+            raise CommandError(f"{error.strerror}; try again") from None
+        if done.returncode != 0:
+            raise CommandError(f"ssh-keygen cannot sign with {self.path}: {_find_failure_reason(done.stderr)}")
 
 
-def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
-    """Return the key at `path`, with or without .pub, which defaults to ~/.ssh/wesher of the user who ran sudo. If
-    there is no such file, return whichever of `owners` is in ssh-agent. Raises CommandError."""
+def find_owner_key(path: str | None) -> OwnerKey:
+    """Return the key at `path`, with or without .pub, which defaults to ~/.ssh/wesher of the user who ran sudo. Raises
+    CommandError."""
     name = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
     path = (path or f"{_find_home(name)}/.ssh/wesher").removesuffix(".pub")
     try:
@@ -102,13 +95,9 @@ def find_owner_key(path: str | None, owners: Sequence[bytes] = ()) -> OwnerKey:
     except FileNotFoundError:
         if os.path.exists(path):
             raise CommandError(f"{path}.pub is missing; recreate it: ssh-keygen -y -f {path} >{path}.pub") from None
-        user = Credentials(os.geteuid(), os.getegid())
-        if name:
-            user = Credentials(int(os.environ["SUDO_UID"]), int(os.environ["SUDO_GID"]))
-        for public_key in _list_ssh_agent_keys(user):
-            if public_key in owners:
-                return OwnerKey(path, public_key, user)
-        raise CommandError(f"no owner key at {path}, and {_NO_AGENT}") from None
+        raise CommandError(
+            f"no owner key at {path}; run the command on the computer that has it: wesher-owner HOST COMMAND"
+        ) from None
     except OSError as error:
         raise CommandError(f"cannot read {path}.pub: {error.strerror}; pass a different --owner-key") from None
     try:
@@ -131,29 +120,6 @@ def _find_home(name: str) -> str:
     return home
 
 
-def _list_ssh_agent_keys(user: Credentials) -> list[bytes]:
-    """Return the Ed25519 public keys in this user's ssh-agent."""
-    keys: list[bytes] = []
-    for line in _run_as(user, "ssh-add", "-L", timeout_s=_AGENT_TIMEOUT_S).stdout.splitlines():
-        with suppress(IndexError, ValueError):  # another kind of key
-            keys += parse_owners(line.split()[1])
-    return keys
-
-
-def _run_as(user: Credentials, *command: str, timeout_s: float = _PROMPT_TIMEOUT_S) -> ProgramResult:
-    """Run an OpenSSH program with access to ssh-agent, as `user` if we are root. Raises CommandError."""
-    try:
-        return run_program(
-            *command, timeout_s=timeout_s, user=user if os.geteuid() == 0 else None, variables=_find_ssh_agent()
-        )
-    except FileNotFoundError:
-        raise CommandError(f"{command[0]} is not installed, but signing needs it; install the OpenSSH client") from None
-    except TimeoutError:
-        raise CommandError(
-            f"{command[0]} did not finish within {timeout_s:g} s; check that ssh-agent is responding"
-        ) from None
-
-
 def _read_signature(path: str) -> bytes:
     """Return the raw signature at the end of an armoured signature file. Raises OSError or ValueError."""
     with open(path, encoding="ascii") as file:
@@ -164,21 +130,3 @@ def _read_signature(path: str) -> bytes:
 def _find_failure_reason(stderr: str) -> str:
     lines = [line.removeprefix("Enter passphrase: ") for line in stderr.splitlines()]
     return replace_unprintable(next((line for line in lines if not _NOISE.fullmatch(line)), "no reason given"))
-
-
-def _find_ssh_agent() -> dict[str, str]:
-    """Return {SSH_AUTH_SOCK: path} from this process or the nearest ancestor that has it, or else {}."""
-    if _AGENT_VARIABLE in os.environ:
-        return {_AGENT_VARIABLE: os.environ[_AGENT_VARIABLE]}
-    pid = os.getppid()
-    try:
-        while pid:
-            with open(f"/proc/{pid}/environ", "rb") as file:
-                variables = dict(one.partition(b"=")[::2] for one in file.read().split(b"\0"))
-            if (path := variables.get(_AGENT_VARIABLE.encode())) is not None:
-                return {_AGENT_VARIABLE: os.fsdecode(path)}
-            with open(f"/proc/{pid}/stat", "rb") as file:
-                pid = int(file.read().rpartition(b")")[2].split()[1])
-    except OSError:  # the processes above belong to another user
-        pass
-    return {}

@@ -32,6 +32,8 @@ from wesher.messages import CommandError
 from wesher.options import parse_owners
 from wesher.owner.key import OwnerKey, find_owner_key
 from wesher.owner.record import OwnerRecord, read_record
+from wesher.owner.remote import RemoteKey
+from wesher.wire.extensions import SignedStatement
 
 _PUBLIC_KEY_BYTES: Final = 32
 _PUBLIC_KEY_CHARS: Final = 44
@@ -44,7 +46,7 @@ _MAX_STATEMENTS: Final = 10
 class OwnedMesh:
     """The mesh that `daemon` belongs to. `key` is that of one of its `owners`."""
 
-    key: OwnerKey
+    key: OwnerKey | RemoteKey
     net: Network
     owners: tuple[bytes, ...]
     own_name: str
@@ -56,8 +58,8 @@ class OwnedMesh:
         return self.daemon.get(MemberList).members
 
     def read_statements(self) -> Statements:
-        """Return those of the daemon's statements that an owner has really signed."""
-        offered = self.daemon.get(StatementSet).statements
+        """Return those of the daemon's statements, and of any in the record, that an owner has really signed."""
+        offered = *self.daemon.get(StatementSet).statements, *self.read_record().statements
         return Statements(one for one in offered if is_signed(self.owners, self.net, one.statement, one.signature))
 
     def read_record(self) -> OwnerRecord:
@@ -65,15 +67,11 @@ class OwnedMesh:
 
     def is_signed(self, member: ListedMember) -> bool:
         """Return whether the member advertises a valid certificate."""
-        name, address, proof = member.name.raw, member.overlay_addr, member.certificate
-        if not proof or not member.public_key or address is None:
-            return False
-        try:
-            return is_certified(
-                self.owners, self.net, Peer(parse_public_key(member.public_key), address, address, name, proof)
-            )
-        except (ValueError, struct.error):
-            return False
+        return is_signed_by(self.owners, self.net, member)
+
+    def has_signed(self, signed: SignedStatement) -> bool:
+        """Return whether the statement is signed with `key` itself."""
+        return is_signed((self.key.public_key,), self.net, signed.statement, signed.signature)
 
     def find_keys(self, name: str, statements: Statements) -> set[str]:
         """Return the WireGuard keys known to have been signed for this name in any case, including revoked ones."""
@@ -88,9 +86,20 @@ class OwnedMesh:
             self.daemon.post(AcceptedStatements, {"statements": signed[start : start + _MAX_STATEMENTS]})
 
 
+def is_signed_by(owners: tuple[bytes, ...], net: Network, member: ListedMember) -> bool:
+    """Return whether the member advertises a certificate from one of `owners`, or from one of their tokens."""
+    name, address, proof = member.name.raw, member.overlay_addr, member.certificate
+    if not owners or not proof or not member.public_key or address is None:
+        return False
+    try:
+        return is_certified(owners, net, Peer(parse_public_key(member.public_key), address, address, name, proof))
+    except (ValueError, struct.error):
+        return False
+
+
 def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
-    """Return the daemon's mesh, having checked that the key file `owner_key` belongs to one of its owners. Raises
-    CommandError."""
+    """Return the daemon's mesh, having checked that the key file `owner_key` belongs to one of its owners. `-` stands
+    for wesher-owner. Raises CommandError."""
     reported_net = daemon.get(InvitationData).overlay_net
     use_service(find_helper_service(daemon.interface))
     settings = daemon.settings
@@ -105,11 +114,11 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
             "this mesh has no owner to sign anything; see docs/owner.md to add one, or "
             "docs/keys.md#replace-a-leaked-key if a node was stolen"
         )
-    key = find_owner_key(owner_key, parse_owners(owners))
+    key = RemoteKey.read() if owner_key == "-" else find_owner_key(owner_key)
     if key.public_key not in parse_owners(owners):
         raise CommandError(
-            f"{key.path}.pub is not in this node's --owner; pass the right --owner-key, or add it to the LIST in "
-            "--owner, and run on every node: sudo wesher set owner=LIST"
+            f"{f'{key.path}.pub' if isinstance(key, OwnerKey) else 'your key'} is not in this node's --owner; use the "
+            "right key, or see docs/owner.md#replace-the-owner"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")
