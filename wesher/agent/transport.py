@@ -168,12 +168,11 @@ class GossipTransport:
         return await self._exchange(PushPullFinished, to, None, lambda now: self._node.join([to], now, key))
 
     async def query_view(
-        self, to: Endpoint, request: ReportRequest | None = HANDSHAKE_REQUEST, key: bytes | None = None
+        self, to: Endpoint, request: ReportRequest | None = HANDSHAKE_REQUEST
     ) -> ViewQueryFinished:
-        """Ask the node at `to` for its members and for the report named by `request`, without joining it. The query is
-        encrypted with `key`, or else the primary key."""
+        """Ask the node at `to` for its members and for the report named by `request`, without joining it."""
         return await self._exchange(
-            ViewQueryFinished, to, request, lambda now: self._node.start_view_query(to, now, request, key)
+            ViewQueryFinished, to, request, lambda now: self._node.start_view_query(to, now, request)
         )
 
     async def _exchange(

@@ -317,11 +317,10 @@ class Node:
         self._server.set_reply_deferred(is_deferred=is_deferred)
 
     def start_view_query(
-        self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST, key: bytes | None = None
+        self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST
     ) -> None:
-        """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows. `key`
-        encrypts the request, by default the primary key."""
-        self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request, key), now)
+        """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows."""
+        self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request), now)
 
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
         """Answer a ReportRequested event: send `report` to all members that wait for the answer to `request`."""

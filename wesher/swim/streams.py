@@ -98,11 +98,11 @@ class Streams:
         return [PushPullFinished(to.endpoint, join, "too many streams")] if exchange is None else []
 
     def start_view_query(
-        self, to: Correspondent, now: float, request: ReportRequest | None, key: bytes | None = None
+        self, to: Correspondent, now: float, request: ReportRequest | None
     ) -> list[StreamResult]:
         """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
         is_exact = isinstance(request, AddressRequest)  # the answer depends on the path that the question takes
-        exchange = self._dial(StreamPurpose.VIEW_QUERY, to, now, key=key, request=request, is_exact=is_exact)
+        exchange = self._dial(StreamPurpose.VIEW_QUERY, to, now, request=request, is_exact=is_exact)
         return [ViewQueryFinished(to.endpoint, "too many streams", request=request)] if exchange is None else []
 
     def start_ping(self, wanted: StreamPing, now: float) -> None:

@@ -290,7 +290,7 @@ class KeyRotation:
         return next((key.key for key in keys.held if key.fingerprint in needed), keys.primary.key)
 
     def _find_key_holders(self) -> KeyHolders:
-        is_admitted = self._ownership.is_admitted  # a revoked node gets no key
+        is_admitted = self._ownership.is_admitted  # nobody waits for a revoked node
         known = [node for node in self._known_nodes.nodes if is_admitted(node.name, node.meta or b"")]
         return find_key_holders(self._node.members(), known)
 
