@@ -1,6 +1,6 @@
 """The helper: the privileged process that changes tunnels, routes and the hosts file on the agent's behalf.
 
-It accepts nine kinds of request, and checks each against rules that were fixed before the agent started. A request
+It accepts eight kinds of request, and checks each against rules that were fixed before the agent started. A request
 passes through these modules on its way from the socket to the kernel:
 
     server                                  the main loop, which receives the bytes

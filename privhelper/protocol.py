@@ -15,7 +15,7 @@ Each SOCK_SEQPACKET message is one request or one reply: a header, followed by `
     REVOKE        a public key and a signature  empty; the key never gets a tunnel again
 
 REVOKE exists only in a mesh with an owner. There, a peer's record ends with its certificate (certificates.py), which
-limits a message to 212 peers, and the reply to HELLO includes the agent's private gossip key. That reply is the only
+limits a message to 211 peers, and the reply to HELLO includes the agent's private gossip key. That reply is the only
 record without a fixed size.
 
 The flag MORE announces another part. Every reply has the flag REPLY. If it also has FAILED, its only record is an
