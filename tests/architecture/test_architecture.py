@@ -43,6 +43,7 @@ PURE = (
     "wesher.launcher.start_options",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",
+    "privhelper.certificates",
     "privhelper.lifetime",
     "privhelper.protocol",
     "privhelper.policy",
@@ -51,13 +52,13 @@ PURE = (
 )
 SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
     "wesher.messages": {"log"},
-    "wesher.mesh": {"addressing", "policy", "protocol"},
+    "wesher.mesh": {"addressing", "certificates", "policy", "protocol"},
     "wesher.options": {"addressing", "policy", "protocol"},
     "wesher.host": {"addressing", "netlink", "policy", "sandbox"},
     "wesher.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink", "routes"},
     "wesher.agent": {"addressing", "log", "policy", "protocol", "sandbox", "service_manager", "signatures"},
-    "wesher.owner": {"addressing", "policy", "protocol", "signatures"},
+    "wesher.owner": {"addressing", "certificates", "policy", "protocol", "signatures"},
     "wesher.diagnosis": {"addressing", "sandbox"},
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
     "wesher.settings": {"addressing"},
@@ -75,7 +76,7 @@ HOMES = {  # a library, and the only modules that may import it
     "pyseccomp": {"wesher.launcher.sandbox.seccomp"},
     "landlockpy": {"wesher.launcher.sandbox.landlock"},
     "cryptography": {"wesher.wire.keyring"},
-    "nacl": {"privhelper.signatures", "wesher.agent.keys.exchange", "wesher.launcher.wireguard.link_setup"},
+    "nacl": {"privhelper.signatures", "wesher.wire.envelope", "wesher.launcher.wireguard.link_setup"},
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
     "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
     "jeepney": {"wesher.host.dbus"},
@@ -255,6 +256,23 @@ def test_only_the_listed_modules_of_the_helper_do_io() -> None:
         for library in HELPER_IO
     }
     assert found == HELPER_IO
+
+
+def test_the_helper_never_uses_the_wireguard_private_key() -> None:
+    """It can only verify signatures. The devices write the key that the launcher passes to `reset`, and the one for
+    wireguard-go compares a hash to notice that another program has replaced it."""
+    sources = {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
+    primitives = {name for source in sources.values() for name in find_imports(source) if is_inside(name, {"nacl"})}
+    assert {name.rpartition(".")[2] for name in primitives} == {
+        *("bindings", "crypto_hash_sha512", "crypto_sign_open", "exceptions", "CryptoError")
+    }
+    users = {
+        f"{module}.{node.name}"
+        for module, source in sources.items()
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.FunctionDef) and "private_key" in ast.unparse(node).lower()
+    }
+    assert users == {"wireguard_kernel.reset", "wireguard_userspace.reset", "wireguard_userspace._parse_device"}
 
 
 def test_each_answer_of_another_process_is_read_by_its_types() -> None:

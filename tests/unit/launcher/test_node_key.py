@@ -37,3 +37,14 @@ def test_a_revoked_key_counts_also_after_a_write_that_failed(tmp_path: Path) -> 
     os.write(opened.revoked_fd, f"{keys[2].hex()}\n".encode())
     os.close(opened.revoked_fd)
     assert open_node_keys(PINNED, str(tmp_path), ME).revoked == set(keys)
+
+
+def test_the_gossip_key_is_a_fixed_function_of_the_node_key() -> None:
+    """Certificates name it, so any change would lock every node out. OpenSSL computed the vector:
+
+    printf 'wesher gossip key' | openssl mac -macopt hexkey:404142...5f -macopt size:32 BLAKE2BMAC
+    """
+    assert NodeKeys(bytes(range(0x40, 0x60))).private_gossip_key.hex() == (
+        "af9f978d49e7d3821614cf20f525f7be71e1c68e93ffc39459232f201f28c655"
+    )
+    assert NodeKeys().private_gossip_key == b""

@@ -8,6 +8,7 @@ from ipaddress import ip_network
 
 import pytest
 
+from privhelper.certificates import PROOF
 from privhelper.policy import AcceptedSubnet, HostsVerdict, PeerVerdict, matches_name
 from privhelper.protocol import MAX_MESSAGE, Peer
 from tests.lab.helper_protocol import GetActivePeers, Hello, SetPeers, Verdicts, encode_request
@@ -128,7 +129,7 @@ def test_only_members_in_peers_get_a_tunnel() -> None:
     """The others get no name either. A member that is revoked or not signed stays out, even if it is named."""
     helper = Helper(replace(OWNED, peers=(A.name.upper(), "node-c"))).addressed()
     refused = (PeerVerdict.NOT_IN_PEERS, HostsVerdict.NO_PEER)
-    not_signed = replace(C, certificate=bytes(64))
+    not_signed = replace(C, certificate=bytes(PROOF.size))
     assert Verdicts((OK, refused, (PeerVerdict.NOT_SIGNED, HostsVerdict.NO_PEER))) == helper.send(
         SetPeers((signed(A), signed(B), not_signed))
     )

@@ -9,7 +9,6 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
-from nacl.bindings import crypto_box_seal
 
 from privhelper.addressing import Address, derive
 from privhelper.monitor import PERMITTED, Phase
@@ -33,7 +32,6 @@ from tests.lab.helper_protocol import (
     GetActivePeers,
     Hello,
     HostsWritten,
-    OpenBox,
     OperationFailure,
     OwnAddress,
     Reply,
@@ -85,7 +83,6 @@ REQUESTS: Mapping[str, Request] = {
     "write_hosts": WriteHosts(),
     "status": Status(0),
     "bye": Bye(),
-    "open_box": OpenBox(crypto_box_seal(b"k" * 32, OWN_KEY)),
     "revoke": Revoke(A.public_key, OWNER.revoke(A.public_key).signature),
 }
 TABLE = """
@@ -98,7 +95,6 @@ TABLE = """
   write_hosts  no   no       no         no       yes         no
   status       no   yes      yes        no       yes         no
   bye          no   yes      yes        no       yes         no
-  open_box     no   yes      yes        no       yes         no
   revoke       no   yes      yes        no       yes         no
 """
 _PHASE_NAMES, *_ROWS = (line.split() for line in TABLE.strip().splitlines())
@@ -135,7 +131,12 @@ def test_the_monitor_shows_the_phase_of_its_agent(phase: str) -> None:
 def test_the_table_has_every_request_and_every_phase() -> None:
     """Otherwise a new request could be forgotten."""
     assert {op.name for op in PERMITTED} == {name.upper() for name in REQUESTS if name != "part"}
-    assert len(PHASES) * len(REQUESTS) == len(CELLS) == 60
+    assert len(PHASES) * len(REQUESTS) == len(CELLS) == 54
+
+
+def test_the_helper_has_exactly_eight_requests() -> None:
+    """SECURITY.md promises that, so a ninth must be a decision."""
+    assert sorted(PERMITTED) == [op for op in Op if op is not Op.EVENT] == list(range(1, 9))
 
 
 @pytest.mark.parametrize("first", [0, 2, 3, 2**32 - 1])

@@ -1,24 +1,22 @@
-"""A mesh with an owner: the helper accepts only signed peers, refuses revoked keys for ever, and opens sealed boxes."""
+"""A mesh with an owner: the helper accepts only signed peers, and refuses revoked keys for good."""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
-from dataclasses import replace
+import json
+from dataclasses import fields, replace
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
-from nacl.bindings import crypto_box_seal
 
-from privhelper.policy import HostsVerdict, PeerVerdict
-from privhelper.protocol import MAX_MESSAGE, MAX_SIGNED_PART, Flag, Op, Peer, Violation
+from privhelper.certificates import PROOF, Proof
+from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
+from privhelper.protocol import MAX_MESSAGE, MAX_SIGNED_PART, VERSION, Op, Peer, Violation
 from tests.lab.helper_protocol import (
     ActivePeers,
     GetActivePeers,
     Hello,
-    OpenBox,
-    OpenedBox,
     OperationFailure,
     Request,
     Revoke,
@@ -51,7 +49,7 @@ from tests.unit.privhelper.strategies import keys, peers, sequences, tuples_of
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 KEY = b"k" * 32
-BOX = crypto_box_seal(KEY, OWN_KEY)
+SIGNATURE = b"s" * 64
 SIGNED_A, SIGNED_B, SIGNED_C = map(signed, (A, B, C))
 NOT_SIGNED = (PeerVerdict.NOT_SIGNED, HostsVerdict.NO_PEER)
 REVOKED = (PeerVerdict.REVOKED, HostsVerdict.NO_PEER)
@@ -87,12 +85,11 @@ class Disk:
 
 # --- the messages ------------------------------------------------------------------------------------------------
 
-certificates = st.binary(min_size=64, max_size=64)
+certificates = st.binary(min_size=193, max_size=193)
 signed_peers = st.builds(replace, peers, certificate=certificates)
 requests: st.SearchStrategy[Request] = st.one_of(
     st.builds(SetPeers, tuples_of(signed_peers)),
-    st.builds(OpenBox, st.binary(min_size=80, max_size=80)),
-    st.builds(Revoke, keys, certificates),
+    st.builds(Revoke, keys, st.binary(min_size=64, max_size=64)),
 )
 
 
@@ -107,22 +104,19 @@ def test_the_owners_messages_have_the_documented_layout() -> None:
     certificate = SIGNED_A.certificate
     plain, whole = (encode_request(7, SetPeers((one,))) for one in (A, SIGNED_A))
     assert whole == plain + certificate
-    assert encode_request(7, OpenBox(BOX)) == bytes.fromhex("03 08 0000 0001 00000007") + BOX
-    assert encode_request(7, Revoke(KEY, certificate)) == bytes.fromhex("03 09 0000 0001 00000007") + KEY + certificate
+    assert encode_request(7, Revoke(KEY, SIGNATURE)) == bytes.fromhex("04 08 0000 0001 00000007") + KEY + SIGNATURE
 
 
-@pytest.mark.parametrize("request_", [OpenBox(BOX), revoke(A)], ids=["OPEN_BOX", "REVOKE"])
-def test_the_owners_requests_are_violations_in_a_mesh_without_an_owner(request_: Request) -> None:
-    """An agent of such a mesh never sends them."""
+def test_a_revocation_is_a_violation_in_a_mesh_without_an_owner() -> None:
+    """An agent of such a mesh never sends one."""
     helper = Helper(PINNED).configured(A)
-    assert "operation" == helper.violation(request_)
+    assert "operation" == helper.violation(revoke(A))
     assert [] == helper.pop_steps()
 
 
-@pytest.mark.parametrize("request_", [OpenBox(BOX), revoke(A)], ids=["OPEN_BOX", "REVOKE"])
-def test_the_owners_requests_have_exactly_one_record(request_: Request) -> None:
+def test_a_revocation_has_exactly_one_record() -> None:
     """Every length is exact, and there are no flags."""
-    data = encode_request(1, request_)
+    data = encode_request(1, revoke(A))
     body = data[10:]
     wrong = {
         "length": [data[:-1], data + b"\0", data + body],
@@ -141,11 +135,11 @@ def test_a_set_without_certificates_is_a_violation() -> None:
     assert "length" == Helper(PINNED).addressed().violation(SetPeers((SIGNED_A,)))
 
 
-@given(st.sampled_from([Op.SET_PEERS, Op.OPEN_BOX, Op.REVOKE]), st.integers(0, 3), st.binary(max_size=400))
-@example(Op.SET_PEERS, 1, bytes(200))
+@given(st.sampled_from([Op.SET_PEERS, Op.REVOKE]), st.integers(0, 3), st.binary(max_size=700))
+@example(Op.SET_PEERS, 1, bytes(329))
 def test_arbitrary_bytes_are_a_request_or_a_violation(op: Op, count: int, body: bytes) -> None:
     """There is no other exception, and an accepted message has only one form."""
-    data = bytes((1, op, 0, 0, 0, count, 0, 0, 0, 1)) + body
+    data = bytes((VERSION, op, 0, 0, 0, count, 0, 0, 0, 1)) + body
     try:
         sequence, request = decode_request(data, has_owner=True)
     except Violation:
@@ -153,22 +147,22 @@ def test_arbitrary_bytes_are_a_request_or_a_violation(op: Op, count: int, body: 
     assert data == encode_request(sequence, request)
 
 
-def test_a_long_set_and_a_long_reply_have_348_signed_peers_in_a_message() -> None:
+def test_a_long_set_and_a_long_reply_have_211_signed_peers_in_a_message() -> None:
     """So no message is longer than in a mesh without an owner."""
     many = [signed(peer(f"node-{i}", i, i)) for i in range(MAX_SIGNED_PART + 1)]
-    assert MAX_SIGNED_PART == 348
+    assert MAX_SIGNED_PART == 211
     requests_ = build_set_requests(many, write_hosts=False, has_owner=True)
-    assert [348, 1] == [len(request.peers) for request in requests_ if isinstance(request, SetPeers)]
+    assert [211, 1] == [len(request.peers) for request in requests_ if isinstance(request, SetPeers)]
     assert len(encode_request(1, requests_[0])) <= MAX_MESSAGE < len(encode_request(1, SetPeers(tuple(many))))
     helper = Helper(OWNED).addressed()
     for request in requests_:
         helper.send(request)
-    assert ActivePeers(tuple(many[:348]), True) == helper.send(GetActivePeers(0))
-    assert ActivePeers(tuple(many[348:]), False) == helper.send(GetActivePeers(1))
+    assert ActivePeers(tuple(many[:211]), True) == helper.send(GetActivePeers(0))
+    assert ActivePeers(tuple(many[211:]), False) == helper.send(GetActivePeers(1))
     reading, rest = helper.send(Status(0)), helper.send(Status(1))
     assert isinstance(reading, StatusPart)
     assert isinstance(rest, StatusPart)
-    assert [(348, True), (1, False)] == [(len(part.records), part.more) for part in (reading, rest)]
+    assert [(211, True), (1, False)] == [(len(part.records), part.more) for part in (reading, rest)]
 
 
 # --- signed peers ------------------------------------------------------------------------------------------------
@@ -182,10 +176,22 @@ def test_the_reply_to_hello_has_the_owners_and_the_names_that_need_no_certificat
     assert (pinned.owners, pinned.unsigned) == (reply.owners, reply.unsigned)
 
 
+def test_the_reply_to_hello_has_the_gossip_key_and_no_other_secret() -> None:
+    """Every field is listed here, so that a new one is a decision. The gossip key is a hash of the node key."""
+    helper = Helper(OWNED)
+    helper.tunnels.private_gossip_key = KEY
+    reply = json.loads(helper.monitor.receive(encode_request(1, Hello("test")))[10:])
+    assert reply.keys() - {field.name for field in fields(Pinned)} == {
+        *("active_peer_count", "backend", "chooses_peers", "public_key", "private_gossip_key")
+    }
+    assert (reply["public_key"], reply["private_gossip_key"]) == (OWN_KEY.hex(), KEY.hex())
+    assert repr(KEY) not in repr(helper.tunnels) + repr(PinnedPolicy.from_json(json.dumps(reply).encode()))
+
+
 def test_only_signed_peers_get_a_tunnel() -> None:
     """A peer with the certificate of another one is not signed."""
     helper = Helper(OWNED).addressed()
-    unsigned, stolen = replace(B, certificate=bytes(64)), replace(C, certificate=SIGNED_A.certificate)
+    unsigned, stolen = replace(B, certificate=bytes(PROOF.size)), replace(C, certificate=SIGNED_A.certificate)
     assert Verdicts((OK, NOT_SIGNED, NOT_SIGNED)) == helper.send(SetPeers((SIGNED_A, unsigned, stolen)))
     assert helper.has([A])
     assert Verdicts((OK, OK, NOT_SIGNED)) == helper.send(SetPeers((SIGNED_A, SIGNED_B, stolen)))
@@ -243,7 +249,7 @@ def test_a_node_that_was_evicted_can_come_back_with_a_new_key(helper: Helper, di
     [
         revoke(A, Owner(b"\7" * 32)),
         Revoke(A.public_key, OWNER.revoke(B.public_key).signature),
-        Revoke(A.public_key, SIGNED_A.certificate),
+        Revoke(A.public_key, Proof.unpack(SIGNED_A.certificate).signature),
         Revoke(A.public_key, bytes(64)),
     ],
     ids=["of another owner", "of another key", "a certificate", "zeros"],
@@ -301,38 +307,3 @@ def test_a_revocation_before_the_first_set_refuses_the_key_in_it(disk: Disk) -> 
     assert [] == helper.pop_steps()
     helper.next_agent().addressed()
     assert Verdicts((REVOKED, OK)) == helper.send(SetPeers((SIGNED_A, SIGNED_B)))
-
-
-# --- OPEN_BOX ----------------------------------------------------------------------------------------------------
-
-
-def test_the_helper_opens_a_box_for_this_node(helper: Helper) -> None:
-    """It has the next cluster key, and only the device knows the private key."""
-    assert OpenedBox(KEY) == helper.send(OpenBox(BOX))
-    assert [] == helper.pop_steps()
-
-
-@pytest.mark.parametrize(
-    "spoil",
-    [
-        lambda helper: helper.device.reset(bytes(32)),
-        lambda helper: helper.device.reset(b"key 2"),
-    ],
-    ids=["no key", "another key"],
-)
-def test_a_box_stays_closed_if_the_device_has_lost_its_key(helper: Helper, spoil: Callable[[Helper], None]) -> None:
-    """The next check then ends the helper."""
-    spoil(helper)
-    assert OperationFailure(Op.OPEN_BOX, errno.EBADMSG) == helper.send(OpenBox(BOX))
-
-
-@given(st.binary(min_size=80, max_size=80))
-def test_random_bytes_are_no_box(box: bytes) -> None:
-    """The agent gets an error, and the helper goes on."""
-    assert OperationFailure(Op.OPEN_BOX, errno.EBADMSG) == Helper(OWNED).greeted().send(OpenBox(box))
-
-
-def test_the_reply_with_a_cluster_key_has_no_flags_and_one_record(helper: Helper) -> None:
-    """A part of a key would be useless."""
-    data = helper.monitor.receive(encode_request(helper._sequence + 1, OpenBox(BOX)))
-    assert (data[1], data[3], data[5], data[10:]) == (Op.OPEN_BOX, Flag.REPLY, 1, KEY)

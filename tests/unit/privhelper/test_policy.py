@@ -85,9 +85,9 @@ OWNED = changed(POLICY, owners=(OWNER.public_key,))
 
 
 def signed(wanted: Peer, owner: Owner = OWNER, *, name: str | None = None, address: str | None = None) -> Peer:
-    """Return the peer with a certificate of `owner`, for its own name or for `name`."""
-    certificate = owner.approve(wanted.name if name is None else name, wanted.public_key, address)
-    return replace(wanted, certificate=certificate.signature)
+    """Return the peer with a certificate of `owner`, for its own name and address unless others are given."""
+    named = replace(wanted, name=name or wanted.name, overlay_addr=ip_address(address or wanted.overlay_addr))
+    return replace(wanted, certificate=owner.certify(named).certificate)
 
 
 SIGNED = signed(GOOD)
@@ -137,7 +137,8 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
         (OWNED, signed(GOOD, name="node-b")),
         (OWNED, replace(SIGNED, public_key=key(2))),  # the certificate of another node
         (OWNED, replace(SIGNED, name="Node-a")),
-        (OWNED, replace(GOOD, certificate=OWNER.revoke(GOOD.public_key).signature)),
+        (OWNED, replace(GOOD, certificate=bytes(32) + OWNER.revoke(GOOD.public_key).signature)),
+        (OWNED, replace(SIGNED, overlay_addr=derive(NET, b"node-a", 1))),  # a certificate is for one address
         (changed(OWNED, static_addresses=True), replace(SIGNED, overlay_addr=ip_address("10.0.0.9"))),
         (
             changed(OWNED, static_addresses=True),

@@ -120,7 +120,7 @@ def test_decoding_undoes_the_encoding_of_every_event(event: Event) -> None:
 def test_a_request_has_the_documented_layout() -> None:
     """The layout must not change, because an agent can be upgraded while the helper runs."""
     data = encode_request(7, SetPeers((PEER,), True))
-    assert bytes.fromhex("03 04 0001 0001 00000007") == data[:HEADER]
+    assert bytes.fromhex("04 04 0001 0001 00000007") == data[:HEADER]
     record = KEY + b"\4\xc0\0\2\7" + bytes(12) + b"\4\x0a\1\2\3" + bytes(12) + b"\6node-a" + bytes(58) + bytes(5)
     assert record == data[HEADER:]
 
@@ -139,14 +139,14 @@ def test_the_numbers_in_the_messages_never_change() -> None:
     assert numbers == {
         Op: {
             **{"HELLO": 1, "ACTIVE_PEERS": 2, "SET_ADDR": 3, "SET_PEERS": 4},
-            **{"WRITE_HOSTS": 5, "STATUS": 6, "BYE": 7, "OPEN_BOX": 8, "REVOKE": 9, "EVENT": 128},
+            **{"WRITE_HOSTS": 5, "STATUS": 6, "BYE": 7, "REVOKE": 8, "EVENT": 128},
         },
         Flag: {"MORE": 1, "REPLY": 2, "FAILED": 4},
         Event: {"TERMINATE": 1, "RELOAD": 2, "REPAIRED": 3},
         Backend: {"KERNEL": 1, "USERSPACE": 2},
         HostsResult: {"WRITTEN": 0, "DISABLED": 1, "REPLACED": 2},
     }
-    assert (3, 64, 15, 512, 4000, 255) == (
+    assert (4, 64, 15, 512, 4000, 255) == (
         protocol.VERSION,
         MAX_NAME,
         protocol.MAX_INTERFACE,
@@ -330,7 +330,7 @@ def test_no_record_is_longer_than_136_bytes() -> None:
     """This holds for the messages in this file, and for all formats in the module. Only a mesh with an owner has longer
     records."""
     shapes = {name: shape.size for name, shape in vars(protocol).items() if isinstance(shape, struct.Struct)}
-    assert shapes.pop("SIGNED_PEER") == RECORD + 64
+    assert shapes.pop("SIGNED_PEER") == RECORD + 193
     assert len(shapes) >= 8
     assert {} == {name: size for name, size in shapes.items() if size > RECORD}
     for data in (*REQUESTS.values(), *REPLIES.values()):

@@ -1,9 +1,8 @@
-"""The owner's signatures, and sealed boxes. ssh-keygen has made the signatures in VECTORS, with the key of
+"""The owner's signatures. ssh-keygen has made the signatures in VECTORS, with the key of
 tests/lab/owner.py: `ssh-keygen -Y sign -n "wesher 10.0.0.0/8"`."""
 
 from __future__ import annotations
 
-import errno
 import shutil
 import subprocess
 from base64 import b64decode
@@ -14,40 +13,31 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from nacl.bindings import crypto_box_seal
 
-from privhelper.addressing import derive
-from privhelper.policy import approval_statement, revocation_statement
-from privhelper.protocol import Peer
-from privhelper.signatures import is_signed, make_namespace, open_box
-from tests.lab.keys import public_key_of
+from privhelper.certificates import certificate_statement, revocation_statement, token_statement
+from privhelper.signatures import is_signed, make_namespace
 from tests.lab.owner import NET, Owner
 
 OWNER = bytes.fromhex("03a107bff3ce10be1d70dd18e74bc09967e4d6309ba50d5f1ddc8664125531b8")
 OTHER_OWNER = Owner(b"\x07" * 32).public_key
-PRIVATE_KEY = bytes(range(0x40, 0x60))
 NODE_KEY = bytes.fromhex("79a631eede1bf9c98f12032cdeadd0e7a079398fc786b88cc846ec89af85a51a")
 
 VECTORS = {
     "certificate": (
-        "01047765623379a631eede1bf9c98f12032cdeadd0e7a079398fc786b88cc846ec89af85a51a",
-        "3597bf4ca3aec68a0e41d9c6f9951dfd7815d58ca0e5c194c046682762aa1a45"
-        "e24f0a8a8ff220692461b418da48fd3b6b8a9f4980659e5e7685aacae8231902",
-    ),
-    "certificate with an address": (
-        "01047765623379a631eede1bf9c98f12032cdeadd0e7a079398fc786b88cc846ec89af85a51a0a000009",
-        "9d13f5d1eca4dc32151e57104e76ee7b651d174d3ada97479d6ff21ef3eebf68"
-        "cb9e63cebeaa1ca6729780bd8f254d377b5df5d3f5bc5b76146808f081b55909",
+        "01047765623379a631eede1bf9c98f12032cdeadd0e7a079398fc786b88cc846ec89af85a51a"
+        "808182838485868788898a8b8c8d8e8f909192939495969798999a9b9c9d9e9f0a000009",
+        "95f99127b04ce08cc58cd6eb51a44dcaa4e9301b3ec0c1e96aeebfc0f0da8f33"
+        "f3c01641b5951b1fe00a305223012607edd1a869ceabce582ad6964053f46405",
     ),
     "revocation": (
         "0279a631eede1bf9c98f12032cdeadd0e7a079398fc786b88cc846ec89af85a51a",
         "91a2542ad53d7905fdf56f610cbab504d9e421f0926f010341decf4e9759bbcc"
         "0600fb31ff7e5db7552f04f01815528162870b32910245c5fc50f575e095aa03",
     ),
-    "key order": (
-        "03000000034dc3978a8bb06a91660f64ae15728efa4bd08d474b87ac23e19058442f2d98d20001",
-        "e33d3cac2d48e3b1f8a8484a1e1823807e1a7aa1ba925f9800e69382a822d006"
-        "ba650e0942be0fc3b1765d6a3e24942723ffa8bb632df579fcd58e085e820e01",
+    "token": (
+        "04a0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebf7765622d",
+        "b44639555f79b12136543ffc77763198da2d8720f382ee4ccba0654927d9b95c"
+        "f22da03cb7ecc204b15394c24b4c4bb9da88768774fea9340c7c4bd59363a009",
     ),
 }
 
@@ -65,12 +55,9 @@ def flip_each_bit(data: bytes) -> Iterator[bytes]:
 
 
 def test_the_statements_have_the_documented_bytes() -> None:
-    """A certificate has the overlay address only if this does not follow from the name."""
-    derived = derive(NET, b"web3", 5)
-    static = ip_address("10.0.0.9")
-    assert public_key_of(PRIVATE_KEY) == NODE_KEY
-    assert approval_statement(NET, Peer(NODE_KEY, static, derived, "web3")) == vector("certificate")[0]
-    assert approval_statement(NET, Peer(NODE_KEY, static, static, "web3")) == vector("certificate with an address")[0]
+    gossip_key, token_key = bytes(range(0x80, 0xA0)), bytes(range(0xA0, 0xC0))
+    assert certificate_statement("web3", NODE_KEY, gossip_key, ip_address("10.0.0.9")) == vector("certificate")[0]
+    assert token_statement(token_key, "web-") == vector("token")[0]
     assert revocation_statement(NODE_KEY) == vector("revocation")[0]
 
 
@@ -112,35 +99,3 @@ def test_the_installed_ssh_keygen_makes_the_same_signatures(name: str, tmp_path:
     command = ["ssh-keygen", "-q", "-Y", "sign", "-n", make_namespace(NET), "-f", str(file)]
     lines = subprocess.run(command, input=statement, capture_output=True, check=True).stdout.splitlines()
     assert b64decode(b"".join(lines[1:-1]))[-64:] == signature
-
-
-def refuse_box(public_key: bytes, private_key: bytes, box: bytes) -> OSError:
-    """Return the error for a box that cannot be opened."""
-    with pytest.raises(OSError, match="the box is not for this node") as raised:
-        open_box(public_key, private_key, box)
-    assert raised.value.errno == errno.EBADMSG
-    return raised.value
-
-
-def test_only_the_private_key_of_a_node_opens_its_box() -> None:
-    """A key that is missing opens nothing either."""
-    box = crypto_box_seal(b"k" * 32, NODE_KEY)
-    other = b"\x42" * 32
-    assert open_box(NODE_KEY, PRIVATE_KEY, box) == b"k" * 32
-    for public_key, private_key in ((public_key_of(other), other), (NODE_KEY, other), (NODE_KEY, b"")):
-        refuse_box(public_key, private_key, box)
-
-
-def test_each_flipped_bit_spoils_a_box() -> None:
-    """So the answer says nothing about a box that somebody has changed."""
-    for wrong in flip_each_bit(crypto_box_seal(b"k" * 32, NODE_KEY)):
-        refuse_box(NODE_KEY, PRIVATE_KEY, wrong)
-
-
-def test_the_error_for_a_wrong_box_quotes_no_key() -> None:
-    """The helper could log it."""
-    for private_key in (PRIVATE_KEY, PRIVATE_KEY[:31]):
-        error = refuse_box(NODE_KEY, private_key, bytes(80))
-        assert error.__cause__ is None
-        assert error.__suppress_context__
-        assert error.args == (errno.EBADMSG, "the box is not for this node")

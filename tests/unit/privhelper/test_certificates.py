@@ -1,0 +1,112 @@
+"""Certificates as a hostile agent presents them. It may also hold a token's private key, and sign whatever it likes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from privhelper.addressing import derive
+from privhelper.certificates import PROOF, Proof
+from privhelper.policy import PeerVerdict, admission_verdict
+from privhelper.protocol import Peer
+from tests.lab.helper_protocol import Revoke, RevokedKey, SetPeers, Verdicts, WriteHosts
+from tests.lab.owner import Owner
+from tests.unit.privhelper.helper_with_fakes import NET, OWNED, OWNER, Helper, line, peer
+
+TOKEN, OTHER_TOKEN, STRANGER = (Owner(bytes([number]) * 32) for number in (1, 2, 3))
+WEB1, WEB2, DB1, DB2 = (peer(name, number, number) for number, name in enumerate(("web-1", "web-2", "db1", "db2"), 1))
+STATIC = replace(WEB1, overlay_addr=ip_address("10.0.0.9"))
+BY_OWNER, BY_TOKEN = OWNER.certify(WEB1), OWNER.certify(WEB1, TOKEN, "web-")
+
+
+def forge(of: Peer, **fields: Any) -> Peer:
+    return replace(of, certificate=PROOF.pack(*Proof.unpack(of.certificate)._replace(**fields)))
+
+
+def judge(wanted: Peer, *revoked: bytes) -> PeerVerdict:
+    return admission_verdict(replace(OWNED, static_addresses=True), revoked, wanted)
+
+
+def revoke(key: bytes) -> Revoke:
+    return Revoke(key, OWNER.revoke(key).signature)
+
+
+VALID = {
+    "an owner's": BY_OWNER,
+    "an owner's, for a static address": OWNER.certify(STATIC),
+    "a token's": BY_TOKEN,
+    "a token's, with a prefix of one letter": OWNER.certify(WEB1, TOKEN, "w"),
+    "a token's, with the whole name as its prefix": OWNER.certify(WEB1, TOKEN, "web-1"),
+    "a token's, for a later derived address": OWNER.certify(
+        replace(WEB1, overlay_addr=derive(NET, b"web-1", 15)), TOKEN, "web-"
+    ),
+}
+INVALID = {
+    "a name outside the prefix": OWNER.certify(DB1, TOKEN, "web-"),
+    "a prefix in another case": OWNER.certify(WEB1, TOKEN, "WEB-"),
+    "a shortened prefix": forge(OWNER.certify(peer("webmail"), TOKEN, "web-"), prefix_length=3),
+    "a longer prefix": forge(BY_TOKEN, prefix_length=5),
+    "a prefix longer than the name": forge(OWNER.certify(WEB1, TOKEN, "web-1"), prefix_length=6),
+    "an empty prefix": OWNER.certify(WEB1, TOKEN, ""),
+    "a static address under a token": OWNER.certify(STATIC, TOKEN, "web-"),
+    "another name's address under a token": OWNER.certify(replace(WEB1, overlay_addr=DB1.overlay_addr), TOKEN, "web-"),
+    "a stranger's token": STRANGER.certify(WEB1, TOKEN, "web-"),
+    "a token that another token has signed": TOKEN.certify(WEB1, OTHER_TOKEN, "web-"),
+    "a token of another mesh": Owner(net=next(NET.subnets())).certify(WEB1, TOKEN, "web-"),
+    "a token's key in place of another's": forge(BY_TOKEN, token_key=OTHER_TOKEN.public_key),
+    "a token that signs as an owner": TOKEN.certify(WEB1),
+    "an owner's signature under a token": forge(BY_TOKEN, signature=Proof.unpack(BY_OWNER.certificate).signature),
+    "another gossip key": forge(BY_OWNER, gossip_key=b"\x09" * 32),
+}
+
+
+@pytest.mark.parametrize("name", VALID)
+def test_a_valid_certificate_admits_its_node(name: str) -> None:
+    assert judge(VALID[name]) is PeerVerdict.ACCEPTED
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_a_forged_certificate_admits_nobody(name: str) -> None:
+    assert judge(INVALID[name]) is PeerVerdict.NOT_SIGNED
+
+
+@given(st.integers(0, 8 * PROOF.size - 1))
+def test_no_flipped_bit_gets_a_certificate_past_the_revocation_of_its_token(bit: int) -> None:
+    changed = (int.from_bytes(BY_TOKEN.certificate) ^ 1 << bit).to_bytes(PROOF.size)
+    assert judge(replace(BY_TOKEN, certificate=changed), TOKEN.public_key) is not PeerVerdict.ACCEPTED
+
+
+def test_a_node_of_a_token_can_be_revoked_by_its_own_key() -> None:
+    assert judge(BY_TOKEN, WEB1.public_key) is PeerVerdict.REVOKED
+    assert judge(BY_TOKEN, WEB2.public_key, OTHER_TOKEN.public_key) is PeerVerdict.ACCEPTED
+
+
+def test_a_revoked_key_of_zeros_evicts_nobody() -> None:
+    """That is the token key in the record of every peer that has no token."""
+    helper = Helper(replace(OWNED, unsigned=("db1",)))
+    helper.configured(BY_OWNER, replace(DB1, certificate=bytes(PROOF.size)))
+    assert helper.send(revoke(bytes(32))) == RevokedKey()
+    assert helper.has([WEB1, DB1])
+
+
+def test_revoking_a_token_removes_all_of_its_peers_at_once_and_after_a_restart() -> None:
+    wanted = BY_TOKEN, OWNER.certify(WEB2, TOKEN, "web-"), OWNER.certify(DB1), OWNER.certify(DB2, OTHER_TOKEN, "db")
+    helper, file = Helper(OWNED).configured(*wanted), bytearray()
+    helper.tunnels.append_revoked = lambda data: file.extend(data) or len(data)
+    helper.send(WriteHosts())
+    assert helper.has([WEB1, WEB2, DB1, DB2])
+
+    assert helper.send(revoke(TOKEN.public_key)) == RevokedKey()
+    assert helper.has([DB1, DB2])
+    assert set(helper.hosts.lines) == {line(DB1), line(DB2)}
+
+    helper.restarted().tunnels.revoked = frozenset(map(bytes.fromhex, file.decode().split()))
+    reply = helper.addressed().send(SetPeers(wanted))
+    assert isinstance(reply, Verdicts)
+    assert [verdict for verdict, _ in reply.verdicts] == [PeerVerdict.REVOKED] * 2 + [PeerVerdict.ACCEPTED] * 2
+    assert helper.has([DB1, DB2])
