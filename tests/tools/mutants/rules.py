@@ -5,7 +5,7 @@ refutation, suspicion and retransmits, and choose the members for probes, gossip
 profiles are no rules, because tests/sim/test_profiles.py tests them in minutes of virtual time.
 
 `keys` decides which cluster keys are held, used and dropped, and which members have them. It also has the statements of
-owners, which say whose WireGuard keys count.
+owners, which say whose keys count, and the known doors at which a node asks for them.
 
 `networks` chooses the members that lead to accepted networks.
 
@@ -75,6 +75,8 @@ SETS: Final = {
             "wesher.swim.node": ALL,
             "wesher.swim.streams": ALL,
             "wesher.swim.stream_server": ALL,
+            "wesher.swim.stream_server": ALL,
+            "wesher.swim.door": ALL,
             "wesher.swim.rate_limit": ALL,
             "wesher.swim.stream_table": ALL,
             "wesher.swim.io": ("make_endpoint",),
@@ -137,24 +139,22 @@ SETS: Final = {
         modules={
             "wesher.mesh.cluster_keys": ALL,
             "wesher.mesh.key_holders": ALL,
-            "wesher.mesh.ordered_keys": ALL,
             "wesher.mesh.statements": ALL,
             "wesher.mesh.ownership": ALL,
+            "wesher.agent.keys.doors": ("DoorVisits.on_push_pull",),
         },
         enums=(KeyPhase, LastState, NodeState, KeyRole),
         tests=(
+            "tests/unit/agent/keys/test_doors.py",
             "tests/unit/mesh/test_cluster_keys.py",
             "tests/unit/mesh/test_key_holders.py",
-            "tests/unit/mesh/test_ordered_keys.py",
             "tests/unit/mesh/test_ownership.py",
         ),
         tables=True,
         excuses={
             "_add_key: *rank < * -> * <= *": "two keys never have the same rank",
             "merge_record: *rank > * -> * >= *": "two keys never have the same rank",
-            "_ANY_ENDPOINT: 0 -> 1": "the rules for owners ignore the endpoint",
             "_get_role: * > * -> * >= *": "two keys never have the same rank",
-            "advance_time: order is None or * -> ordered is None or *": "without an order, no key is ordered",
         },
     ),
     "networks": Rules(
@@ -167,6 +167,7 @@ SETS: Final = {
     "helper": Rules(
         modules={
             "privhelper.addressing": ALL,
+            "privhelper.certificates": ALL,
             "privhelper.lifetime": ALL,
             "privhelper.protocol": ALL,
             "privhelper.policy": ALL,
@@ -177,6 +178,7 @@ SETS: Final = {
         enums=(Op, Flag, Event, ViolationCode, Backend, HostsResult, Phase, PeerVerdict, HostsVerdict, Cause),
         tests=(
             "tests/unit/privhelper/test_addressing.py",
+            "tests/unit/privhelper/test_certificates.py",
             "tests/unit/privhelper/test_lifetime.py",
             "tests/unit/privhelper/test_privhelper_protocol.py",
             "tests/unit/privhelper/test_policy.py",
