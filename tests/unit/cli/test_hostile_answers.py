@@ -41,8 +41,7 @@ EXAMPLES = (
     "a1b2c3d4",
     "kernel",
     "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
-    "a1b2c3d4" * 8,
-    "A" * 86 + "==",
+    "A" * 128,
     "hub.example.org",
 )
 """Valid texts. Each type accepts at least one of them."""
@@ -55,7 +54,6 @@ COMMAND_PATHS = (
     "/key/rotate",
     "/key/use",
     "/key/replace",
-    "/key/order",
     "/statements",
     "/tunnel",
 )

@@ -236,8 +236,15 @@ def test_a_key_from_a_file_is_sent_only_to_the_daemon_of_this_node(run: Run, dae
     assert daemon.requests == [("/key/replace", {"cluster_key": KEY_TEXT})]
 
 
+def test_a_mesh_with_an_owner_refuses_a_rotation_and_names_revoke(run: Run, daemon: Daemon) -> None:
+    daemon.refusals["/key/rotate"] = [Fault.OWNER_REVOKES.encode()]
+    code, out, err = run("key", "rotate")
+    assert (code, out, [path for path, _ in daemon.requests]) == (1, "", ["/key/rotate"])
+    assert err.endswith("sudo wesher revoke NAME\n")
+
+
 @pytest.mark.parametrize(
-    "arguments", [["--dry-run"], ["--without", "n2"], ["--grace", "1h"], ["--wait", "5"], ["--owner-key", "owner"]]
+    "arguments", [["--dry-run"], ["--without", "n2"], ["--grace", "1h"], ["--wait", "5"]]
 )
 def test_a_key_file_cannot_be_combined_with_the_options_of_a_rotation(
     run: Run, daemon: Daemon, arguments: list[str]

@@ -11,14 +11,18 @@ from typing import Any
 import pytest
 
 from privhelper.protocol import Backend, Peer, PeerStatus
+from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
+from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER
 from wesher.agent.api import status as report
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.member import Member
+from wesher.wire.extensions import SignedStatement
 from wesher.wire.messages import NodeState
 
 NOW, CALENDAR = 1000.0, 1_800_000_000.0
@@ -95,6 +99,10 @@ def list_members(*known: Member, **changes: Any) -> list[dict[str, Any]]:
     found = json.loads(json.dumps(report.build_members(**values | changes)))
     assert isinstance(found, list)
     return found
+
+
+def make_ownership(*statements: SignedStatement) -> Ownership:
+    return Ownership(OWNED, key("node-a"), key("gossip"), IPv4Address("10.9.9.9"), statements)
 
 
 def get_fields(answer: Any) -> Any:
@@ -263,16 +271,35 @@ def test_unknown_values_of_a_remembered_member_are_null(node):
 
 def test_only_a_mesh_with_an_owner_has_signed_and_evicted_members():
     """An evicted member is remembered, but the status does not have it, because nobody should start it."""
-    node = SavedNode("b", "192.0.2.9", member("b").meta, TODAY - 90)
-    rules = {"is_certified": lambda name, _: name != "go1", "revoked": {key("b")}}
-    found = list_members(member("go1"), member("node-a"), known_nodes=[node], **rules)
+    db, gone, web = Other("db"), Other("gone"), Other("web", has_token=True)
+    ownership = make_ownership(OWNER.revoke(gone.public_key), OWNER.revoke(TOKEN.public_key))
+    nodes = [SavedNode(one.name, "192.0.2.9", one.meta, TODAY - 90) for one in (gone, web)]
+    live = member("db", meta=db.meta), member("go1"), member("node-a", meta=db.meta)
+    found = list_members(*live, known_nodes=nodes, ownership=ownership)
     assert [(one["name"], one["state"], one["signed"]) for one in found] == [
-        ("b", "evicted", False),
+        ("db", "alive", True),
         ("go1", "alive", False),
-        ("node-a", "alive", True),
+        ("gone", "evicted", False),
+        ("node-a", "alive", False),  # it shows another node's certificate
+        ("web", "evicted", False),
     ]
-    assert [peer["name"] for peer in status(members=found)["peers"]] == ["go1"]
-    assert {one["signed"] for one in list_members(member("go1"), known_nodes=[node])} == {None}
+    assert [peer["name"] for peer in status(members=found)["peers"]] == ["db", "go1"]
+    assert {one["signed"] for one in list_members(*live, known_nodes=nodes)} == {None}
+
+
+def test_a_node_that_has_only_a_certificate_is_listed_as_absent_until_it_is_revoked():
+    """So a thief can't hide by having himself forgotten. `status` leaves it out, because nothing is broken."""
+    thief = Other("thief")
+    ownership = make_ownership(*thief.certificate.chain)
+    own, found = list_members(member("node-a"), ownership=ownership)
+    assert (found["name"], found["state"], found["signed"], found["in_gossip"]) == ("thief", "absent", True, False)
+    assert (found["public_key"], found["overlay_addr"]) == (encode_base64(thief.public_key), str(thief.address))
+    assert get_fields(found) == get_fields(status_answers.member())
+    answer = status(members=[own, found])
+    assert (answer["peers"], answer["cluster"]["failed"]) == ([], 0)
+
+    ownership.merge([OWNER.revoke(thief.public_key)])
+    assert list_members(member("node-a"), ownership=ownership) == [own]
 
 
 def test_the_data_of_gossip_have_priority_over_the_remembered_ones():

@@ -11,6 +11,7 @@ import pytest
 
 from tests.lab import bound
 from tests.unit.agent.fake_local_node import Disk, Transport, make_local_node
+from tests.unit.agent.owned_node import OwnedNode, approve_me, in_event_loop
 from tests.unit.swim.single_node import alive
 from tests.unit.swim.virtual_network import START, endpoint, make_node
 from wesher.agent.events import EventHistory, LogRateLimit
@@ -19,6 +20,7 @@ from wesher.agent.keys.rotation import KeyRotation
 from wesher.faults import CommandRefused
 from wesher.mesh.cluster_keys import UNUSED_KEY_LIFETIME_S, ClusterKeys, fingerprint
 from wesher.mesh.key_holders import KeyHolders
+from wesher.swim.event import KeyRecordReceived
 from wesher.wire.codec import encode
 from wesher.wire.extensions import KeyPhase, KeyRecord
 from wesher.wire.packet import encrypt_packet
@@ -246,3 +248,24 @@ def test_a_node_encrypts_with_a_new_key_when_all_members_have_it(monkeypatch, is
         assert ring.keys()[0] == (FIRST if is_waited_for_always else SECOND)
 
     run_with_rotation(monkeypatch, run, go=("b",) if is_go else (), lagging=() if is_go else ("b",))
+
+
+@in_event_loop
+async def test_with_an_owner_neither_a_rotation_nor_a_members_record_changes_the_keys():
+    """A stolen node could otherwise give a laptop a key that no honest member has."""
+    node = OwnedNode(approve_me())
+    before, rotation = node.local_node.keys, node.keys.rotation
+    for phase in KeyPhase:
+        node.keys.on_event(KeyRecordReceived(KeyRecord(SECOND, module.seconds_since_2020(), 3600, phase)))
+    for command in (rotation.rotate_key, rotation.use_key):
+        with pytest.raises(CommandRefused, match="OWNER_REVOKES"):
+            await command({"grace": DAY, "fingerprint": before.primary.fingerprint.hex()})
+    assert node.local_node.keys == before
+
+
+@in_event_loop
+async def test_with_an_owner_a_key_file_still_replaces_the_key_and_gossip_never_passes_it_on():
+    node = OwnedNode(approve_me())
+    await node.keys.rotation.replace_keys({"cluster_key": base64.b64encode(SECOND).decode()})
+    assert (node.node.keyring.keys(), node.disk.saved.cluster_key) == ((SECOND,), SECOND)
+    assert node.node._server.key_records == ()

@@ -1,0 +1,91 @@
+"""Which answers make a known door, and the visits to them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from ipaddress import IPv4Address
+
+import pytest
+
+from tests.unit.agent.owned_node import Other, OwnedNode, approve_me, in_event_loop, running, wait_until
+from tests.unit.privhelper.helper_with_fakes import OWN_KEY, OWNER, PINNED
+from wesher.agent.keys import doors as module
+from wesher.mesh.known_doors import KnownDoor
+from wesher.swim.event import PushPullFinished, StatementsReceived
+from wesher.swim.io import Connect, Endpoint
+
+DB, THIEF = Other("db", 2), Other("thief", 3)
+HIDDEN, WEB = Other("laptop", 0), Other("web", 4, has_token=True)
+ELSEWHERE = Endpoint(IPv4Address("198.51.100.1"), 7946)
+
+
+def answer(other: Other) -> PushPullFinished:
+    return PushPullFinished(other.endpoint, join=False, chain=other.certificate.chain, dialled=other.endpoint)
+
+
+def door(other: Other) -> KnownDoor:
+    return KnownDoor(other.public_key, other.endpoint)
+
+
+def take_dialled(node: OwnedNode) -> list[Endpoint]:
+    return [action.to for action in node.node.drain_actions() if isinstance(action, Connect)]
+
+
+@in_event_loop
+async def test_the_address_at_which_a_member_has_answered_is_saved_as_its_door() -> None:
+    node = OwnedNode(approve_me())
+    node.meet(DB)
+    async with running(node.local_node.keep_saving()):
+        node.keys.on_event(replace(answer(DB), dialled=ELSEWHERE))
+        await wait_until(lambda: node.disk.saved)
+    assert node.disk.saved.doors == (KnownDoor(DB.public_key, ELSEWHERE),)
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(replace(answer(DB), failure="timeout"), id="a failure"),
+        pytest.param(replace(answer(DB), chain=()), id="no envelope"),
+        pytest.param(replace(answer(DB), dialled=Endpoint(DB.address, 7946)), id="through a tunnel"),
+        pytest.param(replace(answer(HIDDEN), dialled=ELSEWHERE), id="a hidden member"),
+        pytest.param(answer(WEB), id="a token's node"),
+        pytest.param(answer(THIEF), id="not a member"),
+    ],
+)
+@in_event_loop
+async def test_other_answers_make_no_door(event: PushPullFinished) -> None:
+    node = OwnedNode(approve_me())
+    node.meet(DB, HIDDEN, WEB)
+    node.keys.on_event(event)
+    assert node.local_node.doors.doors == ()
+
+
+@in_event_loop
+async def test_every_saved_door_is_visited_even_if_gossip_places_its_member_elsewhere(monkeypatch) -> None:
+    monkeypatch.setattr(module, "VISIT_INTERVAL_S", 0.01)
+    others = [Other(f"n{host}", host) for host in range(10, 15)]
+    node, dialled = OwnedNode(approve_me(), doors=tuple(map(door, others))), list[Endpoint]()
+    node.meet(others[0], replace(others[1], host=THIEF.host))
+    async with running(node.keys.doors.run()):
+        await wait_until(lambda: dialled.extend(take_dialled(node)) or len(dialled) >= len(others))
+    assert dialled[: len(others)] == [other.endpoint for other in others]
+
+
+@in_event_loop
+async def test_a_revoked_door_is_neither_saved_nor_visited() -> None:
+    node = OwnedNode(approve_me(), doors=(door(THIEF), door(DB)))
+    node.keys.on_event(StatementsReceived((OWNER.revoke(THIEF.public_key),)))
+    await node.local_node.save()
+    assert node.disk.saved.doors == (door(DB),)
+    dialled = list[Endpoint]()
+    async with running(node.keys.doors.run()):
+        await wait_until(lambda: dialled.extend(take_dialled(node)) or dialled)
+    assert dialled == [DB.endpoint]
+
+
+@in_event_loop
+async def test_a_node_that_is_revoked_or_has_no_owner_visits_nobody() -> None:
+    doors = (door(DB),)
+    for node in (OwnedNode(approve_me(), OWNER.revoke(OWN_KEY), doors=doors), OwnedNode(pinned=PINNED, doors=doors)):
+        await node.keys.doors.run()
+        assert take_dialled(node) == []
