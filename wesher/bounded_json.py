@@ -114,9 +114,11 @@ def to_json(value: Any) -> Any:
         return [to_json(item) for item in value]
     if isinstance(value, Name):
         return value.raw
+    if hasattr(value, "__bytes__"):
+        return b64encode(bytes(value)).decode("ascii")
     if is_dataclass(value):
         return {field.name.rstrip("_"): to_json(getattr(value, field.name)) for field in fields(value)}
-    return b64encode(value).decode("ascii") if isinstance(value, bytes) else str(value)
+    return str(value)
 
 
 def check_limits(text: bytes | bytearray) -> None:
