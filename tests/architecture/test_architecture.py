@@ -63,7 +63,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
     "wesher.settings": {"addressing"},
     "wesher.joining": {"addressing", "policy"},
-    "wesher.cli": {"addressing", "policy"},
+    "wesher.cli": {"addressing", "certificates", "policy"},
 }
 IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process
     "asyncio ctypes datetime fcntl http importlib io multiprocessing os pathlib random secrets select selectors shutil "

@@ -167,9 +167,7 @@ class GossipTransport:
         """Run a push/pull with the node at `to`, encrypted with `key` or else the primary key."""
         return await self._exchange(PushPullFinished, to, None, lambda now: self._node.join([to], now, key))
 
-    async def query_view(
-        self, to: Endpoint, request: ReportRequest | None = HANDSHAKE_REQUEST
-    ) -> ViewQueryFinished:
+    async def query_view(self, to: Endpoint, request: ReportRequest | None = HANDSHAKE_REQUEST) -> ViewQueryFinished:
         """Ask the node at `to` for its members and for the report named by `request`, without joining it."""
         return await self._exchange(
             ViewQueryFinished, to, request, lambda now: self._node.start_view_query(to, now, request)

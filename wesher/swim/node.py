@@ -316,9 +316,7 @@ class Node:
         this off sends the answers that are waiting."""
         self._server.set_reply_deferred(is_deferred=is_deferred)
 
-    def start_view_query(
-        self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST
-    ) -> None:
+    def start_view_query(self, to: Endpoint, now: float, request: ReportRequest | None = HANDSHAKE_REQUEST) -> None:
         """Ask a node for its members, and for the report that `request` names. A ViewQueryFinished event follows."""
         self._on_stream_results(self._streams.start_view_query(self._guess_correspondent(to), now, request), now)
 

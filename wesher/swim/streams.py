@@ -97,9 +97,7 @@ class Streams:
         exchange = self._dial(purpose, to, now, key=key, is_exact=is_exact)
         return [PushPullFinished(to.endpoint, join, "too many streams")] if exchange is None else []
 
-    def start_view_query(
-        self, to: Correspondent, now: float, request: ReportRequest | None
-    ) -> list[StreamResult]:
+    def start_view_query(self, to: Correspondent, now: float, request: ReportRequest | None) -> list[StreamResult]:
         """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
         is_exact = isinstance(request, AddressRequest)  # the answer depends on the path that the question takes
         exchange = self._dial(StreamPurpose.VIEW_QUERY, to, now, request=request, is_exact=is_exact)

@@ -75,7 +75,6 @@ SETS: Final = {
             "wesher.swim.node": ALL,
             "wesher.swim.streams": ALL,
             "wesher.swim.stream_server": ALL,
-            "wesher.swim.stream_server": ALL,
             "wesher.swim.door": ALL,
             "wesher.swim.rate_limit": ALL,
             "wesher.swim.stream_table": ALL,

@@ -89,4 +89,6 @@ def make_local_node(
     file: Any = disk
     session = make_session(owner=owner)
     ownership = Ownership(session.pinned, session.pinned.public_key, GOSSIP_KEY if owner else b"", session.address, ())
-    return LocalNode(node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, KnownDoors())
+    return LocalNode(
+        node, gossip, file, known, session, keys, MetaFormatSelector(setting, None), ownership, KnownDoors()
+    )

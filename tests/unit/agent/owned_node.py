@@ -106,7 +106,9 @@ class Other:
     def meta(self) -> bytes:
         """Its claim to its address is older than any other."""
         claim = AddressClaim(0, seconds_since_2020() - 86_400)
-        return encode(NodeMeta(self.address, self.public_key, MetaFormat.V03, claim, certificate=self.certificate.proof))
+        return encode(
+            NodeMeta(self.address, self.public_key, MetaFormat.V03, claim, certificate=self.certificate.proof)
+        )
 
     @property
     def peer(self) -> Peer:

@@ -243,9 +243,7 @@ def test_a_mesh_with_an_owner_refuses_a_rotation_and_names_revoke(run: Run, daem
     assert err.endswith("sudo wesher revoke NAME\n")
 
 
-@pytest.mark.parametrize(
-    "arguments", [["--dry-run"], ["--without", "n2"], ["--grace", "1h"], ["--wait", "5"]]
-)
+@pytest.mark.parametrize("arguments", [["--dry-run"], ["--without", "n2"], ["--grace", "1h"], ["--wait", "5"]])
 def test_a_key_file_cannot_be_combined_with_the_options_of_a_rotation(
     run: Run, daemon: Daemon, arguments: list[str]
 ) -> None:
