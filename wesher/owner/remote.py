@@ -15,8 +15,6 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import click
-
 from privhelper.addressing import Network
 from privhelper.signatures import is_signed
 from wesher.messages import CommandError
@@ -41,7 +39,7 @@ class RemoteKey:
 
     def sign(self, net: Network, statements: Sequence[bytes]) -> list[bytes]:
         """Return a signature of each statement, valid in the mesh with this overlay net. Raises CommandError."""
-        click.echo(" ".join(("sign", str(net), *(statement.hex() for statement in statements))))
+        print("sign", net, *(statement.hex() for statement in statements), flush=True)
         return [self._read_signature(net, statement) for statement in statements]
 
     def _read_signature(self, net: Network, statement: bytes) -> bytes:
