@@ -116,8 +116,8 @@ class Fault(Enum):
     EVICTED_WITH_KEY = (_REVOKED,
         "to let this node back in, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
     UNSIGNED_IGNORED = ("this node ignores {names}, because none of its owners has approved them",
-        "if they are yours, `sudo wesher status` there shows the command for the owner; --owner and --overlay-net "
-        "must be the same on both sides")
+        "if they are yours, `sudo wesher status` there shows the command for the owner; --owner, --unsigned and "
+        "--overlay-net must be the same on both sides")
     OWNER_MISSING = "the other nodes have an owner, but this node has none", _COPY_OWNER
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
         "pass the right --owner-key, or add its public key to the LIST in --owner, and on each node [--owner LIST]")
