@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
-from tests.e2e.mesh import await_mesh, public_key, send, start, status
+import pytest
+
+from tests.e2e.mesh import ask, await_mesh, managed_names, peer_keys, public_key, send, start, status
 from tests.lab import Daemon, Node, until
 from tests.lab.owner import Owner, as_argument
-from wesher.control.answers import AcceptedStatements
+from wesher.control.answers import AcceptedStatements, MemberList
 from wesher.wire.extensions import SignedStatement
 
 OWNER, OTHER_OWNER = Owner(), Owner(b"another owner has another key ..")
 OWNED = "--owner", OWNER.option
+
+Begin = Callable[..., Daemon]
+"""`start` or `start_approved`."""
 
 
 def publish(node: Node, *statements: SignedStatement) -> None:
@@ -33,9 +39,26 @@ def gossip_key_of(node: Node) -> bytes:
     return base64.b64decode(status(node)["node"]["gossip_key"])
 
 
+def certify(node: Node, owner: Owner = OWNER) -> SignedStatement:
+    """Return a certificate for a running node, at its current overlay address."""
+    return owner.approve(node.name, key_of(node), gossip_key_of(node), status(node)["node"]["overlay_addr"])
+
+
 def approve(by: Node, *nodes: Node) -> None:
     """Sign the nodes, and give the certificates to the daemon of `by`."""
-    publish(by, *(OWNER.approve(node.name, key_of(node), gossip_key_of(node)) for node in nodes))
+    publish(by, *map(certify, nodes))
+
+
+def start_approved(node: Node, *arguments: str) -> Daemon:
+    """Like `start`, with an owner who hands the node its certificate as soon as it is up."""
+    daemon = start(node, *OWNED, *arguments)
+    approve(node, node)
+    return daemon
+
+
+with_and_without_owner = pytest.mark.parametrize(
+    "begin", [pytest.param(start, id="open"), pytest.param(start_approved, id="owned", marks=pytest.mark.full)]
+)
 
 
 def start_signed(nodes: Sequence[Node]) -> list[Daemon]:
@@ -45,6 +68,17 @@ def start_signed(nodes: Sequence[Node]) -> list[Daemon]:
     approve(first, *nodes)
     await_mesh(nodes)
     return running
+
+
+def knows(node: Node, key: bytes, name: str) -> bool:
+    """Return whether the node has a tunnel, a hosts line or a peer with this key or name."""
+    has_tunnel = base64.b64encode(key).decode() in peer_keys(node)
+    return has_tunnel or name in managed_names(node) or name in {peer["name"] for peer in status(node)["peers"]}
+
+
+def list_members(node: Node, field: str = "state") -> dict[str, Any]:
+    """Return one field of `wesher members --json`, by name."""
+    return {member["name"]: member[field] for member in ask(node, MemberList)["members"]}
 
 
 def problems(node: Node) -> str:

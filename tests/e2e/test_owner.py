@@ -5,53 +5,45 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable
-from ipaddress import ip_address
+from ipaddress import ip_network
 
 import pytest
 
-from privhelper.addressing import derive
-from tests.e2e.fake_members import let_in
-from tests.e2e.mesh import (
-    AGENT_UID,
-    HELPER_UID,
-    INTERFACE,
-    ask,
-    await_mesh,
-    managed_names,
-    peer_keys,
-    rename,
-    start,
-    status,
+from tests.e2e.mesh import AGENT_UID, HELPER_UID, INTERFACE, await_mesh, managed_names, peer_keys, rename, start, status
+from tests.e2e.owned_mesh import (
+    OWNED,
+    OWNER,
+    approve,
+    certify,
+    key_of,
+    knows,
+    list_members,
+    problems,
+    publish,
+    start_signed,
 )
-from tests.e2e.owned_mesh import OWNED, OWNER, approve, key_of, problems, publish, start_signed
-from tests.lab import Lab, Node, until
-from tests.lab.owner import NET, as_argument
-from wesher.control.answers import MemberList
-from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from tests.e2e.thief import Thief
+from tests.lab import Lab, until
+from tests.lab.owner import Owner, as_argument
+from wesher.wire.knock import DoorAnswer
 
 pytestmark = pytest.mark.root
 
 STATE_DIR, KEY_DIR = "/var/lib/wesher", "/var/lib/wesher-priv"
 
 
-def knows(node: Node, key: bytes, name: str) -> bool:
-    """Return whether the node has a tunnel, a hosts line or a live member with this key or name."""
-    has_tunnel = base64.b64encode(key).decode() in peer_keys(node)
-    return has_tunnel or name in managed_names(node) or name in {peer["name"] for peer in status(node)["peers"]}
-
-
 @pytest.mark.smoke
-def test_a_node_is_in_the_mesh_within_seconds_after_its_approval_and_not_before(make_lab: Callable[[int], Lab]) -> None:
-    """Until then, it has no tunnel, no name and no hosts line. Its log says once that it waits."""
+def test_a_node_joins_after_its_approval_and_not_before(make_lab: Callable[[int], Lab]) -> None:
+    """Until then, all that it learns is its contact's certificate. Its log says once that it waits."""
     first, second, new = make_lab(3).nodes
     start_signed([first, second])
-    daemon = start(new, "--join", first.address, *OWNED)
+    daemon = start(new, "--join", first.address, *OWNED, "--log-level", "debug")
     key = key_of(new)
-    until(lambda: new.name in problems(first), 10, "the first node names the new one")
-    until(lambda: set(managed_names(new)) == {first.name, second.name}, 10, "the new node knows the members")
+    until(lambda: "the other nodes ignore this one" in daemon.stderr_text(), 10, "the new node has knocked")
 
+    assert list_members(new) == {first.name: "absent", new.name: "alive"}
     assert not any(knows(node, key, new.name) for node in (first, second))
-    assert not new.ping(first.name)
+    assert not peer_keys(new)
 
     approve(second, new)
 
@@ -62,45 +54,30 @@ def test_a_node_is_in_the_mesh_within_seconds_after_its_approval_and_not_before(
     assert "could not join" not in log
 
 
-def test_a_stranger_cannot_keep_a_certificate_from_its_node(make_lab: Callable[[int], Lab]) -> None:
-    """The stranger announces the new node with its certificate before the node has got that itself."""
-    first, new, stranger = make_lab(3).nodes
-    start_signed([first])
-    start(new, "--join", first.address, *OWNED)
-    key = key_of(new)
-    until(lambda: new.name in problems(first), 10, "the new node is ignored")
-    let_in(stranger, {new.name: announce(new.name, key, OWNER.approve(new.name, key).signature)}, first.address)
-    until(lambda: knows(first, key, new.name), 10, "the first node believes the stranger")
+def test_a_founder_without_contacts_gets_its_certificate_from_a_node_that_calls(make_lab: Callable[[int], Lab]) -> None:
+    """The owner approves both on the second node. The founder knows nobody to ask, so it knocks back."""
+    nodes = founder, second = make_lab(2).nodes
+    start(founder, *OWNED)
+    start(second, "--join", founder.address, *OWNED)
 
-    approve(first, new)
+    approve(second, *nodes)
 
-    until(lambda: "no owner has approved it" not in problems(new), 15, "the new node has its certificate")
+    await_mesh(nodes)
 
 
-@pytest.mark.guards("T-60")
-def test_a_stranger_with_the_cluster_key_gets_no_tunnel_and_no_name(make_lab: Callable[[int], Lab]) -> None:
-    """It also shows the certificate of another node, and uses the name of a member that is off."""
-    first, off, stranger = make_lab(3).nodes
-    running = start_signed([first, off])
-    key, own = key_of(off), b"\x42" * 32
-    certificate = OWNER.approve(off.name, key).signature
-    running[1].kill()
-    until(lambda: status(first)["peers"][0]["state"] == "failed", 30, "the member is considered failed")
+@pytest.mark.hosts("ipv6", because="it is about IPv6")
+def test_an_owner_approves_and_revokes_with_ipv6_inside_and_outside_the_tunnels(lab: Lab) -> None:
+    first, second, third = lab.nodes
+    owner = Owner(net=ip_network("fd00:77::/64"))
+    for node in lab.nodes:
+        start(node, *OWNED, "--overlay-net", str(owner.net), *(() if node is first else ("--join", first.address)))
+    publish(first, *(certify(node, owner) for node in lab.nodes))
+    await_mesh(lab.nodes)
 
-    members = {
-        "plain": encode(NodeMeta(ip_address("10.1.2.3"), own, MetaFormat.V03, None)),
-        "borrowed": announce("borrowed", key, certificate),
-        off.name: announce(off.name, own, certificate),
-    }
-    let_in(stranger, members, first.address)
+    publish(second, owner.revoke(key_of(third)))
 
-    until(lambda: all(name in problems(first) for name in ("plain", "borrowed")), 15, "all are ignored")
-    assert not any(knows(first, own, name) for name in members if name != off.name)
-    (peer,) = status(first)["peers"]
-    assert (peer["name"], peer["state"]) == (off.name, "failed")
-    assert base64.b64encode(own).decode() not in peer_keys(first)
-    start(off, "--join", first.address, *OWNED)
-    await_mesh([first, off])
+    await_mesh([first, second])
+    until(lambda: "an owner has revoked" in problems(third), 20, "the revoked node knows that it is out")
 
 
 def test_the_successor_of_an_evicted_node_is_a_member_at_once(make_lab: Callable[[int], Lab]) -> None:
@@ -110,8 +87,7 @@ def test_the_successor_of_an_evicted_node_is_a_member_at_once(make_lab: Callable
     old_key = key_of(stolen)
     rename(successor, stolen.name)
     start(successor, "--join", first.address, *OWNED)
-    key = key_of(successor)
-    publish(first, OWNER.approve(successor.name, key))
+    approve(first, successor)
 
     publish(second, OWNER.revoke(old_key))
 
@@ -120,14 +96,16 @@ def test_the_successor_of_an_evicted_node_is_a_member_at_once(make_lab: Callable
     for node in (first, second):
         assert base64.b64encode(old_key).decode() not in peer_keys(node)
         assert {peer["endpoint"] for peer in status(node)["peers"]} >= {successor.address}
-    until(lambda: not managed_names(stolen), 10, "the evicted node has no names any more")
+    until(lambda: not managed_names(stolen), 20, "the evicted node has no names any more")
 
 
+@pytest.mark.smoke
 def test_an_evicted_node_stays_out_after_each_member_was_away_or_restarted(make_lab: Callable[[int], Lab]) -> None:
     """A member that is off during the revocation gets it when it comes back."""
     first, away, evicted = make_lab(3).nodes
     running = start_signed([first, away, evicted])
     key = key_of(evicted)
+    until(lambda: evicted.name.encode() in away.read(f"{STATE_DIR}/{INTERFACE}.json"), 20, "it has saved the members")
     running[1].kill()
     publish(first, OWNER.revoke(key))
     until(lambda: not knows(first, key, evicted.name), 3, "the first node has evicted it")
@@ -145,26 +123,19 @@ def test_an_evicted_node_stays_out_after_each_member_was_away_or_restarted(make_
     await_mesh([first, away])
     for node in (first, away):
         assert not knows(node, key, evicted.name)
-        (entry,) = [entry for entry in ask(node, MemberList)["members"] if entry["name"] == evicted.name]
-        assert entry["state"] == "evicted"
+        assert list_members(node)[evicted.name] == "evicted"
     assert not evicted.ping(first.name)
-
-
-def announce(name: str, public_key: bytes, signature: bytes) -> bytes:
-    """Return the metadata of a node with a certificate, or with an empty signature."""
-    address = derive(NET, name.encode(), 0)
-    return encode(NodeMeta(address, public_key, MetaFormat.V03, AddressClaim(0, 217_000_000), (), "1", signature))
 
 
 def test_a_revocation_counts_although_the_disk_is_full_and_survives_a_kill(make_lab: Callable[[int], Lab]) -> None:
     """The helper saves it when the disk has room. After the restart, nobody else can repeat it, and the thief of the
-    evicted node announces it with its valid certificate."""
+    evicted node comes back with its certificate."""
     first, evicted = make_lab(2).nodes
     for directory, uid in ((STATE_DIR, AGENT_UID), (KEY_DIR, HELPER_UID)):
         first.run("mkdir", directory)
         first.run("mount", "-t", "tmpfs", "-o", f"size=16k,mode=0700,uid={uid},gid={uid}", "tmpfs", directory)
     daemon, other = start_signed([first, evicted])
-    key = key_of(evicted)
+    key, thief = key_of(evicted), Thief(evicted, [first])
     for directory in (STATE_DIR, KEY_DIR):
         assert first.run("dd", "if=/dev/zero", f"of={directory}/rubbish", "bs=4096", check=False).returncode == 1
 
@@ -181,13 +152,7 @@ def test_a_revocation_counts_although_the_disk_is_full_and_survives_a_kill(make_
     other.kill()
     start(first, *OWNED)
     until(lambda: status(first), 10, "the first node is back")
-    certificate = OWNER.approve(evicted.name, key).signature
-    thieves = {
-        evicted.name: announce(evicted.name, key, certificate),
-        "witness": announce("witness", b"\x42" * 32, b""),
-    }
-    let_in(evicted, thieves, first.address)
-    until(lambda: "witness" in problems(first), 15, "the first node has heard the thief")
+    assert isinstance(thief.ask_for_members(first), DoorAnswer)
     assert not knows(first, key, evicted.name)
 
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import public_key, start, status
-from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, find, publish
+from tests.e2e.mesh import start, status
+from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, certify, find, publish
 from tests.lab import Lab, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the state file does not depend on the networks")]
@@ -24,7 +24,7 @@ def test_a_node_is_still_signed_after_a_kill_and_after_a_run_with_a_wrong_owner(
     daemon = start(node, "--owner", OWNER.option)
     find(node, "no owner has approved it")
     evicted = OWNER.revoke(bytes(range(32)))
-    publish(node, OWNER.approve(node.name, b64decode(public_key(node))), evicted)
+    publish(node, certify(node), evicted)
     until(lambda: status(node)["node"]["signed"], 20, "it is signed")
     daemon.kill()
 

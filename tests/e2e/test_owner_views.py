@@ -13,13 +13,14 @@ import pytest
 
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import ask, await_mesh, managed_names, public_key, start, status
-from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, find, publish
+from tests.e2e.owned_mesh import OTHER_OWNER, OWNED, OWNER, certify, find, publish, start_signed
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, Node, until, wesher_command
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
 from wesher.control.answers import MemberList
 from wesher.messages import CommandError
+from wesher.owner.mesh import parse_node_keys
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner does not depend on the host's networks")]
 
@@ -28,8 +29,13 @@ def approve(at: Node, line: str) -> None:
     """Sign what the printed command says, and nothing else."""
     command = re.search(r"on a node of the mesh: sudo wesher approve (\S+) (\S+)(?: (\S+))?$", line)
     assert command is not None, line
-    name, key, address = command.groups()
-    publish(at, OWNER.approve(*shlex.split(name), b64decode(key), address))
+    name, keys, address = command.groups()
+    publish(at, OWNER.approve(*shlex.split(name), *parse_node_keys(keys), address))
+
+
+def get_keys(node: Node) -> str:
+    """Return the KEY that approves the node."""
+    return f"{public_key(node)}{status(node)['node']['gossip_key']}"
 
 
 def check_key(node: Node) -> str:
@@ -60,22 +66,20 @@ def reports_nothing(node: Node) -> bool:
     return not node.wesher("status", "--check", check=False).stdout
 
 
-@pytest.mark.cures("NOT_SIGNED_HERE", "NOT_SIGNED_YET", "NOT_SIGNED_UNPROVEN", "PEER_NOT_SIGNED", "UNSIGNED_IGNORED")
+@pytest.mark.cures("NOT_SIGNED_HERE", "NOT_SIGNED_YET", "NOT_SIGNED_UNPROVEN")
 @pytest.mark.smoke
 def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[[int], Lab]) -> None:
-    """The members name the node that waits. Its address is in the line, because it does not follow from the name."""
+    """Its address is in the line, because it does not follow from the name."""
     first, new = make_lab(2).nodes
     options = ("--owner", OWNER.option, "--static-addresses")
     start(first, *options)
     approve(first, check_key(first))
     start(new, *options, "--address", "10.5.6.7", "--join", first.address)
     line = find(new, "no owner has approved it", "status")
-    assert line.endswith(f" {public_key(new)} 10.5.6.7")
-    assert "shows the command for the owner" in find(first, f"this node ignores {new.name}, because none of its")
-    for node, other in ((first, new), (new, first)):
-        shown = node.wesher("why", other.name, check=False)
-        assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True)
-    assert list_members(new) == {first.name: ("alive", True), new.name: ("alive", False)}
+    assert line.endswith(f" {get_keys(new)} 10.5.6.7")
+    shown = new.wesher("why", first.address, check=False)
+    assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True), shown
+    assert list_members(new) == {first.name: ("absent", True), new.name: ("alive", False)}
 
     approve(first, line)
     await_mesh((first, new))
@@ -100,8 +104,7 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     publish(first, OWNER.revoke(b64decode(former)))
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
     assert list_members(first)[evicted.name] == ("evicted", False)
-    (problem,) = first.wesher("status", "--check", check=False).stdout.splitlines()
-    assert problem.startswith("a revoked node may still have the current cluster key")  # this owner has made no new one
+    assert reports_nothing(first)
     assert "an owner has revoked its key" in first.wesher("why", evicted.name, check=False).stdout
     assert f"{evicted.name} revoked" in first.wesher("events", "--no-follow").stdout
     line = find(evicted, "an owner has revoked this node's key")
@@ -119,8 +122,8 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
 
 
 @pytest.mark.cures("OWNER_MISSING", "WRONG_SIGNATURE")
-def test_a_node_without_the_right_owner_finds_out(make_lab: Callable[[int], Lab]) -> None:
-    """One node has no owner. Later, its administrator adds a second one, whose signatures were refused before."""
+def test_a_node_without_an_owner_finds_out(make_lab: Callable[[int], Lab]) -> None:
+    """Later, its administrator adds a second owner, whose signatures were refused before."""
     first, other = make_lab(2).nodes
     start(first, "--owner", OWNER.option)
     approve(first, find(first, "no owner has approved it"))
@@ -129,7 +132,7 @@ def test_a_node_without_the_right_owner_finds_out(make_lab: Callable[[int], Lab]
     approve(first, machine.find("no owner has approved it"))
     await_mesh((first, other))
 
-    statement = OTHER_OWNER.approve("later", bytes(range(32)))
+    statement = OTHER_OWNER.approve("later", bytes(range(32)), bytes(range(32)))
     with pytest.raises(
         CommandError, match="the signature is not from one of this node's owners; pass the right --owner-key"
     ):
@@ -140,6 +143,46 @@ def test_a_node_without_the_right_owner_finds_out(make_lab: Callable[[int], Lab]
     publish(other, statement)
 
 
+@pytest.mark.cures("UNSIGNED_IGNORED")
+def test_a_node_with_the_wrong_owner_finds_out(make_lab: Callable[[int], Lab]) -> None:
+    """That owner has even approved it, so nothing but the contact's certificate shows the mistake."""
+    first, other = make_lab(2).nodes
+    start_signed([first])
+    machine = Machine(other, "--join", first.address, "--owner", OTHER_OWNER.option)
+    publish(other, certify(other, OTHER_OWNER))
+    assert "must be the same on both sides" in machine.find(f"this node ignores {first.address}")
+
+    machine.options["--owner"] = OWNER.option
+    machine.stop()
+    machine.start()
+    approve(first, machine.find("no owner has approved it"))
+
+    await_mesh((first, other))
+    until(lambda: reports_nothing(other), 20, "it reports nothing")
+
+
+@pytest.mark.cures("PEER_NOT_SIGNED")
+def test_a_node_that_only_some_members_admit_is_named_by_the_others(lab: Lab) -> None:
+    """--unsigned was dropped from one node too early. It hears of the unapproved node from the other."""
+    lenient, strict, unapproved = lab.nodes
+    exception = "--unsigned", unapproved.name
+    start(lenient, *OWNED, *exception)
+    start(strict, *OWNED, "--join", lenient.address)
+    machine = Machine(unapproved, *OWNED, *exception, "--join", lenient.address)
+    publish(lenient, certify(lenient), certify(strict))
+
+    assert "--unsigned" in find(strict, f"this node ignores {unapproved.name}, because none")
+    shown = strict.wesher("why", unapproved.name, check=False)
+    assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True)
+
+    del machine.options["--unsigned"]
+    machine.stop()
+    machine.start()
+    approve(lenient, machine.find("no owner has approved it"))
+    await_mesh(lab.nodes)
+    until(lambda: reports_nothing(strict), 20, "it reports nothing")
+
+
 @pytest.mark.parametrize("problem", ["NOT_SIGNED_HERE", "EVICTED_HERE"])
 def test_the_agent_chooses_neither_the_key_nor_the_file_in_a_command(
     make_lab: Callable[[int], Lab], problem: str
@@ -148,14 +191,15 @@ def test_the_agent_chooses_neither_the_key_nor_the_file_in_a_command(
     (node,) = make_lab(1).nodes
     start(node, "--owner", OWNER.option)
     until(lambda: status(node), 10, "it is up")
+    keys = get_keys(node)
     answer = status_answers.status(name="db1", problems=(problem,))
-    answer["node"] |= {"public_key": "A" * 43 + "=", "interface": "evil"}
+    answer["node"] |= {"public_key": "A" * 43 + "=", "gossip_key": "A" * 43 + "=", "interface": "evil"}
     directory = Path(node.inside.root, "run/evil")
     directory.mkdir()
     with serving(directory, {"/status": answer}):
         shown = node.wesher("status", "--runtime-dir", "/run/evil").stdout
     expected = {
-        "NOT_SIGNED_HERE": f"approve {node.name} {public_key(node)}\n",
+        "NOT_SIGNED_HERE": f"approve {node.name} {keys}\n",
         "EVICTED_HERE": "wesher-priv/wgoverlay.key`",
     }
     assert expected[problem] in shown

@@ -138,11 +138,6 @@ def test_active_peers_keep_their_places_in_a_flood(machine: HelperMachine) -> No
     test_peer_sets.test_active_peers_keep_their_places_in_a_flood_of_fakes(machine)
 
 
-def test_the_helper_opens_a_sealed_box(machine: HelperMachine) -> None:
-    """The private key comes from the kernel."""
-    test_owned_mesh.test_the_helper_opens_a_sealed_box_in_its_sandbox(machine)
-
-
 def test_an_evicted_node_stays_out(machine: HelperMachine) -> None:
     """It is the same as with wireguard-go."""
     test_owned_mesh.test_an_evicted_node_stays_out_although_its_agent_hides_the_revocation(machine)
