@@ -92,6 +92,7 @@ class OuterAddress:
         self._asked: set[Address] = set()  # the addresses of live members that have already been asked
         self._new: Address | None = None  # an address to ask first
         self._asked_at = -inf
+        self._has_asked_unsigned = False  # the last query went out while this node had no certificate
         self._is_wanted = False  # whether `ask_soon` has requested a query
         self._changed = asyncio.Event()
 
@@ -108,9 +109,14 @@ class OuterAddress:
 
     async def ask_before_join(self) -> None:
         """Detect NAT by asking the contacts and some remembered members, unless that is settled. If only Go members
-        respond, ask the members they know, because Go nodes may refuse a later change of address for a minute."""
-        if not self._is_automatic or self._witness is not None or self._node.identity.is_hidden:
-            return  # a hidden node's address works in any case, so it need not wait
+        respond, ask the members they know, because Go nodes may refuse a later change of address for a minute.
+
+        A node that has just been approved asks again, because a cloud server learns its own public address only from a
+        member's request, and should advertise it by the time this node joins."""
+        is_settled = self._witness is not None or self._node.identity.is_hidden  # a hidden address works in any case
+        is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
+        if not self._is_automatic or (is_settled and not is_newly_approved):
+            return
         found = [contact.ip for contact in await resolve_contacts(self._config)]
         known = [(ip_address(node.gossip_addr), node) for node in self._known_nodes.nodes]
         known.sort(key=lambda one: one[1].last_state is not LastState.ALIVE)
@@ -207,6 +213,7 @@ class OuterAddress:
         if not members:
             return []
         self._asked.update(members)
+        self._has_asked_unsigned = not self._local_node.ownership.chain
         farthest = max(map(self._measure_distance, members))
         queries = [self._gossip.query_view(Endpoint(ip, port), AddressRequest(ip, identity.name)) for ip in members]
         answers: list[AddressAnswer] = []
