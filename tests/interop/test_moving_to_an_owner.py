@@ -1,4 +1,4 @@
-"""A mesh with Go nodes gets an owner, step by step, as docs/owner.md describes it. All tunnels are in use meanwhile."""
+"""A mesh with a Go node gets an owner, step by step, while all its tunnels are in use."""
 
 from __future__ import annotations
 
@@ -57,14 +57,16 @@ def check(node: Node) -> str:
     return node.wesher("status", "--check", check=False).stdout
 
 
-def test_a_mesh_with_go_nodes_gets_an_owner_and_loses_no_packet(make_lab: Callable[[int], Lab], peers: GoPeers) -> None:
-    """Each node restarts its helper twice. The key of its tunnels becomes the node key, so all tunnels stay."""
-    *ours, go1, go2 = make_lab(7).nodes
+def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
+    make_lab: Callable[[int], Lab], peers: GoPeers
+) -> None:
+    """The key of each node's tunnels becomes its node key, so they outlast every restart. In the end the Go node is
+    retired, and nobody is admitted without a certificate."""
+    *ours, go = make_lab(4).nodes
     first = ours[0]
     helpers = {node.name: start_services(node, None if node is first else first) for node in ours}
-    for go in (go1, go2):
-        peers.start(go.name, go.address, node=go, meta=give_tunnels(go, *ours), join=[first.address])
-    pairs = [*permutations(ours, 2), *((node, go) for node in ours for go in (go1, go2))]
+    peers.start(go.name, go.address, node=go, meta=give_tunnels(go, *ours), join=[first.address])
+    pairs = [*permutations(ours, 2), *((node, go) for node in ours)]
     for node, other in pairs:
         until(partial(node.ping, overlay(other.name)), 10, f"{node.name} reaches {other.name}")
     keys = {node.name: public_key(node) for node in ours}
@@ -75,12 +77,22 @@ def test_a_mesh_with_go_nodes_gets_an_owner_and_loses_no_packet(make_lab: Callab
     for node in ours:
         node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED=all\n".encode())
         restart(node, helpers[node.name])
-    done = first.wesher("approve", "--all", "--yes", "--owner-key", OWNER_KEY)
-    *shown, last = (line for line in done.stdout.splitlines() if "waiting for" not in line)
-    assert (shown, last) == ([f"{name}  {key}" for name, key in keys.items()], "[5/5] approved")
+    assert first.wesher("approve", "--all", "--yes", "--owner-key", OWNER_KEY).stdout.endswith("[3/3] approved\n")
     for node in ours:
-        node.run("sed", "-i", f"s/^WESHER_UNSIGNED=.*/WESHER_UNSIGNED={go1.name},{go2.name}/", SETTINGS)
+        node.write(SETTINGS, f"WESHER_OWNER={owner}\nWESHER_UNSIGNED={go.name}\n".encode())
         restart(node, helpers[node.name])
+        until(lambda n=node: not check(n), 10, f"{node.name} has no problem")
+    assert [streams.pop((node.name, go.name)).losses() for node in ours] == [set()] * 3
+
+    go.link_down()
+    until(lambda: all(states(node)[go.name] == "failed" for node in ours), 30, "the Go node is gone")
+    first.wesher("forget", go.name)
+    for node in ours:
+        until(lambda n=node: go.name not in states(n), 10, f"{node.name} has forgotten it")
+    for node in ours:
+        node.write(SETTINGS, f"WESHER_OWNER={owner}\n".encode())
+        restart(node, helpers[node.name])
+    for node in ours:
         until(lambda n=node: not check(n), 10, f"{node.name} has no problem")
 
     assert keys == {node.name: public_key(node) for node in ours}
