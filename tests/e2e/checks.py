@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from tests.e2e.mesh import (
@@ -54,9 +54,9 @@ def last_words(daemon: Daemon) -> tuple[int, str]:
     return code, line.removeprefix("wesher: error: ")
 
 
-def mesh_of_one(node: Node) -> None:
+def mesh_of_one(node: Node, begin: Callable[[Node], Daemon] = start) -> None:
     """Start a node that others can join."""
-    start(node)
+    begin(node)
     until(lambda: status(node), 10, "up")
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.e2e.firewall import dropping
 from tests.e2e.mesh import await_mesh, join_up, start, status
+from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 
@@ -186,8 +187,9 @@ def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Cal
     assert all(len(ping.losses()) <= 1 for ping in pings)
 
 
+@with_and_without_owner
 def test_two_machines_with_a_cable_are_a_mesh_before_and_after_they_get_real_addresses(
-    make_lab: Callable[[int], Lab],
+    make_lab: Callable[[int], Lab], begin: Begin
 ) -> None:
     """Without a DHCP server, they have link-local addresses. Then both lose these at once, so neither knows the other's
     address. They find each other on their link."""
@@ -196,7 +198,7 @@ def test_two_machines_with_a_cable_are_a_mesh_before_and_after_they_get_real_add
         node.run("sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6; ip address flush dev eth0")
         node.address = f"169.254.77.{number}"
         node.run("ip", "address", "add", f"{node.address}/16", "dev", "eth0")
-    join_up(start, nodes)
+    join_up(begin, nodes)
     for number, node in enumerate(nodes, start=1):
         node.run("ip", "address", "flush", "dev", "eth0")
         node.run("ip", "address", "add", f"172.30.9.{number + 40}/24", "dev", "eth0")

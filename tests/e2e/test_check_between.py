@@ -7,16 +7,18 @@ import pytest
 from tests.e2e.checks import check, check_join, mesh_of_one
 from tests.e2e.firewall import FILTER, ONLY_ANSWERS, dropping, rules
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
+from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.lab import Lab, until
 from tests.lab.turns import on_ipv4
 
 pytestmark = [pytest.mark.root, on_ipv4]
 
 
-def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:
+@with_and_without_owner
+def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) -> None:
     """A firewall has separate rules for TCP and UDP, and each of them can be missing."""
     first, second, _ = lab.nodes
-    mesh_of_one(first)
+    mesh_of_one(first, begin)
 
     dropping(first, "udp dport 7946")
     checked = check_join(second, first)
@@ -46,11 +48,12 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab) -> None:
 
 
 @pytest.mark.smoke
-def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab) -> None:
+@with_and_without_owner
+def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab, begin: Begin) -> None:
     """A stateful firewall accepts answers, but drops the packets that a member sends first. After the commands, the
     packets of the member arrive, and the check has no warning."""
     first, second, _ = lab.nodes
-    mesh_of_one(first)
+    mesh_of_one(first, begin)
     rules(second, ONLY_ANSWERS)
 
     checked = check_join(second, first)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from tests.e2e.mesh import announced, await_mesh, managed_names, start, status
-from tests.e2e.owned_mesh import OWNED, approve, start_signed
+from tests.e2e.owned_mesh import OWNED, Begin, approve, start_signed, with_and_without_owner
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
 
@@ -20,18 +20,18 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 MakeLab = Callable[[int], Lab]
 
 
-def join(first: Node, others: Sequence[Node], *options: str) -> None:
+def join(first: Node, others: Sequence[Node], begin: Begin = start) -> None:
     """Start the nodes, which join the first one. Return when all ping each other by name."""
     for node in others:
-        start(node, "--join", first.address, "--log-level", "debug", *options)
+        begin(node, "--join", first.address, "--log-level", "debug")
     await_mesh([first, *others])
 
 
-def start_around(first: Node, others: Sequence[Node]) -> None:
+def start_around(first: Node, others: Sequence[Node], begin: Begin = start) -> None:
     """Start a mesh around a new public member."""
     make_public(first)
-    start(first, "--log-level", "debug")
-    join(first, others)
+    begin(first, "--log-level", "debug")
+    join(first, others, begin)
 
 
 def way(node: Node, other: Node) -> str:
@@ -45,7 +45,8 @@ def count(text: str, nodes: Sequence[Node]) -> int:
     return sum(daemon.stderr_text().count(text) for node in nodes for daemon in node.daemons)
 
 
-def test_servers_in_clouds_and_machines_in_homes_and_offices_are_one_mesh(make_lab: MakeLab) -> None:
+@with_and_without_owner
+def test_servers_in_clouds_and_machines_in_homes_and_offices_are_one_mesh(make_lab: MakeLab, begin: Begin) -> None:
     """Each finds out how others reach it. Two servers in one cloud use their private addresses."""
     lab = make_lab(6)
     first, neighbour, elsewhere, laptop, desk, closed = lab.nodes
@@ -55,8 +56,8 @@ def test_servers_in_clouds_and_machines_in_homes_and_offices_are_one_mesh(make_l
     Router(lab, [desk], Kind.RANDOM)
     make_public(closed)
     close_firewall(closed)
-    start(first)
-    join(first, lab.nodes[1:])
+    begin(first)
+    join(first, lab.nodes[1:], begin)
     assert [announced(node) for node in lab.nodes] == [
         *(server.address for server in (first, neighbour, elsewhere)),
         *["hidden"] * 3,
@@ -66,14 +67,15 @@ def test_servers_in_clouds_and_machines_in_homes_and_offices_are_one_mesh(make_l
 
 
 @pytest.mark.smoke
-def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab) -> None:
+@with_and_without_owner
+def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab, begin: Begin) -> None:
     """Two homes have the same private addresses. A packet of full size passes the relay."""
     lab = make_lab(4)
     public, laptop, nas, desk = lab.nodes
     Router(lab, [laptop, nas])
     Router(lab, [desk], Kind.MOVED)
     assert laptop.address == desk.address
-    start_around(public, lab.nodes[1:])
+    start_around(public, lab.nodes[1:], begin)
     until(lambda: way(laptop, nas) == nas.address and way(nas, laptop) == laptop.address, 30, "neighbours meet")
     assert way(laptop, desk) == way(desk, laptop) == public.name
     assert way(nas, desk) == way(desk, nas) == public.name

@@ -9,7 +9,10 @@ from subprocess import CompletedProcess
 
 import pytest
 
+from tests.e2e.diagnosis import assert_good, why
+from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import USERS, await_mesh, start, status
+from tests.e2e.owned_mesh import approve, start_approved
 from tests.lab import Lab, Node, until, wesher_command
 from wesher.joining.token import decode_token, encode_token
 
@@ -43,6 +46,29 @@ def test_the_printed_command_joins_the_mesh_now_and_after_a_restart(make_lab: Ca
         await_mesh(nodes)
         assert "node2 is in the mesh: 10.88." in join(second, token).stdout
         daemon.kill()
+
+
+def test_a_closed_port_is_named_on_the_way_into_a_mesh_with_an_owner(make_lab: Callable[[int], Lab]) -> None:
+    """Joining and fetching the certificate need only TCP, so it is `why` that names a closed UDP port."""
+    first, second = make_lab(2).nodes
+    start_approved(first, "--advertise-addr", first.address)
+    token, own = first.wesher("invite").stdout.splitlines()[-1], f"WESHER_USER={USERS}\n".encode()
+    second.write(SETTINGS, own)
+
+    dropping(first, "tcp dport 7946")
+    refused = join(second, token)
+    assert (refused.returncode, "TCP" in refused.stderr, "7946" in refused.stderr) == (1, True, True), refused
+    assert second.read(SETTINGS) == own
+
+    dropping(first, "udp dport 7946")
+    done = join(second, token)
+    assert done.returncode == 0, done
+    second.start_program(*shlex.split(done.stdout.splitlines()[-1])[1:])
+    approve(first, second)
+    until(lambda: "on node1, open UDP port 7946" in why(second, first.name).remedy, 30, "gossip's port is named")
+
+    rules(first, "")
+    assert_good(second, first)
 
 
 def test_a_running_daemon_keeps_its_files(make_lab: Callable[[int], Lab]) -> None:

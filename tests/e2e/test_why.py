@@ -14,12 +14,14 @@ from tests.e2e.mesh import (
     CLUSTER_KEY_TEXT,
     KEY_FILE,
     await_mesh,
+    join_up,
     managed_names,
     start,
     start_mesh,
     states,
     status,
 )
+from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.lab import Lab, until
 from tests.lab.turns import on_ipv4
 
@@ -55,12 +57,13 @@ def test_no_link_of_a_healthy_tunnel_is_broken(make_lab: Callable[[int], Lab]) -
 
 
 @pytest.mark.cures("TCP_CLOSED", "UDP_CLOSED", "PORTS_CLOSED")
-def test_the_closed_gossip_port_of_the_other_member_is_named(make_lab: Callable[[int], Lab]) -> None:
+@with_and_without_owner
+def test_the_closed_gossip_port_of_the_other_member_is_named(make_lab: Callable[[int], Lab], begin: Begin) -> None:
     """A member that chooses its address itself would soon take part through its tunnels."""
     nodes = make_lab(2).nodes
     first, second = nodes
-    start(first)
-    start(second, "--join", first.address, "--advertise-addr", second.address)
+    begin(first)
+    begin(second, "--join", first.address, "--advertise-addr", second.address)
     await_mesh(nodes)
     for protocol in ("tcp", "udp"):
         dropping(second, f"{protocol} dport 7946")
@@ -76,13 +79,14 @@ def test_the_closed_gossip_port_of_the_other_member_is_named(make_lab: Callable[
 
 
 @pytest.mark.cures("CLOSED_HERE")
+@with_and_without_owner
 def test_the_closed_gossip_port_of_this_host_is_named_with_the_command_that_opens_it(
-    make_lab: Callable[[int], Lab],
+    make_lab: Callable[[int], Lab], begin: Begin
 ) -> None:
     """The other member reports that it does not reach this one. The user pastes the command."""
     nodes = make_lab(2).nodes
     first, second = nodes
-    start_mesh(nodes)
+    join_up(begin, nodes)
     rules(first, ONLY_ANSWERS)
     found = why(first, "node2")
     assert (found.link, found.text) == ("way back", "node2 cannot reach TCP port 7946 of node1")
@@ -92,14 +96,15 @@ def test_the_closed_gossip_port_of_this_host_is_named_with_the_command_that_open
 
 @pytest.mark.cures("NOTHING_ARRIVES_THERE", "WIREGUARD_CLOSED")
 @pytest.mark.parametrize("action", ["drop", "reject"])
-def test_the_closed_port_of_wireguard_is_named(make_lab: Callable[[int], Lab], action: str) -> None:
+@with_and_without_owner
+def test_the_closed_port_of_wireguard_is_named(make_lab: Callable[[int], Lab], action: str, begin: Begin) -> None:
     """The other member has received nothing, or its host reports the closed port."""
     nodes = make_lab(2).nodes
     first, second = nodes
     rules(second, FILTER.format(policy="accept", rules=f"udp dport 51820 {action}"))
     rules(first, FILTER.format(policy="accept", rules="udp dport 51820 drop"))
-    start(first)
-    start(second, "--join", first.address)
+    begin(first)
+    begin(second, "--join", first.address)
     for node in nodes:
         until(lambda n=node: list(states(n).values()) == ["alive"], 20, f"{node.name} has the other")
     found = why(first, "node2")
