@@ -303,6 +303,7 @@ def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> 
     keys = mesh.find_keys(word, statements)
     if not keys:
         raise CommandError(
-            f"no approved key is known for {Name(word)}; check the name with `sudo wesher members`, or pass its KEY"
+            f"no approved key is known for {Name(word)}; see in `sudo wesher members` whether it is revoked already, "
+            "or pass its KEY"
         )
     return keys - mesh.read_record().revoked or keys  # the user may repeat an interrupted command
