@@ -48,7 +48,7 @@ def texts(tree: ast.AST) -> set[str]:
 
 def script_lines(function: str) -> set[str]:
     """Return the lines that the scripts print with this shell function."""
-    scripts = "".join(path.read_text() for path in ROOT.glob("dist/**/*.sh"))
+    scripts = "".join(path.read_text() for path in (*ROOT.glob("dist/**/*.sh"), ROOT / "dist/wesher-owner"))
     found = re.findall(rf'\b{function} "((?:\$\([^()]*\)|[^"])+)"', scripts)
     return {
         re.sub(r"\$\([^()]*\)|\$\{[^}]*\}|\$\w+|@[A-Z]+@", "…", text)
