@@ -23,6 +23,7 @@ from wesher.control import daemon as control
 from wesher.control.answers import AcceptedStatements
 from wesher.control.client import post
 from wesher.joining.token import TokenContact, decode_token, encode_token
+from wesher.owner.mesh import parse_node_keys
 from wesher.wire.extensions import SignedStatement
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -186,7 +187,7 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     def approve(text: str) -> None:
         found = re.search(r"sudo wesher approve (server\d+) (\S+)$", text, re.MULTILINE)
         assert found is not None, text
-        tell(first, owner.approve(found[1], base64.b64decode(found[2])))
+        tell(first, owner.approve(found[1], *parse_node_keys(found[2])))
 
     second.run("wesher", "leave")
     second.run_ok("rm", "-f", STATE)
@@ -197,9 +198,7 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     token = first.run_ok("wesher", "invite").splitlines()[-1]
     done = join(second, token)
     assert (done.status, done.err) == (0, "")
-    assert done.out.startswith(
-        "server12 found 1 other node and is waiting for approval. The owner must run this on one of them:\n    sudo"
-    )
+    assert done.out.startswith("server12 has reached the mesh and is waiting for approval. ")
     assert f"\nWESHER_OWNER={owner.option}\n" in second.run_ok("cat", SETTINGS)
     assert join(second, token) == done
     approve(done.out)

@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 STRIP = """
 systemctl mask --now dbus.socket dbus.service
-for program in busctl ip iptables kill modprobe nft ping ssh-add ssh-keygen wg wg-quick; do
+for program in busctl ip iptables kill modprobe nft ping ssh-keygen wg wg-quick; do
   rm -f /bin/$program /sbin/$program /usr/bin/$program /usr/sbin/$program
 done
 """

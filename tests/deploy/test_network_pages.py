@@ -135,7 +135,7 @@ def test_the_page_about_groups_of_servers_keeps_two_groups_apart(
 ) -> None:
     """The page needs a mesh with an owner, so this also follows the page about that. The servers have a second network
     and IPv6 addresses."""
-    make_key, _, begin, *_ = read_blocks("owner.md")
+    *_, make_key, begin = read_blocks("owner.md")
     limit_web, limit_databases, look = read_blocks("server-groups.md")
     names = ("db1", "db2", "web1", "web2")
     with Lab(1) as lab, ExitStack() as stack:
@@ -149,7 +149,7 @@ def test_the_page_about_groups_of_servers_keeps_two_groups_apart(
         first, *others = servers.values()
         run(first, read_quick_start()[1])
         run(first, make_key, typed="\n\n")  # no passphrase
-        run(first, begin.replace("--all", "--all --yes"))
+        run(first, begin)
         token = first.run_ok("wesher", "invite").splitlines()[-1]
         for server in others:
             run(first, run(server, "sudo wesher join", typed=f"{token}\n").splitlines()[-1])

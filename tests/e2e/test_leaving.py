@@ -98,8 +98,8 @@ def test_the_forget_command_removes_a_failed_member_from_every_node(make_lab: Ca
     refused = first.wesher("forget", lost.name, check=False)
     assert (refused.returncode, refused.stdout) == (1, "")
     assert refused.stderr == (
-        f"wesher: error: {lost.name} is alive; first run on that node: sudo wesher leave; if it was stolen, run here: "
-        f"sudo wesher revoke {lost.name}\n"
+        f"wesher: error: {lost.name} is alive; first run on that node: sudo wesher leave; if it was stolen, "
+        f"have the owner run: wesher-owner HOST revoke {lost.name}\n"
     )
     assert first.wesher("forget", "nobody", check=False).returncode == 1
     running[3].kill()

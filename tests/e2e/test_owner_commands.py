@@ -1,18 +1,30 @@
-"""An owner lets nodes in and evicts them, with real daemons, ssh-keygen, ssh-agent and sudo."""
+"""An owner lets nodes in and evicts them, with real daemons, ssh-keygen and sudo."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Sequence
+from ipaddress import ip_network
+from pathlib import Path
 
 import pytest
 
-from tests.e2e.mesh import ask, await_mesh, managed_names, public_key, start, status
+from privhelper.addressing import derive
+from tests.e2e.mesh import await_mesh, managed_names, public_key, start, status
+from tests.e2e.owned_mesh import find
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
-from wesher.control.answers import Keys
+from tests.lab.terminal import SIGN, run_on_terminal
 
 pytestmark = pytest.mark.root
 
+SCRIPT = Path(__file__).parents[2] / "dist/wesher-owner"
+SSH = """#!/bin/sh
+while [ "$1" != -- ]; do shift; done
+line="PATH={path}:/usr/sbin:/usr/bin; $3"
+case $2 in
+{logins}esac
+"""
 KEY = "/run/owner"  # the owner's private key on a node
 
 
@@ -33,9 +45,10 @@ def start_unsigned(*nodes: Node, options: Sequence[str] = ()) -> list[Daemon]:
     return running
 
 
-def read_fingerprint(node: Node) -> str:
-    """Return the fingerprint of the cluster key that the node uses."""
-    return next(key["fingerprint"] for key in ask(node, Keys)["keys"] if key["part"] == "seals")
+def read_keys(node: Node) -> str:
+    """Return the KEY of `wesher approve`."""
+    own = status(node)["node"]
+    return f"{own['public_key']}{own['gossip_key']}"
 
 
 def sign(node: Node, *words: str) -> tuple[int, str, str]:
@@ -44,56 +57,73 @@ def sign(node: Node, *words: str) -> tuple[int, str, str]:
     return done.returncode, done.stdout, done.stderr
 
 
-def test_an_owner_lets_nodes_in_and_evicts_them(make_lab: Callable[[int], Lab]) -> None:
-    """Only signed nodes have tunnels. An evicted one has none, and its name is free."""
+def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab]) -> None:
+    """The thief of the second node has the mesh forget it first, which doesn't save him."""
     first, second, third = nodes = make_lab(3).nodes
-    start_unsigned(*nodes)
+    _, stolen, _ = start_unsigned(*nodes)
 
-    code, out, _ = sign(first, "approve", "--all", "--yes")
-    assert (code, out) == (0, f"{first.name}  {public_key(first)}\n[1/1] approved\n")
+    assert sign(first, "approve")[0] == 0
     for node in (second, third):
         assert node.name not in managed_names(first)
-        code, out, _ = sign(first, "approve", node.name, public_key(node))
+        code, out, _ = sign(first, "approve", node.name, read_keys(node))
         assert (code, out.splitlines()[-1]) == (0, "[1/1] approved")
     await_mesh(nodes)
 
-    evicted = public_key(second)
-    code, out, _ = sign(first, "revoke", second.name)
-    lines = out.splitlines()
-    assert (code, lines[0], lines[-1]) == (0, f"revoked {second.name} (key {evicted})", "[2/2] use it")
-    assert lines[1] == f"new cluster key {read_fingerprint(first)}"
-    until(lambda: set(managed_names(third)) == {first.name}, 10, "the other members know it")
-    assert not first.ping(second.name)
-    code, _, err = sign(first, "approve", second.name, evicted)
+    revoked, keys = public_key(second), read_keys(second)
+    code, _, err = sign(first, "approve", "alias", keys)
+    assert (code, f"{second.name} has this key too" in err) == (1, True)
+
+    second.wesher("leave")
+    stolen.wait(10)
+    until(lambda: first.wesher("forget", second.name, check=False).returncode == 0, 10, "it is forgotten")
+    first.run("rm", f"{KEY}.signed")
+    assert sign(first, "revoke", second.name) == (0, f"revoked {second.name} (key {revoked})\n", "")
+    start(second, "--owner", first.read(f"{KEY}.pub").decode().split()[1], "--join", third.address)
+    find(second, "an owner has revoked this node's key", "status")
+    assert set(managed_names(third)) == {first.name}
+    code, _, err = sign(first, "approve", second.name, keys)
     assert (code, f"the key of {second.name} was revoked" in err) == (1, True)
 
-    code, out, _ = sign(first, "revoke", public_key(third))
-    assert (code, out.splitlines()[0]) == (0, f"revoked key {public_key(third)}")
+    assert sign(first, "revoke", public_key(third)) == (0, f"revoked key {public_key(third)}\n", "")
     until(lambda: not managed_names(first), 10, "no tunnel is left")
 
 
-@pytest.mark.cures("UNSIGNED_MEMBERS", "KEY_BEFORE_EVICTION")
-def test_a_node_is_evicted_although_another_one_is_not_signed(make_lab: Callable[[int], Lab]) -> None:
-    """A member without a certificate would not get a new cluster key. The commands say so, and what to do."""
-    first, second, third = nodes = make_lab(3).nodes
-    start_unsigned(*nodes, options=("--unsigned", third.name))
-    for node in (first, second):
-        assert sign(first, "approve", node.name, public_key(node))[0] == 0
-    await_mesh(nodes)
-    before = read_fingerprint(first)
-
-    code, out, err = sign(first, "revoke", second.name)
-    assert (code, read_fingerprint(first)) == (0, before)
-    assert out.endswith("\nthe revoked node has no tunnels, but can still read and disrupt gossip\n")
-    assert f"would not get the new one: {third.name}; approve them" in err
-    assert "run: sudo wesher key rotate" in first.wesher("status", "--check", check=False).stdout
-
-    assert sign(first, "approve", third.name, public_key(third))[0] == 0
-    code, out, _ = sign(first, "key", "rotate")
-    assert (code, out.splitlines()[-1]) == (0, "[2/2] use it")
-    until(
-        lambda: "key rotate" not in first.wesher("status", "--check", check=False).stdout, 10, "nothing is left to do"
+def test_a_node_whose_address_is_taken_moves_to_the_one_that_approve_suggests(make_lab: Callable[[int], Lab]) -> None:
+    first, second = nodes = make_lab(2).nodes
+    start_unsigned(*nodes)
+    taken, free = (str(derive(ip_network("10.0.0.0/8"), second.name.encode(), attempt)) for attempt in (0, 1))
+    assert (
+        sign(first, "approve")[0] == sign(first, "approve", "offline", ("B" * 42 + "A=") * 2, taken, "--wait=0")[0] == 0
     )
+
+    code, _, err = sign(first, "approve", second.name, read_keys(second))
+    assert (code, f"{taken} was approved for offline; run: " in err) == (1, True)
+    assert sign(first, *err.partition("run: sudo wesher ")[2].split())[0] == 0
+    await_mesh(nodes)
+    assert managed_names(first) == {second.name: free}
+
+
+def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:
+    """A stand-in for ssh enters the nodes. tests/deploy has the real one, and the commands that need systemd."""
+    first, second = nodes = make_lab(2).nodes
+    start_unsigned(*nodes)
+    logins = "".join(f'{node.name}) exec {shlex.join(node.inside.enter("sh", "-c"))} "$line" ;;\n' for node in nodes)
+    (tmp_path / "ssh").write_text(SSH.format(path=Path(wesher_command()).parent, logins=logins))
+    for name in ("owner", "owner.pub"):
+        (tmp_path / name).write_bytes(first.read(f"/run/{name}"))
+    for name in ("owner", "ssh"):
+        (tmp_path / name).chmod(0o700)
+    script = "env", f"PATH={tmp_path}:/usr/sbin:/usr/bin", f"WESHER_OWNER_KEY={tmp_path}/owner", str(SCRIPT)
+
+    for node in nodes:
+        session = run_on_terminal([*script, node.name, "approve"], {SIGN: "y"})
+        assert (session.status, f", key {read_keys(node)}\n" in session.screen) == (0, True)
+    await_mesh(nodes)
+    assert f"member {second.name} alive approved\n" in first.wesher("roster").stdout
+
+    session = run_on_terminal([*script, first.name, "revoke", second.name], {SIGN: "y"})
+    assert (session.status, f"  revoke {second.name}, key {public_key(second)}\n" in session.screen) == (0, True)
+    until(lambda: not managed_names(first), 10, "the tunnel is gone")
 
 
 @pytest.mark.smoke
@@ -102,19 +132,19 @@ def test_a_node_with_a_new_key_replaces_the_former_one(make_lab: Callable[[int],
     first, second = nodes = make_lab(2).nodes
     _, old = start_unsigned(*nodes)
     assert sign(first, "approve", "--all", "--yes")[0] == 0
-    assert sign(first, "approve", second.name, public_key(second))[0] == 0
+    assert sign(first, "approve", second.name, read_keys(second))[0] == 0
     await_mesh(nodes)
     former = public_key(second)
     old.kill()
     second.run("rm", "-r", "/var/lib/wesher-priv", "/var/lib/wesher")
     owner = first.read(f"{KEY}.pub").decode().split()[1]
     start(second, "--owner", owner, "--join", first.address)
-    until(lambda: public_key(second) not in ("(none)", former), 10, "it has another key")
+    until(lambda: status(second)["node"]["public_key"] != former, 10, "it has another key")
 
-    code, out, err = sign(first, "approve", second.name, public_key(second))
+    code, out, err = sign(first, "approve", second.name, read_keys(second))
     assert (code, out) == (1, f"{second.name} was approved with key {former}; that key will be revoked\n")
     assert "nothing was signed, because there is no terminal to confirm on; if you are sure, pass --yes" in err
-    assert sign(first, "approve", second.name, public_key(second), "--yes")[0] == 0
+    assert sign(first, "approve", second.name, read_keys(second), "--yes")[0] == 0
     await_mesh(nodes)
 
 
@@ -123,7 +153,7 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
     node, ownerless = make_lab(2).nodes
     start_unsigned(node)
     start(ownerless)
-    key = public_key(node)
+    key = read_keys(node)
     make_key(node, "/run/other")
 
     def refuse(*words: str, node: Node = node) -> str:
@@ -131,9 +161,9 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
         assert (done.returncode, done.stdout) == (1, "")
         return done.stderr.removeprefix("wesher: error: ")
 
-    assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher, and ssh-agent cannot sign; ")
+    assert refuse("approve", node.name, key).startswith("no owner key at /run/.ssh/wesher; ")
     assert refuse("approve", node.name, key, "--owner-key", "/run/other").startswith(
-        "/run/other.pub is not in this node's --owner; pass the right --owner-key, or add it to the LIST"
+        "/run/other.pub is not in this node's --owner; use the right key"
     )
     node.run("sh", "-c", "mount -t tmpfs -o size=4k tmpfs /tmp && ! cat /dev/zero >/tmp/full 2>/dev/null")
     assert refuse("approve", node.name, key, "--owner-key", KEY).startswith(
@@ -145,10 +175,8 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
     assert refuse("revoke", "node9", "--owner-key", KEY).startswith("no approved key is known for node9; ")
 
 
-@pytest.mark.parametrize("signer", ["file", "agent"])
-def test_the_key_of_the_user_who_calls_sudo_signs(make_lab: Callable[[int], Lab], signer: str) -> None:
-    """sudo removes the variable that leads to ssh-agent, and the command finds it again. The record belongs to the
-    user."""
+def test_the_key_of_the_user_who_calls_sudo_signs(make_lab: Callable[[int], Lab]) -> None:
+    """The record belongs to the user, too."""
     (node,) = make_lab(1).nodes
     node.run("useradd", "--create-home", "--home-dir", "/tmp/alice", "--shell", "/bin/sh", "alice")
     node.write("/etc/sudoers.d/alice", b"alice ALL=(ALL:ALL) NOPASSWD: ALL\n", mode=0o440)
@@ -156,11 +184,8 @@ def test_the_key_of_the_user_who_calls_sudo_signs(make_lab: Callable[[int], Lab]
     owner = node.read("/tmp/alice/.ssh/wesher.pub").decode().split()[1]
     start(node, "--owner", owner)
     until(lambda: status(node), 10, "the daemon is up")
-    call = f"sudo {wesher_command()} approve --all --yes"
-    if signer == "agent":
-        call = f"ssh-agent sh -c 'ssh-add -q .ssh/wesher && rm .ssh/wesher* && ! sudo env | grep SSH_AUTH && {call}'"
 
-    done = node.run("su", "-", "alice", "-c", call)
+    done = node.run("su", "-", "alice", "-c", f"sudo {wesher_command()} approve")
 
     assert done.stdout.splitlines()[-1] == "[1/1] approved"
     assert node.run("stat", "-c", "%U %a", "/tmp/alice/.ssh/wesher.signed").stdout == "alice 600\n"

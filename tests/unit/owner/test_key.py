@@ -1,18 +1,16 @@
-"""The owner's signatures, with the real ssh-keygen and ssh-agent."""
+"""The owner's signatures, with the real ssh-keygen."""
 
 from __future__ import annotations
 
 import os
 import pty
 import subprocess
-from collections.abc import Iterator
 from ipaddress import ip_network
 from pathlib import Path
 
 import pytest
 
 from privhelper.signatures import is_signed
-from tests.lab import until
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.messages import CommandError
 from wesher.owner.key import find_owner_key
@@ -21,30 +19,10 @@ NET = ip_network("10.0.0.0/8")
 STATEMENTS = [b"first", b"second", b"third"]
 
 
-def make_key(path: Path, passphrase: str = "", kind: str = "ed25519") -> str:
+def make_key(path: Path, passphrase: str = "") -> str:
     """Make a key pair, and return the path of the private key."""
-    subprocess.run(["ssh-keygen", "-q", "-t", kind, "-N", passphrase, "-f", path], check=True, timeout=60)
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", passphrase, "-f", path], check=True, timeout=60)
     return str(path)
-
-
-@pytest.fixture
-def ssh_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Run an ssh-agent that this process can reach."""
-    socket = tmp_path / "agent.sock"
-    agent = subprocess.Popen(["ssh-agent", "-D", "-a", socket], stdout=subprocess.DEVNULL)
-    try:
-        until(socket.exists, 10, "ssh-agent listens")
-        monkeypatch.setenv("SSH_AUTH_SOCK", str(socket))
-        yield
-    finally:
-        agent.terminate()
-        agent.wait(10)
-
-
-@pytest.fixture(autouse=True)
-def without_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide the agent of the user who runs the tests."""
-    monkeypatch.setenv("SSH_AUTH_SOCK", "/nonexistent")
 
 
 def test_each_statement_gets_a_signature_of_its_own(tmp_path: Path) -> None:
@@ -57,17 +35,6 @@ def test_each_statement_gets_a_signature_of_its_own(tmp_path: Path) -> None:
         assert is_signed((key.public_key,), NET, statement, signature)
         assert not is_signed((key.public_key,), ip_network("10.0.0.0/16"), statement, signature)
     assert len({*signatures}) == len(STATEMENTS)
-
-
-def test_ssh_agent_signs_if_the_private_key_is_elsewhere(tmp_path: Path, ssh_agent: None) -> None:
-    """Only the public key is on this machine."""
-    path = make_key(tmp_path / "owner")
-    subprocess.run(["ssh-add", "-q", path], check=True, timeout=60)
-    (tmp_path / "owner").unlink()
-    for given in (path, f"{path}.pub"):
-        key = find_owner_key(given)
-        (signature,) = key.sign(NET, STATEMENTS[:1])
-        assert is_signed((key.public_key,), NET, STATEMENTS[0], signature)
 
 
 def test_a_passphrase_is_asked_for_once(tmp_path: Path) -> None:
@@ -89,28 +56,10 @@ def test_a_passphrase_is_asked_for_once(tmp_path: Path) -> None:
     os.close(terminal)
 
 
-def test_ssh_agent_is_enough_on_a_machine_without_any_file_of_the_owner(tmp_path: Path, ssh_agent: None) -> None:
-    """The user evicts the machine that had the public key. The agent has other keys too."""
-    missing = f"{tmp_path}/missing"
-    made = {}
-    for name, kind in (("private", "ed25519"), ("rsa", "rsa"), ("owner", "ed25519")):
-        path = make_key(tmp_path / name, kind=kind)
-        subprocess.run(["ssh-add", "-q", path], check=True, timeout=60)
-        if kind == "ed25519":
-            made[name] = find_owner_key(path).public_key
-
-    key = find_owner_key(missing, [made["owner"]])
-
-    (signature,) = key.sign(NET, STATEMENTS[:1])
-    assert is_signed((made["owner"],), NET, STATEMENTS[0], signature)
-    with pytest.raises(CommandError, match="no owner key"):
-        find_owner_key(missing, [bytes(32)])
-
-
-def test_without_a_key_the_user_learns_how_to_log_in_with_it(tmp_path: Path) -> None:
+def test_without_a_key_the_user_is_sent_to_wesher_owner(tmp_path: Path) -> None:
     """A new key would not help, because it is no owner's."""
     path = f"{tmp_path}/owner"
-    with pytest.raises(CommandError, match=rf"^no owner key at {path}, and ssh-agent cannot sign; .* `ssh -A`$"):
+    with pytest.raises(CommandError, match=rf"^no owner key at {path}; .*: wesher-owner HOST COMMAND$"):
         find_owner_key(path)
 
 
@@ -151,13 +100,6 @@ def test_the_reason_of_ssh_keygen_is_shown(tmp_path: Path) -> None:
     path = make_key(tmp_path / "owner")
     os.chmod(path, 0o644)
     with pytest.raises(CommandError, match=r"cannot sign with .*: Permissions 0644 for '.*' are too open\.$"):
-        find_owner_key(path).sign(NET, STATEMENTS)
-
-
-def test_without_ssh_agent_the_user_learns_how_to_reach_it(tmp_path: Path) -> None:
-    path = make_key(tmp_path / "owner")
-    os.unlink(path)
-    with pytest.raises(CommandError, match=r"^ssh-agent cannot sign; .* `ssh -A`$"):
         find_owner_key(path).sign(NET, STATEMENTS)
 
 

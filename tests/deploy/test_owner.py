@@ -1,0 +1,265 @@
+"""docs/owner.md, word for word, from a laptop that is not in the mesh, with a real sshd and sudo on every server."""
+
+from __future__ import annotations
+
+import base64
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from ipaddress import ip_network
+from itertools import permutations
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from privhelper.addressing import derive
+from tests.deploy.busybox import make_busybox_system
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.mesh import count_lost_packets, status
+from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
+from tests.deploy.releases import ARCHITECTURE, NOW, RUN, Layers, Way
+from tests.lab import Lab, until
+from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
+from tests.matrix.pages import find_commands
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
+
+PAGE: Final = "docs/owner.md"
+OWNER: Final = "/root/.ssh/wesher.pub"
+PASSWORD: Final = "it's a $ecret\\"
+PASSWORD_PROMPT: Final = r"sudo password on .*: "
+ANSWERS: Final = {
+    SIGN: "y",
+    r"Replace the owner\? \[y/N\] ": "y",
+    r"Enter (same )?passphrase.*: ": "open sesame",
+    PASSWORD_PROMPT: PASSWORD,
+}
+
+_ADMIN: Final = """
+useradd --create-home admin
+install -D /root/.ssh/authorized_keys /home/admin/.ssh/authorized_keys
+printf 'admin:%s\\n' "$1" | chpasswd
+"""
+LOGINS: Final = {
+    "db1": ("root", "rm /usr/bin/sudo"),
+    "web2": ("admin", f"{_ADMIN}echo 'admin ALL=ALL' >/etc/sudoers.d/admin"),
+    "web3": ("admin", f"{_ADMIN}echo 'admin ALL=ALL' >/etc/sudoers.d/admin"),
+}
+OTHER_LOGIN: Final = "admin", f"{_ADMIN}echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin"
+
+
+@dataclass
+class Site:
+    laptop: Machine
+    servers: dict[str, Machine] = field(default_factory=dict)
+
+    def type(self, commands: str, answers: dict[str, str] = ANSWERS) -> Session:
+        return run_on_terminal(self.laptop.command("sh", "-ec", f"cd\n{commands}"), answers, 60)
+
+    def follow(self, start: str) -> Session:
+        """Type the guide's commands that begin with `start`, which must succeed."""
+        session = self.type(find_commands(PAGE, start))
+        assert session.status == 0, session.screen
+        return session
+
+    def start_mesh(self, *names: str) -> None:
+        """Make a mesh without an owner."""
+        first, *others = (self.servers[name] for name in names)
+        first.run_ok("systemctl", "enable", "--now", "wesher")
+        token = first.run_ok("wesher", "invite").strip()
+        assert [join(server, token).status for server in others] == [0] * len(others)
+        self.await_mesh(*names)
+
+    def await_mesh(self, *names: str) -> None:
+        for one, other in permutations(names, 2):
+            until(partial(pings, self.servers[one], other), 30, f"{one} reaches {other}")
+
+    def await_no_complaint(self, *names: str) -> None:
+        for name in names:
+            until(lambda n=name: self.servers[n].run("wesher", "status", "--check").status == 0, 30, f"{name} is well")
+
+    @contextmanager
+    def losing_no_packet(self, *names: str) -> Iterator[None]:
+        """Have each server ping the next."""
+        pairs = [(self.servers[one], other) for one, other in zip(names, (*names[1:], names[0]), strict=True)]
+        for server, other in pairs:
+            server.run_ok("systemd-run", "--unit=ping", "-pStandardOutput=truncate:/run/ping", "ping", "-ni.05", other)
+        yield
+        for server, other in pairs:
+            assert pings(server, other)
+            server.run_ok("systemctl", "stop", "ping")
+            output = server.run_ok("cat", "/run/ping")
+            print(f"{output.count(' ttl=')} packets answered by {other}")
+            assert count_lost_packets(output) == 0, other
+
+
+MakeSite = Callable[[Sequence[str], Sequence[str]], Site]
+
+
+@pytest.fixture
+def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[MakeSite]:
+    """Return a function that starts the laptop, some servers that have wesher, and some that don't."""
+    with Lab(1) as lan, ExitStack() as stack:
+
+        def start(name: str, number: int, files: Layers) -> Machine:
+            machine = stack.enter_context(factory.machine(releases, files))
+            lan.lan.ip(
+                f"link add name {name} type veth peer name host0 netns {machine.pid}", f"link set {name} master lan up"
+            )
+            machine.run_ok("sh", "-ec", NETWORKS.format(name=name, number=number))
+            return machine
+
+        def make(installed: Sequence[str], bare: Sequence[str]) -> Site:
+            site, config = Site(start("laptop", 10, ())), "StrictHostKeyChecking accept-new\nForwardAgent yes\n"
+            site.laptop.write("/usr/local/bin/sudo", SUDO, "755")
+            site.laptop.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
+            for number, name in enumerate((*installed, *bare), start=11):
+                server = site.servers[name] = start(name, number, layers(RUN) if name in installed else ())
+                user, setup = LOGINS.get(name, OTHER_LOGIN)
+                server.write("/root/.ssh/authorized_keys", site.laptop.run_ok("cat", "/root/.ssh/id_ed25519.pub"))
+                server.run_ok("sh", "-ec", f"{setup}\nsystemctl start ssh", "sh", PASSWORD)
+                config += f"Host {name}\nHostname 192.168.77.{number}\nUser {user}\n"
+            site.laptop.write("/root/.ssh/config", config)
+            site.servers[installed[0]].run_ok("wesher", "set", "overlay-net=10.70.0.0/16")
+            site.follow("scp ")
+            return site
+
+        yield make
+
+
+def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
+    four = "db1", "db2", "web1", "web2"
+    site = make_site(four, ["web3"])
+    db1, web1 = site.servers["db1"], site.servers["web1"]
+    site.laptop.run_ok("cmp", "/usr/local/bin/wesher-owner", f"/srv/{NOW}/wesher-owner")
+    site.start_mesh(*four)
+
+    refused = site.type("wesher-owner init db1 db2 web1")
+    assert (refused.status, "the mesh also has web2;" in refused.screen) == (1, True)
+    assert "owner=" not in db1.run_ok("wesher", "set")
+
+    with site.losing_no_packet(*four):
+        asked = site.follow("wesher-owner init").asked
+    assert len(asked) == 5, "web2's password, a new passphrase twice, the signatures, and the passphrase"
+    for name in four:
+        assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
+    site.await_no_complaint(*four)
+
+    assert "web3 is in the mesh" in site.follow("wesher-owner add db1").screen
+    site.await_mesh(*four, "web3")
+
+    assert "  revoke web1, key " in site.follow("wesher-owner db1 revoke").screen
+    staying = "db1", "db2", "web2", "web3"
+    for name in staying:
+        until(lambda n=name: not pings(web1, n), 30, f"web1 has lost {name}")
+    assert "revoked" in site.follow("wesher-owner db2 members").screen
+    site.await_no_complaint(*staying)
+
+    # The thief of the key brings web1 back, and the laptop is left without the key.
+    web1.run_ok("sh", "-ec", "rm /var/lib/wesher-priv/wgoverlay.key; systemctl restart wesher-privhelper wesher")
+    site.follow("wesher-owner web1 approve")
+    site.await_mesh("db1", "web1")
+    site.laptop.run_ok("sh", "-ec", "mkdir ~/thief; mv ~/.ssh/wesher* ~/thief")
+
+    with site.losing_no_packet(*staying):
+        screen = site.follow("wesher-owner replace").screen
+    assert "shut out until you approve them again: web1\n" in screen
+    for name in staying:
+        assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
+        until(lambda n=name: not pings(web1, n), 30, f"web1 has lost {name}")
+    refused = site.type("WESHER_OWNER_KEY=thief/wesher wesher-owner db1 revoke db2")
+    assert (refused.status, refused.asked) == (1, [])
+
+    (bring_back,) = (line for line in screen.splitlines() if "set --force" in line)
+    assert site.type(bring_back.replace("HOST", "web1")).status == 0
+    site.await_mesh(*staying, "web1")
+    site.await_no_complaint(*staying, "web1")
+
+
+@pytest.mark.cures("ACCEPTS_UNSIGNED")
+def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -> None:
+    names = "db1", "db2"
+    site = make_site(names, [])
+    site.start_mesh(*names)
+    with site.losing_no_packet(*names):
+        for interruption in ({"setting the owner on db2\n": CTRL_C}, {SIGN: "n"}, {"closing db2.*\n": CTRL_C}):
+            session = site.type("wesher-owner init db1 db2", ANSWERS | interruption)
+            assert (session.status != 0, "Run the same command again" in session.screen) == (True, True)
+            if SIGN in interruption:
+                assert site.laptop.run_ok("cat", "/root/.ssh/wesher.signed") == ""
+                assert "unsigned=all lets anyone" in site.servers["db2"].run("wesher", "status", "--check").out
+        for _ in range(2):
+            session = site.type("wesher-owner init db1 db2")
+            assert (session.status, session.asked) == (0, [])
+        assert "setting the owner" not in session.screen
+        site.await_no_complaint(*names)
+
+        assert site.type("wesher-owner replace db1 db2", ANSWERS | {"old owner on db2\n": CTRL_C}).status != 0
+        assert site.type("wesher-owner replace db1 db2").status == 0
+    owner = site.laptop.run_ok("cat", OWNER).split()[1]
+    assert all(f"owner={owner}\n" in server.run_ok("wesher", "set") for server in site.servers.values())
+    assert site.laptop.run_ok("sh", "-c", "ls -d /tmp/wesher-owner.*; pgrep -x ssh; true") == ""
+
+
+@pytest.mark.parametrize("shell", ["bash --posix", "busybox"])
+def test_a_new_mesh_under_another_shell(make_site: MakeSite, factory: MachineFactory, shell: str) -> None:
+    """The other tests use dash. With BusyBox, every program but OpenSSH's is BusyBox's too."""
+    site = make_site(["db1", "web2"], [])
+    script = f"{shell} /usr/local/bin/wesher-owner"
+    if shell == "busybox":
+        busybox = make_busybox_system(factory, ARCHITECTURE) / "root/bin/busybox"
+        shutil.copy(busybox, f"/proc/{site.laptop.pid}/root/usr/bin")
+        site.laptop.run_ok("sh", "-ec", "mkdir /box; busybox --install -s /box; ln -s /usr/bin/ssh* /box")
+        script = "PATH=/box sh /usr/local/bin/wesher-owner"
+    assert site.type(f"{script} init db1").status == 0
+
+    wrong = site.type(f"{script} add db1 web2", ANSWERS | {PASSWORD_PROMPT: "wrong"})
+    assert (wrong.status, "sudo on web2 did not accept the password" in wrong.screen) == (1, True)
+    added = site.type(f"{script} add db1 web2")
+    assert (added.status, PASSWORD in added.screen) == (0, False)
+    site.await_mesh("db1", "web2")
+
+    assert site.type(f"{script} web2 revoke db1", ANSWERS | {SIGN: ""}).status == 1
+    assert has_members(site.servers["web2"], 1)
+    assert site.type(f"{script} web2 revoke db1").status == 0
+    assert not pings(site.servers["web2"], "db1")
+
+
+def test_a_hostile_server_reaches_neither_the_key_nor_the_new_host(make_site: MakeSite) -> None:
+    """The laptop's ssh forwards the agent by default, and the agent has the owner's key."""
+    site = make_site(["db1", "web1"], [])
+    db1, web1 = site.servers.values()
+    assert site.type("wesher-owner init db1").status == 0
+    db1.write("/usr/local/bin/wesher", '#!/bin/sh\nssh-add -l >>/run/loot 2>&1\nexec /usr/bin/wesher "$@"\n', "755")
+    with_agent = "ssh-agent sh -ec 'ssh-add .ssh/wesher; {}'".format
+    assert site.type(with_agent("wesher-owner db1 status")).status == 0
+    assert "ED25519" not in db1.run_ok("cat", "/run/loot")
+    assert site.type(with_agent("ssh db1 wesher status")).status == 0
+    assert "ED25519" in db1.run_ok("cat", "/run/loot")
+
+    # It adds an owner of its own, and then hides that from the script, but not from the token.
+    db1.run_ok("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", "/run/evil")
+    evil, owner = (one.run_ok("cat", path).split()[1] for one, path in ((db1, "/run/evil.pub"), (site.laptop, OWNER)))
+    db1.run_ok("wesher", "set", f"owner={owner},{evil}")
+    declined = site.type("wesher-owner add db1 web1", {r"trust\? \[y/N\] ": "n"})
+    assert (declined.status, f"other owners besides you: {evil}" in declined.screen) == (1, True)
+    db1.write("/usr/local/bin/wesher", f"#!/bin/sh\n/usr/bin/wesher \"$@\" | sed 's|,{evil}||'\n", "755")
+    deceived = site.type("wesher-owner add db1 web1")
+    assert (deceived.status, "the token does not have the owners" in deceived.screen) == (1, True)
+    assert web1.run_ok("wesher", "set") == ""
+
+
+def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(make_site: MakeSite) -> None:
+    """The laptop's record knows nothing of that approval."""
+    site = make_site(["db1", "web1"], [])
+    assert site.type("wesher-owner init db1").status == 0
+    first, second = (str(derive(ip_network("10.70.0.0/16"), b"web1", attempt)) for attempt in (0, 1))
+    key = base64.b64encode(bytes([9]) * 32).decode()
+    assert (
+        site.type(f"wesher-owner db1 approve squatter {key}{key} {first} --wait 0; rm .ssh/wesher.signed").status == 0
+    )
+    assert site.type("wesher-owner add db1 web1").status == 0
+    assert status(site.servers["web1"])["node"]["overlay_addr"] == second

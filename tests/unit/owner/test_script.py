@@ -1,0 +1,161 @@
+"""dist/wesher-owner against a hostile server, which a stand-in for ssh plays. tests/deploy has the real ssh."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from random import Random
+from typing import Final
+
+import pytest
+
+from privhelper.certificates import certificate_statement, revocation_statement, token_statement
+from privhelper.signatures import is_signed
+from tests.lab.terminal import SIGN, Session, run_on_terminal
+from wesher.owner.key import find_owner_key
+from wesher.owner.mesh import encode_key
+from wesher.owner.record import parse_record
+
+SCRIPT: Final = Path(__file__).parents[3] / "dist/wesher-owner"
+NET: Final = ip_network("10.0.0.0/8")
+KEYS: Final = [Random(seed).randbytes(32) for seed in range(4)]
+DB1: Final = certificate_statement("db1", KEYS[0], KEYS[1], ip_address("10.0.0.1"))
+
+SSH: Final = """#!/bin/sh
+cd "${0%/*}"
+case $* in
+  *'-O exit'*) exit ;;
+  *'id -u'*) exit "$(cat login)" ;;
+esac
+echo "$*" >>commands
+case $* in *"'true'") exec cat >>heard ;; esac
+cat says
+cat says >&2
+exec cat >>heard 3>&1
+"""
+
+
+@dataclass
+class Server:
+    directory: Path
+    shell: str
+
+    def run(self, says: str, answers: Mapping[str, str], words: str = "db1 revoke web1") -> Session:
+        (self.directory / "says").write_text(says, encoding="latin-1")
+        (self.directory / "heard").write_text("")
+        variables = f"PATH={self.directory}:{os.environ['PATH']}", f"WESHER_OWNER_KEY={self.directory}/key"
+        command = ["env", "-u", "SSH_AUTH_SOCK", *variables, *self.shell.split(), str(SCRIPT), *words.split()]
+        return run_on_terminal(command, answers)
+
+    def read(self, name: str) -> str:
+        return (self.directory / name).read_text()
+
+    @property
+    def signatures(self) -> list[bytes]:
+        return [base64.b64decode(line)[-64:] for line in self.read("heard").partition("\n\n")[2].split()]
+
+
+@pytest.fixture(params=["dash", "bash --posix"])
+def server(tmp_path: Path, request: pytest.FixtureRequest) -> Server:
+    subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True, timeout=60)
+    (tmp_path / "login").write_text("0")
+    (tmp_path / "ssh").write_text(SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    return Server(tmp_path, request.param)
+
+
+def ask(*statements: bytes) -> str:
+    return " ".join(("sign", str(NET), *(one.hex() for one in statements))) + "\n"
+
+
+def test_what_is_shown_is_what_is_signed_and_recorded(server: Server) -> None:
+    name, address = "$(reboot)`%s\\n'\"", ip_address("fd00:1:2:3:4:5:6:ff07")
+    statements = [
+        DB1,
+        certificate_statement(name, KEYS[2], KEYS[3], address),
+        token_statement(KEYS[3], "web-"),
+        revocation_statement(KEYS[1]),
+    ]
+    session = server.run(ask(*statements), {SIGN: "y"})
+    first, second, third, fourth = map(encode_key, KEYS)
+    assert session.screen.splitlines()[:6] == [
+        "db1 asks you to sign, for the mesh 10.0.0.0/8:",
+        f"  approve db1 at 10.0.0.1, key {first}{second}",
+        f"  approve {name} at {address}, key {third}{fourth}",
+        f"  let whoever has this token join as any web-*, key {fourth}",
+        f"  revoke a key that is not in your record, key {second}",
+        "Sign these 4 statements? [y/N] y",
+    ]
+    owner = find_owner_key(f"{server.directory}/key").public_key
+    assert all(is_signed((owner,), NET, *pair) for pair in zip(statements, server.signatures, strict=True))
+    record = parse_record(server.read("key.signed"))
+    assert (record.names, record.revoked) == ({first: "db1", third: name, fourth: "web-*"}, {second})
+    assert record.keys == {ip_address("10.0.0.1"): first, address: third}
+
+
+def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> None:
+    """The user has asked to revoke web1, and the server tries something else."""
+    server.run(ask(DB1, token_statement(KEYS[3], "web-")), {SIGN: "y"})
+    for statement, line in {
+        revocation_statement(KEYS[0]): "  revoke db1, key",
+        revocation_statement(KEYS[3]): "  revoke web-*, key",
+        certificate_statement("web1", KEYS[0], KEYS[1], ip_address("10.0.0.2")): "approved this key for db1\n",
+        certificate_statement("DB1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "approved another key for this name\n",
+        certificate_statement("web1", KEYS[2], KEYS[1], ip_address("10.0.0.1")): "approved this address for db1\n",
+    }.items():
+        assert line in server.run(ask(statement), {SIGN: "n"}).screen
+
+
+@pytest.mark.parametrize("answer", ["n", "", "\x04"])
+def test_no_changes_nothing(server: Server, answer: str) -> None:
+    session = server.run(ask(DB1), {SIGN: answer})
+    assert (session.status, server.signatures, server.read("key.signed")) == (1, [], "")
+
+
+def test_a_request_that_cannot_be_shown_in_full_is_refused(server: Server) -> None:
+    for request in (
+        ask(DB1, DB1 + b"x"),
+        ask(DB1[:-1]),
+        ask(DB1.replace(b"db1", b"d\x1b1")),
+        ask(DB1.replace(b"db1", b"d 1")),
+        ask(b"\x01\x00" + DB1[5:]),
+        ask(revocation_statement(KEYS[0]) + b"x"),
+        ask(token_statement(KEYS[0], "")),
+        ask(token_statement(KEYS[0], "web\n")),
+        ask(b"\x03" + KEYS[0]),
+        ask(DB1).replace("\n", "0\n"),
+        ask(DB1).replace(str(NET), "$(id)/8"),
+        f"sign {NET}\n",
+    ):
+        session = server.run(request, {SIGN: "y"})
+        assert (session.status, session.asked, server.signatures) == (1, [], []), request
+        assert "no honest node needs" in session.screen
+
+
+def test_the_server_can_neither_speak_before_the_question_nor_ask_twice(server: Server) -> None:
+    """It would show a harmless question of its own, and let the answer fall on the real one."""
+    noise = "\x1b[2J\x9b2J\r\x07\x08revoke web1\n"
+    session = server.run(f"{noise}{ask(DB1)}{ask(revocation_statement(KEYS[0]))}{noise}", {SIGN: "y"})
+    assert session.screen.startswith("db1 asks you to sign")
+    assert (len(session.asked), len(server.signatures)) == (1, 1)
+    assert re.fullmatch(r"[ -~\n]*", session.screen)
+
+
+def test_a_command_that_needs_no_signature_gets_none(server: Server) -> None:
+    session = server.run(f"\x1b[2J{ask(DB1)}", {SIGN: "y"}, "db1 why it's;$x")
+    assert (session.status, session.asked, server.read("heard"), "\x1b" in session.screen) == (0, [], "", False)
+    assert server.read("commands").startswith("-a ")
+    assert server.read("commands").endswith(" -- db1 sudo -n 'wesher' 'why' 'it'\\''s;$x'\n")
+
+
+def test_each_host_gets_only_the_password_that_was_typed_for_it(server: Server) -> None:
+    (server.directory / "login").write_text("1")
+    session = server.run("", {"on db1: ": "first", r"on web1 \(.*\): ": "second"}, "add db1 web1")
+    assert server.read("heard").split() == ["first", "second", "first"]
+    assert not re.search("first|second", session.screen + server.read("commands"))
