@@ -46,6 +46,7 @@ async def test_the_address_at_which_a_member_has_answered_is_saved_as_its_door()
     [
         pytest.param(replace(answer(DB), failure="timeout"), id="a failure"),
         pytest.param(replace(answer(DB), chain=()), id="no envelope"),
+        pytest.param(replace(answer(DB), dialled=None), id="no address"),
         pytest.param(replace(answer(DB), dialled=Endpoint(DB.address, 7946)), id="through a tunnel"),
         pytest.param(replace(answer(HIDDEN), dialled=ELSEWHERE), id="a hidden member"),
         pytest.param(answer(WEB), id="a token's node"),
