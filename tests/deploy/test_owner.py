@@ -51,6 +51,16 @@ LOGINS: Final = {
 OTHER_LOGIN: Final = "admin", f"{_ADMIN}echo 'admin ALL=NOPASSWD: ALL' >/etc/sudoers.d/admin"
 
 
+def cannot_reach(machine: Machine, name: str) -> bool:
+    return not pings(machine, name)
+
+
+def has_no_complaint(machine: Machine) -> bool:
+    done = machine.run("wesher", "status", "--check")
+    print(done.out, end="")
+    return done.status == 0
+
+
 @dataclass
 class Site:
     laptop: Machine
@@ -79,7 +89,7 @@ class Site:
 
     def await_no_complaint(self, *names: str) -> None:
         for name in names:
-            until(lambda n=name: self.servers[n].run("wesher", "status", "--check").status == 0, 30, f"{name} is well")
+            until(partial(has_no_complaint, self.servers[name]), 30, f"{name} is well")
 
     @contextmanager
     def losing_no_packet(self, *names: str) -> Iterator[None]:
@@ -154,7 +164,7 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     assert "  revoke web1, key " in site.follow("wesher-owner db1 revoke").screen
     staying = "db1", "db2", "web2", "web3"
     for name in staying:
-        until(lambda n=name: not pings(web1, n), 30, f"web1 has lost {name}")
+        until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
     assert "revoked" in site.follow("wesher-owner db2 members").screen
     site.await_no_complaint(*staying)
 
@@ -169,7 +179,7 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     assert "shut out until you approve them again: web1\n" in screen
     for name in staying:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
-        until(lambda n=name: not pings(web1, n), 30, f"web1 has lost {name}")
+        until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
     refused = site.type("WESHER_OWNER_KEY=thief/wesher wesher-owner db1 revoke db2")
     assert (refused.status, refused.asked) == (1, [])
 
