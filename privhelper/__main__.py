@@ -65,6 +65,7 @@ def _build_server(config: Configuration) -> Server:
     hosts = None
     if "hosts" in fds:
         hosts = HostsFile(fds["hosts"], pinned, alone=config.is_alone, host_name=config.host_name)
+    record = BlockedRecord(fds["blocked"]) if "blocked" in fds else None
     tunnels = Tunnels(
         pinned=pinned,
         public_key=config.public_key,
@@ -75,6 +76,7 @@ def _build_server(config: Configuration) -> Server:
         append_revoked=partial(os.write, fds.get("revoked", -1)),  # without an owner, there is no file and no REVOKE
         revoked=config.revoked,
         private_gossip_key=config.private_gossip_key,
+        transient=set() if record is None else set(record.transient),
     )
     return Server(
         tunnels=tunnels,
@@ -87,7 +89,7 @@ def _build_server(config: Configuration) -> Server:
         agent_uid=config.agent_uid,
         linger=config.linger,
         has_successor=config.has_successor,
-        record=BlockedRecord(fds["blocked"]) if "blocked" in fds else None,
+        record=record,
     )
 
 

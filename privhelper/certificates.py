@@ -46,6 +46,11 @@ def token_statement(token_key: bytes, prefix: str) -> bytes:
     return TOKEN + token_key + prefix.encode("ascii")
 
 
+def get_prefix_length(peer: Peer) -> int:
+    """Return how many characters of the peer's name its token vouches for, or 0 unless a token has admitted it."""
+    return Proof.unpack(peer.certificate).prefix_length
+
+
 def list_revocable_keys(public_key: bytes, certificate: bytes) -> list[bytes]:
     """Return the keys whose revocation excludes a peer: its own, and that of the token which has admitted it."""
     proof = Proof.unpack(certificate)

@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import Final
 
 from privhelper import protocol
+from privhelper.certificates import get_prefix_length
 from privhelper.policy import AcceptedSubnet, matches_name
 from privhelper.protocol import FIXED_ADDRESS, Flag, Op, Peer, Request, Violation, ViolationCode
 from privhelper.tunnels import Tunnels
@@ -180,7 +181,7 @@ def check_subnets(accepted: Sequence[AcceptedSubnet], peers: Sequence[Peer]) -> 
             continue
         allowed = 0
         for bit, subnet in enumerate(accepted):
-            if matches_name(subnet.gateways, peer.name):
+            if matches_name(subnet.gateways, peer.name, get_prefix_length(peer)):
                 allowed |= 1 << bit
         if peer.subnets & ~allowed or peer.subnets & taken:
             raise Violation(ViolationCode.SUBNETS)

@@ -15,7 +15,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
-from privhelper.certificates import is_certified, list_revocable_keys
+from privhelper.certificates import get_prefix_length, is_certified, list_revocable_keys
 from privhelper.protocol import LEARNED, Peer
 
 
@@ -324,7 +324,7 @@ def _find_bad_overlay_endpoints(peers: Sequence[Peer]) -> list[Peer]:
 def admission_verdict(pinned: Pinned, revoked: Collection[bytes], peer: Peer) -> PeerVerdict:
     """Return whether this host's --peers and the mesh's owners admit `peer`: ACCEPTED, NOT_IN_PEERS, REVOKED or
     NOT_SIGNED. `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
-    if not matches_name(pinned.peers, peer.name):
+    if not matches_name(pinned.peers, peer.name, get_prefix_length(peer)):
         return PeerVerdict.NOT_IN_PEERS
     if any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
@@ -338,13 +338,19 @@ def needs_certificate(pinned: Pinned, name: str) -> bool:
     return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
 
 
-def matches_name(patterns: Collection[str], name: str) -> bool:
-    """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and `*` matches any text."""
+def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -> bool:
+    """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and `*` matches any text.
+
+    A token's node chooses all but the first `prefix_length` characters of its name. That part counts only for a pattern
+    that starts with the prefix, or a token for `web-*` would get what `*-admin` allows.
+    """
     if not patterns:
         return True
+    prefix = name[:prefix_length].lower()
     for pattern in patterns:
         expression = ".*".join(re.escape(literal) for literal in pattern.split("*"))
-        if re.fullmatch(expression, name, re.IGNORECASE):
+        vouched = name if pattern.lower().startswith(prefix) else prefix + "\0"  # only a * matches the NUL
+        if re.fullmatch(expression, vouched, re.IGNORECASE):
             return True
     return False
 

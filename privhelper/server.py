@@ -385,7 +385,7 @@ class Server:
         if self.record is None:
             return
         try:
-            self.record.update(self.tunnels.link.blocked)
+            self.record.update(self.tunnels.link.blocked, self.tunnels.transient)
         except OSError as error:
             if not self._is_record_stale:
                 log.warning("cannot record the blocked addresses for the next boot: %s", error.strerror)

@@ -22,16 +22,21 @@ def make_namespace(net: Network) -> str:
     return f"wesher {net}"
 
 
-@lru_cache(maxsize=8192)  # twice as many as there can be peers
-def is_signed(owners: tuple[bytes, ...], net: Network, statement: bytes, signature: bytes) -> bool:
-    """Return whether one of `owners` made the 64-byte `signature` of `statement` for the mesh with this net."""
-    message = (
+def wrap_statement(net: Network, statement: bytes) -> bytes:
+    """Return the bytes that a signature of `statement` covers."""
+    return (
         b"SSHSIG"
         + _ssh_string(make_namespace(net).encode("ascii"))
         + _ssh_string(b"")
         + _ssh_string(b"sha512")
         + _ssh_string(crypto_hash_sha512(statement))
     )
+
+
+@lru_cache(maxsize=8192)  # twice as many as there can be peers
+def is_signed(owners: tuple[bytes, ...], net: Network, statement: bytes, signature: bytes) -> bool:
+    """Return whether one of `owners` made the 64-byte `signature` of `statement` for the mesh with this net."""
+    message = wrap_statement(net, statement)
     for owner in owners:
         try:
             crypto_sign_open(signature + message, owner)

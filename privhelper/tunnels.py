@@ -12,8 +12,10 @@ from an agent unblocks it. That happens only when
     the administrator leaves the mesh, stops a helper that was started by hand, or configures a network there
     it has had no tunnel for BLOCKED_FOR_S
     no packet ever came through its tunnel, and the same is true of at least --max-peers addresses blocked after it
+    only tokens' nodes have had it, and the same is true of at least --max-peers idle addresses blocked after it
 
-The last rule keeps invented nodes from filling the routing table, without letting them unblock a real node's address.
+The last two rules keep invented and short-lived nodes from filling the routing table, without letting them unblock the
+address of a node that stays.
 """
 
 import errno
@@ -25,7 +27,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from privhelper import policy
 from privhelper.addressing import Address, Network
-from privhelper.certificates import is_signed, revocation_statement
+from privhelper.certificates import get_prefix_length, is_signed, revocation_statement
 from privhelper.policy import AllowedIps, HostsVerdict, PeerVerdict, Pinned, Policy, Surroundings, Verdicts
 from privhelper.protocol import LEARNED, HostsResult, Peer, PeerStatus
 
@@ -60,6 +62,7 @@ class Tunnels:
     append_revoked: Callable[[bytes], int]  # writes to the file of revoked keys, and returns how many bytes it wrote
     revoked: frozenset[bytes] = frozenset()  # the public keys that an owner has revoked
     private_gossip_key: bytes = field(default=b"", repr=False)  # only passed on to the agent
+    transient: set[Address] = field(default_factory=set)  # the blocked addresses that only tokens' nodes have had
     failures: list[OSError] = field(default_factory=list)  # the errors of the last `take_down`
 
     # What the agent has asked for.
@@ -255,6 +258,12 @@ class Tunnels:
             else:
                 self._retire_endpoint(peer)
 
+        for peer in accepted:
+            if not get_prefix_length(peer):
+                self.transient.discard(peer.overlay_addr)
+            elif peer.overlay_addr not in self.link.blocked:
+                self.transient.add(peer.overlay_addr)
+
         # Routes come first, or packets for a new relay's overlay address could leave outside its tunnel.
         self.link.route(self._active_addresses())
         if removed or changed:
@@ -312,11 +321,13 @@ class Tunnels:
         needless = {ip for ip in idle if now - self._idle_since[ip] > BLOCKED_FOR_S}
         never_used = [ip for ip in idle if ip in self._unused]
         needless.update(never_used[: -self.pinned.max_peers])  # all but the newest
+        needless.update([ip for ip in idle if ip in self.transient][: -self.pinned.max_peers])
         # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
         needless -= {status.endpoint for status in self._readings.values()}
 
         self.link.unblock([ip for ip in idle if ip in needless or policy.covers(around.networks, ip)])
         self._unused = {ip: rx_bytes for ip, rx_bytes in self._unused.items() if ip in self.link.blocked}
+        self.transient.intersection_update(self.link.blocked)
 
     def _active_addresses(self) -> set[Address]:
         return {peer.overlay_addr for peer in self._active.values()}

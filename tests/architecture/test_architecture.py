@@ -57,13 +57,22 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.host": {"addressing", "netlink", "policy", "sandbox"},
     "wesher.control": {"addressing"},
     "wesher.gateway": {"addressing", "host_networks", "netlink", "routes"},
-    "wesher.agent": {"addressing", "log", "policy", "protocol", "sandbox", "service_manager", "signatures"},
+    "wesher.agent": {
+        "addressing",
+        "certificates",
+        "log",
+        "policy",
+        "protocol",
+        "sandbox",
+        "service_manager",
+        "signatures",
+    },
     "wesher.owner": {"addressing", "certificates", "policy", "protocol", "signatures"},
     "wesher.diagnosis": {"addressing", "sandbox"},
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
     "wesher.settings": {"addressing"},
-    "wesher.joining": {"addressing", "policy"},
     "wesher.cli": {"addressing", "certificates", "policy"},
+    "wesher.joining": {"addressing", "certificates", "policy"},
 }
 IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process
     "asyncio ctypes datetime fcntl http importlib io multiprocessing os pathlib random secrets select selectors shutil "
@@ -76,7 +85,12 @@ HOMES = {  # a library, and the only modules that may import it
     "pyseccomp": {"wesher.launcher.sandbox.seccomp"},
     "landlockpy": {"wesher.launcher.sandbox.landlock"},
     "cryptography": {"wesher.wire.keyring"},
-    "nacl": {"privhelper.signatures", "wesher.wire.envelope", "wesher.launcher.wireguard.link_setup"},
+    "nacl": {
+        "privhelper.signatures",
+        "wesher.wire.envelope",
+        "wesher.launcher.wireguard.link_setup",
+        "wesher.owner.tokens",
+    },
     "pyroute2": {"wesher.launcher.wireguard.link_setup"},
     "msgpack": {"wesher.wire.structs", "wesher.wire.codec", "wesher.joining.token"},
     "jeepney": {"wesher.host.dbus"},

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from privhelper.addressing import Network
+from privhelper.certificates import get_prefix_length
 from privhelper.policy import AcceptedSubnet
 from privhelper.protocol import Peer
 from wesher.host.clock import monotonic
@@ -46,7 +47,8 @@ class SubnetGateways:
         those that the helper last accepted, by name, and `rejected_names` those that it refused."""
         if not self.accepted:
             return tuple(peers)
-        candidates = self._update_candidates({peer.name for peer in peers}.difference(rejected_names), active_peers)
+        usable = {peer.name: peer for peer in peers if peer.name not in rejected_names}
+        candidates = self._update_candidates(usable, active_peers)
         before, self.ranked = self.ranked, rank_gateways(self.accepted, candidates, self._own_subnets)
         for one, old, new in zip(self.accepted, before, self.ranked, strict=True):
             old_name, new_name = (gateways[0].name if gateways else None for gateways in (old, new))
@@ -59,15 +61,15 @@ class SubnetGateways:
         """Return the monotonic time at which `choose` is due even if nothing else happens, or None."""
         return self._liveness.next_change()
 
-    def _update_candidates(self, names: Collection[str], active_peers: Mapping[str, Peer]) -> list[Gateway]:
-        """Update the liveness of the peers among `names` that advertise subnets, and return them, longest known first.
+    def _update_candidates(self, peers: Mapping[str, Peer], active_peers: Mapping[str, Peer]) -> list[Gateway]:
+        """Update the liveness of those of `peers` that advertise subnets, and return them, longest known first.
         After a restart, their metadata comes from the state file until gossip has caught up."""
         members = self._node.members()
         alive = {member.name: member.state is NodeState.ALIVE for member in members}
         advertised = {
             name: meta.networks
             for name, data in self._known_nodes.get_metadata(members).items()
-            if name in names and (meta := decode_or_none(data)) is not None and meta.networks
+            if name in peers and (meta := decode_or_none(data)) is not None and meta.networks
         }
         gossip_view = {name: alive.get(name) for name in advertised}
         now, config = monotonic(), self._node.config
@@ -77,4 +79,7 @@ class SubnetGateways:
         is_connected = now - self._node.heard_at <= longest_silence
         is_alive = self._liveness.update(gossip_view, now, is_connected=is_connected)
         in_use = {name: peer.subnets for name, peer in active_peers.items()}
-        return [Gateway(name, networks, is_alive[name], in_use.get(name, 0)) for name, networks in advertised.items()]
+        return [
+            Gateway(name, networks, is_alive[name], in_use.get(name, 0), get_prefix_length(peers[name]))
+            for name, networks in advertised.items()
+        ]

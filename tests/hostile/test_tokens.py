@@ -1,0 +1,41 @@
+"""An attacker who controls the agent and has a token gets tunnels for the token's names, and nothing else."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from privhelper.certificates import PROOF, Proof
+from privhelper.policy import HostsVerdict, PeerVerdict
+from privhelper.protocol import Peer
+from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
+from tests.hostile.invented_members import ALPHA, BETA, GAMMA, member
+from tests.hostile.peer_verdicts import Row, check_verdict, rows
+from tests.lab.owner import Owner
+
+pytestmark = pytest.mark.root
+
+P = PeerVerdict
+TOKEN, OTHER_TOKEN = Owner(b"t" * 32, OWNER.net), Owner(b"u" * 32, OWNER.net)
+WEB = OWNER.certify(member("web-admin"), TOKEN, "web-")
+STATIC = OWNER.certify(replace(WEB, overlay_addr=GAMMA.overlay_addr), TOKEN, "web-")
+
+
+def forge(peer: Peer, **fields: object) -> Peer:
+    return replace(peer, certificate=PROOF.pack(*(Proof.unpack(peer.certificate)._asdict() | fields).values()))
+
+
+@rows(
+    Row("as signed", WEB, P.ACCEPTED, HostsVerdict.ACCEPTED),
+    *(Row(f"a prefix length of {n}", forge(WEB, prefix_length=n), P.NOT_SIGNED) for n in (0, 3, 5, 255)),
+    Row(
+        "the grant of another token",
+        forge(WEB, token_signature=OWNER.grant(OTHER_TOKEN, "web-").signature),
+        P.NOT_SIGNED,
+    ),
+    Row("a static address", STATIC, P.NOT_SIGNED, options=("--static-addresses",)),
+    Row("a rule for the rest of its name", WEB, P.NOT_IN_PEERS, options=(f"--peers={ALPHA.name},{BETA.name},*-admin",)),
+)
+def test_a_token_vouches_only_for_its_prefix(machine: HelperMachine, row: Row) -> None:
+    check_verdict(machine, replace(row, options=(*OWNED, *row.options)), active=[*map(OWNER.certify, (ALPHA, BETA))])
