@@ -115,6 +115,8 @@ class Fault(Enum):
     EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new one"
     EVICTED_WITH_KEY = (_REVOKED,
         "to let this node back in, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
+    TOKEN_REVOKED_HERE = ("an owner has revoked the token that admitted this node",
+        "to let it back in, get a new token from the owner, and run: sudo wesher join")
     UNSIGNED_IGNORED = ("this node ignores {names}, because none of its owners has approved them",
         "if they are yours, `sudo wesher status` there shows the command for the owner; --owner, --unsigned and "
         "--overlay-net must be the same on both sides")
@@ -169,6 +171,8 @@ class Fault(Enum):
         "replace them, or if they are gone, run: sudo wesher forget NAME")
     OWNER_REVOKES = ("this mesh has an owner, so its cluster key admits nobody and is never rotated",
         "to remove a node, have the owner run: wesher-owner HOST revoke NAME")
+    TOO_MANY_ROUTES = ("--routes does not fit in the bytes that a node can advertise, next to a token's certificate",
+        "choose a shorter LIST, [--routes LIST], and try again")
     KEY_NOT_SAVED = "the state file cannot be written (see the log)", "nothing has changed"
     LEAVE_INTERRUPTED = "the daemon exited before it had left the mesh", "see its log"
     LEAVE_INCOMPLETE = "the helper could not remove everything: {error}", ""
@@ -226,6 +230,8 @@ class Fault(Enum):
     PEER_NOT_SIGNED = "no owner has approved it", "on that node, `sudo wesher status` shows the command for the owner"
     PEER_REVOKED = ("an owner has revoked its key",
         "to let it back in, run `sudo wesher status` on that node, which shows how to get a new one")
+    PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
+        "to let it back in, get a new token from the owner, and run there: sudo wesher join")
     PEER_NOT_IN_PEERS = ("name is not in --peers",
         "if the two may talk, add the name to --peers of the node that has no tunnel: with that LIST, [--peers LIST]")
     IN_ACCEPTED_NETWORK = ("overlay address lies in a subnet of --accept-routes",

@@ -268,9 +268,9 @@ class Agent:
         return self.keys.statements.explain_absence(name)
 
     def _on_statements_applied(self) -> None:
-        """Resync the peers, since one without a member can be revoked too. If this node has just been approved, join
+        """Resync the peers, since one without a member can be revoked too. If this node has just been admitted, join
         the members that have turned it away, after moving to the address in its certificate if that is another one."""
         self.tunnels.peer_sync.request_sync()
         self.tunnels.conflicts.on_members_changed()
-        if self.discovery.is_turned_away and not self.core.local_node.ownership.is_refused:
+        if not self.core.node.get_live_others() and not self.core.local_node.ownership.is_refused:
             self.discovery.retry_now()

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 from wesher.agent.config import AgentConfig
 from wesher.agent.local_node import LocalNode, encode_own_metadata
-from wesher.agent.state import StateFile
+from wesher.agent.state import StartError, StateFile
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.session import HelperSession
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import AddressClaim, MetaFormat, is_hidden, is_same_node
+from wesher.mesh.metadata import AddressClaim, MetaFormat, check_room_for_token, is_hidden, is_same_node, is_transient
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.own_address import choose_first_incarnation
 from wesher.mesh.ownership import Ownership
@@ -69,6 +69,11 @@ class Core:
         fixed_format = None if config.meta_format == "auto" else MetaFormat(config.meta_format)
         meta_format = MetaFormatSelector(fixed_format, saved.meta_format)
         ownership, door = _restore_ownership(session, saved)
+        if ownership.has_token:
+            try:
+                check_room_for_token([route.network for route in config.routes])
+            except ValueError as error:
+                raise StartError(str(error)) from None
         meta = encode_own_metadata(
             session, meta_format.current, keys.fingerprints, ownership.certificate, is_relay=config.is_relay
         )
@@ -95,6 +100,7 @@ class Core:
             is_admitted=ownership.is_admitted,
             is_hidden=is_hidden,
             is_same_node=is_same_node,
+            is_transient=is_transient,
             door=door,
         )
         self.gossip = GossipTransport(self.node, *sockets, on_event)

@@ -30,7 +30,7 @@ from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
 from wesher.host.clock import monotonic
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import SubnetHealth
-from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.metadata import decode_or_none, read_prefix_length
 from wesher.options import Route
 from wesher.swim.node import Node
 from wesher.text import escape_name
@@ -221,10 +221,11 @@ class SubnetReport:
 
     def _explain_missing(self, accepted: AcceptedSubnet) -> str:
         """Return the encoded fault that explains why this subnet has no gateway."""
-        metas = {member.name: decode_or_none(member.meta) for member in self._node.get_live_others()}
+        live = {member.name: member.meta for member in self._node.get_live_others()}
+        metas = {name: decode_or_none(meta) for name, meta in live.items()}
         advertised = {name: [one.network for one in meta.networks] for name, meta in metas.items() if meta is not None}
         network, there = accepted.network, [name for name, found in advertised.items() if accepted.network in found]
-        trusted = [name for name in there if matches_name(accepted.gateways, name)]
+        trusted = [name for name in there if matches_name(accepted.gateways, name, read_prefix_length(live[name]))]
         if trusted:
             return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
         if there:

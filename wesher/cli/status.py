@@ -394,8 +394,16 @@ def _make_member_row(member: ListedMember) -> tuple[str, ...]:
         (member.public_key or "-")[:_SHOWN_KEY_CHARS],
         "-" if member.since_s is None else format_duration(member.since_s),
         _format_last_seen(member),
-        "-" if member.state == "evicted" else "approved" if member.signed else "unapproved",
+        _format_approval(member),
     )
+
+
+def _format_approval(member: ListedMember) -> str:
+    if member.state == "evicted":
+        return "-"
+    if not member.signed:
+        return "unapproved"
+    return "approved" if member.token is None else "token"
 
 
 def _format_last_seen(member: ListedMember) -> str:

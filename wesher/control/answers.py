@@ -235,6 +235,7 @@ class ListedMember(_KnownMember):
 
     networks: tuple[Subnet, ...]
     certificate: Base64 | None
+    token: MemberName | None = None  # the pattern of the token that has admitted it, such as web-*
     incarnation: int | None
     last_seen_s: float | None
     in_gossip: bool | None

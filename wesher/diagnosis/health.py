@@ -50,7 +50,13 @@ FIRST_HANDSHAKE_S: Final = 15.0  # allowed for the first handshakes after a star
 _DEFAULT_CLUSTER_PORT: Final = 7946
 
 _ADMISSION_FAULTS: Final = frozenset(
-    (Fault.NOT_SIGNED_YET, Fault.NOT_SIGNED_UNPROVEN, Fault.EVICTED_WITH_KEY, Fault.OWNER_MISSING)
+    (
+        Fault.NOT_SIGNED_YET,
+        Fault.NOT_SIGNED_UNPROVEN,
+        Fault.EVICTED_WITH_KEY,
+        Fault.TOKEN_REVOKED_HERE,
+        Fault.OWNER_MISSING,
+    )
 )
 
 

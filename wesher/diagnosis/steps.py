@@ -118,7 +118,7 @@ def unknown(text: str) -> Step:
 def is_ignoring(end: End) -> bool:
     """Return whether this end discards the other's gossip because of its clock, a missing approval or a revocation."""
     fault = None if end.tunnel is None else end.tunnel.refusal.fault
-    return fault in (Fault.CLOCK, Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED)
+    return fault in (Fault.CLOCK, Fault.PEER_NOT_SIGNED, Fault.PEER_REVOKED, Fault.PEER_TOKEN_REVOKED)
 
 
 # --- the steps

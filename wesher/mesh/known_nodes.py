@@ -9,6 +9,10 @@ halves, so it is kept in the state file.
     forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node that is alone, or sees
                  only hidden members, never forgets anyone
 
+Nodes that a token has admitted are *transient*: most of those that fail have been terminated, and one that comes back
+calls the nodes that stay. They are forgotten after ten minutes, or by a node that is alone after `--forget-after`, and
+give way to any other member if the list is full.
+
 The order decides which member is tried first, and who gets a slot if there are too many (swim/admission.py). A name
 that no peer may have is not stored, because long names could make the state file too large to load."""
 
@@ -16,11 +20,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
 from wesher.mesh.cluster_keys import fingerprint
-from wesher.mesh.metadata import is_hidden, is_revoked, read_overlay_addr
+from wesher.mesh.metadata import is_hidden, is_revoked, is_transient, read_overlay_addr
 from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.member import Member
@@ -30,6 +35,9 @@ from wesher.wire.messages import NodeState
 MIN_SEARCH_S: Final = 3600
 """A run searches this long before it forgets anybody. The time may have expired while this node was switched off, and
 its neighbours answer before its Internet connection is up."""
+
+FORGET_TRANSIENT_AFTER_S: Final = 600
+"""Longer than a reboot, and than the default of `--retain-failed`."""
 
 _LAST_STATES: dict[NodeState, LastState] = {
     NodeState.ALIVE: LastState.ALIVE,
@@ -49,7 +57,7 @@ class KnownNodes:
         self._own_name = own_name
         self._forget_after = forget_after
         self._max_nodes = max_nodes
-        self._forgets_from = now + min(forget_after, MIN_SEARCH_S)
+        self._started_at = now
         known = {
             node.name: node
             for node in list(saved)[:max_nodes]
@@ -87,12 +95,12 @@ class KnownNodes:
         others = [member for member in members if member.name != self._own_name and is_valid_peer_name(member.name)]
         for member in others:
             known, key = self._nodes.get(member.name), (answered or {}).get(member.name)
-            if known is not None or self._make_room(key is not None):
+            if known is not None or self._make_room(member.meta, has_answered=key is not None):
                 self._nodes[member.name] = _make_saved_node(member, known, now, key)
         self._nodes = dict(sorted(self._nodes.items(), key=lambda known: not known[1].has_answered))
         has_public = any(member.is_live and not is_hidden(member.endpoint.ip, member.meta) for member in members)
-        if has_public and any(member.is_live for member in others) and now >= self._forgets_from:
-            self._forget_expired({member.name for member in others}, now)
+        is_connected = has_public and any(member.is_live for member in others)
+        self._forget_expired({member.name for member in others}, now, is_connected=is_connected)
 
     def record_addresses(self, working: Mapping[str, Address]) -> None:
         """Remember the addresses at which these nodes have answered, except those inside their tunnels."""
@@ -118,24 +126,36 @@ class KnownNodes:
     def forget(self, name: str) -> None:
         self._nodes.pop(name, None)
 
-    def _make_room(self, has_answered: bool) -> bool:
-        """Return whether a new member fits. In a full list, one that `has_answered` displaces one that never has."""
+    def _make_room(self, meta: bytes, *, has_answered: bool) -> bool:
+        """Return whether a new member fits. In a full list, a member that stays displaces a transient one, and among
+        equals, one that `has_answered` displaces one that never has."""
         if len(self._nodes) < self._max_nodes:
             return True
-        last = next((name for name in reversed(self._nodes) if not self._nodes[name].has_answered), None)
-        if not has_answered or last is None:
+        rank = is_transient(meta), not has_answered
+        if all(rank):  # a token's holder can announce any number of these
             return False
-        del self._nodes[last]
+        last = max(reversed(self._nodes.values()), key=_rank)
+        if _rank(last) <= rank:
+            return False
+        del self._nodes[last.name]
         return True
 
-    def _forget_expired(self, in_gossip: set[str], now: int) -> None:
+    def _forget_expired(self, in_gossip: set[str], now: int, *, is_connected: bool) -> None:
         """Forget the nodes outside gossip that have been missing too long, and correct implausible times."""
-        for name, node in list(self._nodes.items()):
-            if name not in in_gossip:
+        for node in [node for node in self._nodes.values() if node.name not in in_gossip]:
+            if is_transient(node.meta):
+                patience = min(self._forget_after, FORGET_TRANSIENT_AFTER_S if is_connected else inf)
+            else:
+                patience = self._forget_after if is_connected else inf
+            if patience < inf and now >= self._started_at + min(patience, MIN_SEARCH_S):
                 seen = _plausible_time_or_now(node.last_alive_at, now)
-                self._nodes[name] = replace(node, last_alive_at=seen)
-                if now - seen > self._forget_after:
-                    del self._nodes[name]
+                self._nodes[node.name] = replace(node, last_alive_at=seen)
+                if now - seen > patience:
+                    del self._nodes[node.name]
+
+
+def _rank(node: SavedNode) -> tuple[bool, bool]:
+    return is_transient(node.meta), not node.has_answered
 
 
 def _make_saved_node(member: Member, known: SavedNode | None, now: int, key: bytes | None) -> SavedNode:

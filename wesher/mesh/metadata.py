@@ -42,18 +42,18 @@ from __future__ import annotations
 import base64
 import re
 import struct
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 
-from privhelper.addressing import MAX_ATTEMPT
+from privhelper.addressing import MAX_ATTEMPT, Network
 from privhelper.certificates import PROOF, Proof, list_revocable_keys
 from wesher.mesh import gob
 from wesher.mesh.advertised_subnets import AdvertisedSubnet, decode_subnets, encode_subnets
 from wesher.mesh.gob import GobError, GobValue
-from wesher.wire.limits import SIGNATURE_SIZE
+from wesher.wire.limits import MAX_SENT_META_BYTES, SIGNATURE_SIZE
 
 PINNED_ATTEMPT = 255  # the address was set by --address
 
@@ -224,6 +224,33 @@ def encode(meta: NodeMeta) -> bytes:
     return _with_length(meta_type) + _with_length(address_type) + _with_length(_META_ID + value + b"\0")
 
 
+def check_room_for_token(subnets: Sequence[Network]) -> None:
+    """Raise ValueError unless the metadata of a token's node with these subnets will always fit, whatever addresses,
+    cluster keys and version it has later. That of any other node does, even with the longest --routes."""
+    if not subnets:
+        return
+    largest = NodeMeta(
+        overlay_addr=IPv6Address(1) if subnets[0].version == 6 else IPv4Address(1),
+        public_key=bytes(32),
+        meta_format=MetaFormat.V02,
+        claim=AddressClaim(0, 0),
+        key_fingerprints=(bytes(FINGERPRINT_SIZE),) * MAX_ANNOUNCED_KEYS,
+        version="0" * MAX_VERSION_CHARS,
+        certificate=b"\1" * PROOF.size,
+        local_addr=IPv6Address(1),
+        networks=tuple(map(AdvertisedSubnet, subnets)),
+        alternate_addr=IPv6Address(1),
+    )
+    fitting = len(subnets)
+    while len(encode(replace(largest, networks=largest.networks[:fitting]))) > MAX_SENT_META_BYTES:
+        fitting -= 1
+    if fitting < len(subnets):
+        raise ValueError(
+            f"--routes does not fit in the {MAX_SENT_META_BYTES} bytes that a node can advertise, next to a "
+            f"token's certificate; keep only the first {fitting} subnets, or merge some"
+        )
+
+
 _META_ID, _ADDR_ID, _BYTES_ID, _STRING_ID = b"\xff\x82", b"\xff\x84", b"\x0a", b"\x0c"  # gob ints 65, 66, 5, 6
 
 
@@ -297,6 +324,18 @@ def is_revoked(data: bytes | None, revoked: Container[bytes]) -> bool:
     meta = decode_or_none(data)
     keys = () if meta is None else list_revocable_keys(meta.public_key, meta.certificate or b"")
     return any(key in revoked for key in keys)
+
+
+def read_prefix_length(data: bytes | None) -> int:
+    """Return how many characters of a node's name its token vouches for, or 0 unless a token has admitted it."""
+    meta = decode_or_none(data)
+    return 0 if meta is None or meta.certificate is None else Proof.unpack(meta.certificate).prefix_length
+
+
+def is_transient(data: bytes | None) -> bool:
+    """Return whether a token has admitted the node. Such nodes vanish without leaving, and whoever has the token can
+    make any number of them, so they are soon forgotten, and come last wherever room is short."""
+    return read_prefix_length(data) > 0
 
 
 def is_same_node(one: bytes, other: bytes) -> bool:

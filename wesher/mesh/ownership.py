@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.certificates import is_certified, is_signed
 from privhelper.policy import Pinned, is_low_order, needs_certificate
 from wesher.mesh.metadata import is_revoked
@@ -38,6 +38,14 @@ An honest member sends such statements only if it has different owners."""
 
 MAX_VERIFIED: Final = 8192
 """Certificates that are remembered as checked, besides those in the set. A token's holder can make any number."""
+
+
+def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> bool:
+    """Return whether a token that isn't revoked has signed one of a state file's statements. It has then admitted this
+    node, because those of other nodes are never saved."""
+    statements = Statements(saved)
+    keys = tuple(token.public_key for token in statements.tokens)
+    return any(is_signed(keys, net, one.chain[0].statement, one.chain[0].signature) for one in statements.certificates)
 
 
 class Ownership:
@@ -86,6 +94,11 @@ class Ownership:
     def signed_addresses(self) -> set[Address]:
         """The overlay addresses for which this node has a valid certificate."""
         return {one.address for one in self._own if not self._is_revoked(one)}
+
+    @property
+    def has_token(self) -> bool:
+        """Whether a token has signed this node, and no owner has revoked it."""
+        return any(one.token is not None and not self._is_revoked(one) for one in self._own)
 
     @property
     def is_evicted(self) -> bool:
@@ -194,6 +207,9 @@ class Ownership:
         own = {one.chain[0] for one in self._find_own_certificates(statements)}
         return all(signed in own or self._is_signed(signed) for signed in statements)
 
+    def includes_token_certificate(self, statements: Sequence[SignedStatement]) -> bool:
+        return any(one.token is not None for one in self._find_own_certificates(statements))
+
     def merge(self, received: Sequence[SignedStatement]) -> bool:
         """Add those statements from another node that an owner has signed, giving up after MAX_WRONG_SIGNATURES others.
         Return whether the set has changed."""
@@ -217,11 +233,14 @@ class Ownership:
         return added
 
     def _add_own_certificates(self, statements: Sequence[SignedStatement]) -> bool:
-        """Pick up this node's certificates, and return whether any is new. A revocation may end the current one."""
-        count = len(self._own)
-        self._own.update(dict.fromkeys(self._find_own_certificates(statements)))
+        """Pick up this node's certificates, and return whether any is new. A revocation may end the current one. A node
+        belongs to one token at a time, so the certificates of a new token replace those of the last."""
+        new = [one for one in self._find_own_certificates(statements) if one not in self._own]
+        self._own.update(dict.fromkeys(new))
+        if token := next((one.token for one in new if one.token and not self._is_revoked(one)), None):
+            self._own = {one: None for one in self._own if one.token in (None, token)}
         self._choose_certificate()
-        return len(self._own) > count
+        return bool(new)
 
     def list_for_knock(self, public_key: bytes | None) -> list[SignedStatement]:
         """Return what anybody with the cluster key may learn: the revocations, and the certificates for one key."""

@@ -10,6 +10,9 @@ are three ranks:
                 one WireGuard port, so only one of them can have a tunnel.
 
 When the table is full, a newcomer must answer a ping before it can replace a lower-ranking member.
+
+Transient members, which admit themselves with a token, rank below all others. Any other newcomer replaces one of them
+without having to answer first, because a token's holder could keep all the probes busy.
 """
 
 from __future__ import annotations
@@ -28,8 +31,9 @@ MAX_PROBED_NEWCOMERS: Final = 64
 RANKING_INTERVAL_S: Final = 1.0
 """Seconds between two rankings of a full table, so that a flood of announcements costs little."""
 
-Rank = tuple[int, float]
-"""One of the three ranks, and the position among the remembered members. The lowest values come first."""
+Rank = tuple[bool, int, float]
+"""Whether the member is transient, one of the three ranks, and its position among the remembered members. The lowest
+values come first."""
 
 _KNOWN, _NEW, _DOUBTFUL = range(3)
 
@@ -38,7 +42,14 @@ class AdmissionControl:
     """Ranks `members`. `seniority` returns a number for each member that the agent remembers, lowest for the one known
     longest. Up to `max_names` unresponsive names are recorded."""
 
-    def __init__(self, members: Members, seniority: Callable[[], Mapping[str, int]], max_names: int) -> None:
+    def __init__(
+        self,
+        members: Members,
+        seniority: Callable[[], Mapping[str, int]],
+        max_names: int,
+        is_transient: Callable[[bytes], bool] = lambda _: False,
+    ) -> None:
+        self.is_transient = is_transient
         self._members = members
         self._seniority = seniority
         self._max_names = max_names
@@ -84,26 +95,39 @@ class AdmissionControl:
 
     def take_evictable(self, newcomer: Member, own_name: str, now: float) -> Member | None:
         """Pop the lowest-ranking member for the caller to evict, or return None if none ranks below `newcomer`."""
+        last = self._find_last(own_name, now)
+        if last is None or self._rank(last) <= self._rank(newcomer):
+            return None
+        self._eviction_candidates.pop()
+        return last
+
+    def must_answer_first(self, newcomer: Member, own_name: str, now: float) -> bool:
+        """Return whether `newcomer` has to answer a ping before it may ask for a place in the full table."""
+        if self.has_answered(newcomer):
+            return False
+        last = self._find_last(own_name, now)
+        return self.is_transient(newcomer.meta) or last is None or not self.is_transient(last.meta)
+
+    def _find_last(self, own_name: str, now: float) -> Member | None:
+        """Return the lowest-ranking member, which is also the last of `_eviction_candidates`."""
         if now >= self._ranked_at + RANKING_INTERVAL_S:
             self._ranked_at = now
             self._eviction_candidates = [member for member in self.rank_members() if member.name != own_name]
-        rank = self._rank(newcomer)
         while self._eviction_candidates:
-            last = self._members.get(self._eviction_candidates[-1].name)
-            if last is not None and self._rank(last) <= rank:
-                return None
-            self._eviction_candidates.pop()
-            if last is not None:
+            if (last := self._members.get(self._eviction_candidates[-1].name)) is not None:
                 return last
+            self._eviction_candidates.pop()
         return None
 
     def _rank(self, member: Member) -> Rank:
-        position = self._seniority_by_name.get(member.name, inf)
+        return self.is_transient(member.meta), self._classify(member), self._seniority_by_name.get(member.name, inf)
+
+    def _classify(self, member: Member) -> int:
         if self.is_doubtful(member):
-            return _DOUBTFUL, position
+            return _DOUBTFUL
         if member.name in self._seniority_by_name or self.has_answered(member):
-            return _KNOWN, position
-        return _DOUBTFUL if member.name in self._unanswered_names else _NEW, position
+            return _KNOWN
+        return _DOUBTFUL if member.name in self._unanswered_names else _NEW
 
     def _find_other_at_ip(self, name: str, ip: IPv4Address | IPv6Address) -> Member | None:
         """Return another live member that has answered at `ip`, or None."""

@@ -229,7 +229,12 @@ class Membership:
     def on_member_reaped(self, member: Member) -> None:
         """Drop a reaped member's queued broadcast, and remember its last incarnation."""
         self._outbox.broadcasts.drop(member.name)
-        self._ended_incarnations.add(member.name, member.incarnation)
+        self._remember_end(member)
+
+    def _remember_end(self, member: Member) -> None:
+        """Transient members would crowd out all others, and a replay only revives one until its first probe fails."""
+        if not self._admission.is_transient(member.meta):
+            self._ended_incarnations.add(member.name, member.incarnation)
 
     def on_message(self, message: Alive | Suspect | Dead, now: float) -> None:
         """Handle a message about a member, which came by gossip or with a push/pull."""
@@ -359,7 +364,7 @@ class Membership:
         if len(self._members) < self._config.max_members:
             return True
         newcomer = Member.from_alive(alive, now)
-        if not self._admission.has_answered(newcomer):
+        if self._admission.must_answer_first(newcomer, self._identity.name, now):
             if alive.node not in self._newcomers and len(self._newcomers) < self._admission.get_max_probes(alive.node):
                 self._newcomers[alive.node] = alive
                 self._prober.probe_newcomer(newcomer, now)
@@ -370,7 +375,7 @@ class Membership:
         self._suspicions.pop(evicted.name, None)
         self._remove(evicted)
         if not evicted.is_live:
-            self._ended_incarnations.add(evicted.name, evicted.incarnation)
+            self._remember_end(evicted)
         return True
 
     def _accept(self, message: Alive, known: Member | None, now: float) -> None:

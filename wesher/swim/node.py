@@ -98,6 +98,9 @@ HASTE: Final = 1 / 16
 """The fraction of the usual push/pull interval that a hidden node waits if it may have missed gossip. Each later wait
 doubles, which keeps the load on public members low even if a relay with hundreds of users fails."""
 
+NAME_RETRY_INTERVAL_S: Final = 3.0
+"""How soon a transient node asks again if its name is taken. It usually replaces a namesake that has just vanished."""
+
 MAX_UNSIGNED_NODES: Final = 100
 """The rest of a packet or push/pull is ignored after this many unadmitted nodes, because each check takes 0.3 ms. An
 honest member passes on such nodes only if it has different owners or exceptions. For its sake, a long push/pull is read
@@ -113,6 +116,7 @@ class Node:
     is_admitted            returns whether a node with this name and this metadata may be a member
     is_hidden              returns whether a member with this address and this metadata is hidden
     is_same_node           returns whether two sets of metadata are from the same node
+    is_transient           returns whether a member with this metadata is one of many that come and go
     door                   None in a mesh without an owner
 
     prober.py explains `round_trips` and `missed_pings`."""
@@ -134,6 +138,7 @@ class Node:
         is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
         is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool] = lambda *_: False,
         is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
+        is_transient: Callable[[bytes], bool] = lambda _: False,
         door: Door | None = None,
     ) -> None:
         self._door = door
@@ -146,7 +151,7 @@ class Node:
         self._is_hidden = is_hidden
         self._events: list[Event] = []
         self._members = Members(rng)
-        self._admission = AdmissionControl(self._members, seniority, config.max_members)
+        self._admission = AdmissionControl(self._members, seniority, config.max_members, is_transient)
         self._address_book = AddressBook(self._members, self._admission)
         self._outbox = Outbox(config, keyring, nonce, self._members, self._address_book, door)
         self._prober = Prober(
@@ -242,7 +247,8 @@ class Node:
 
     def get_ended_incarnations(self) -> list[tuple[str, int]]:
         """Return the names of members that are gone, each with its last incarnation, for the next run of this node."""
-        gone = {member.name: member.incarnation for member in self._others() if not member.is_live}
+        lasting = (member for member in self._others() if not self._admission.is_transient(member.meta))
+        gone = {member.name: member.incarnation for member in lasting if not member.is_live}
         return list((dict(self._ended_incarnations) | gone).items())[-self.config.max_members :]
 
     @property
@@ -582,6 +588,8 @@ class Node:
                     self._reannounce_if_unlisted(answer)
                 if isinstance(result, PushPullFinished) and result.join and not result.failure:
                     self._hasten_push_pull(now)
+                if isinstance(result, PushPullFinished) and result.name_owner and self._is_transient:
+                    self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
                 if isinstance(result, PushPullFinished) and result.failure == NO_ANSWER and not result.is_unreadable:
                     self._warn_unreachable_member(result.endpoint)
                 self._events.append(result)
@@ -653,6 +661,10 @@ class Node:
             return
         for forgotten in self._prober.probe_next(now):
             self._membership.on_member_reaped(forgotten)
+
+    @property
+    def _is_transient(self) -> bool:
+        return self._admission.is_transient(self.me.meta)
 
     def _compute_push_pull_interval(self) -> float:
         return push_pull_interval(self.config.push_pull_interval, len(self._members))

@@ -89,6 +89,7 @@ def member(**changes: object) -> dict[str, Any]:
         "meta_format": "0.3",
         "version": "0.1.0",
         "certificate": None,
+        "token": None,
         "signed": None,
         "chooses_peers": False,
         "networks": [],

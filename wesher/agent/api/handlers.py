@@ -33,7 +33,7 @@ from wesher.agent.tunnels.tunnels import Tunnels
 from wesher.faults import CommandRefused, Fault
 from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic, seconds_since_2020
-from wesher.mesh.metadata import decode_or_none, is_hidden
+from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
 from wesher.options import describe_value, is_dns_name
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
@@ -258,9 +258,10 @@ def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple
 
     Hidden nodes make no contacts, because a new node has no tunnel to them yet; only a hidden node that knows no other
     offers its local address. Behind a cloud's NAT, this node also lists its private address for new nodes in the same
-    cloud, and its alternate address for those that have only the other IP version.
+    cloud, and its alternate address for those that have only the other IP version. Transient members are
+    left out, because the token would outlive them.
     """
-    visible = [one for one in members if not is_hidden(one.endpoint.ip, one.meta)]
+    visible = [one for one in members if not is_hidden(one.endpoint.ip, one.meta) and not is_transient(one.meta)]
     reachable = [(one.name, at.ip) for one in visible for at in list_endpoints(one)]
     others = sorted(reachable, key=lambda contact: is_private(contact[1]))
     public = (identity.endpoint.ip, identity.own_ip, identity.alternate_ip)

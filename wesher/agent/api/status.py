@@ -3,6 +3,9 @@
 These are separate facts, since a member that gossip considers failed may still have a working tunnel. `build_members`
 also lists the members that gossip has dropped, and nodes of which only a certificate is known. Of all those,
 `build_status` keeps only the failed ones.
+
+A failed node that a token has admitted has most likely been terminated, so `build_status` leaves it out, unless a
+subnet depends on it. If it has only been cut off, it reports that itself.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from typing import Any, Final
 
 from privhelper.protocol import Peer, PeerStatus
 from wesher.agent.tunnels.session import HelperSession
-from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked
+from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.saved_state import LastState, SavedNode
@@ -79,7 +82,14 @@ def build_status(
     networks         the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
     """
-    entries = [entry for entry in members if entry["in_gossip"] or entry["state"] == "failed"]
+    gateways = {network["gateway"] for network in networks}
+
+    def is_listed(entry: Mapping[str, Any]) -> bool:
+        if entry["state"] == "failed":
+            return entry["token"] is None or entry["name"] in gateways
+        return bool(entry["in_gossip"])
+
+    entries = [*filter(is_listed, members)]
     own = next(entry for entry in entries if entry["name"] == me.name)
     states = Counter(entry["state"] for entry in entries)
     round_trip = {name: round(seconds * 1000, 2) for name, seconds in round_trips.items()}
@@ -173,6 +183,7 @@ def build_members(
             "chooses_peers": found is not None and found.chooses_peers,
             "networks": [] if found is None else [str(one.network) for one in found.networks],
             "certificate": _encode_certificate(found),
+            "token": _describe_token(name, meta),
             "incarnation": member and member.incarnation,
             "last_seen_s": 0.0 if is_live else last_seen,
             "in_gossip": member is not None,
@@ -198,6 +209,12 @@ def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, st
 def _encode_certificate(meta: NodeMeta | None) -> str | None:
     """Return a member's certificate in base64, as its metadata has it, or None if it advertises none."""
     return None if meta is None or meta.certificate is None else _encode_base64(meta.certificate)
+
+
+def _describe_token(name: str, meta: bytes | None) -> str | None:
+    """Return the pattern of the token that has admitted a node, such as `web-*`, or None if none has."""
+    length = read_prefix_length(meta)
+    return f"{name[:length]}*" if length else None
 
 
 def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Mapping[str, str]) -> dict[str, Any]:

@@ -25,7 +25,7 @@ from wesher.host.addresses import is_of_this_host
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh.backoff import Backoff, RetrySchedule
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import decode_or_none, is_hidden
+from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.options import Contact
 from wesher.swim.event import (
@@ -90,7 +90,8 @@ class MemberDiscovery:
         joining = self._cluster_join
         found = []
         # Hidden members have to call this node, so it means nothing that they don't answer.
-        can_call = self._has_join_contacts or not all(map(_is_hidden_node, self._known_nodes.nodes))
+        lasting = (node for node in self._known_nodes.nodes if not is_transient(node.meta))
+        can_call = self._has_join_contacts or not all(map(_is_hidden_node, lasting))
         is_explained = is_refusal_explained and joining.contact_fault is Fault.NOT_ACCEPTED
         if joining.unanswered_contacts and can_call and not is_explained:
             found.append(joining.contact_fault.encode(encode_names(joining.unanswered_contacts)))
@@ -148,8 +149,9 @@ def list_last_known_contacts(known_nodes: KnownNodes) -> Sequence[Contact]:
     """Return remembered members as contacts, at this node's own port.
 
     Members that left are used only if there are no others. So are hidden ones, which have to call this node themselves.
+    Transient ones are left to the search for missing members, because it is no problem if none of them answers.
     """
-    nodes = [node for node in known_nodes.nodes if node.last_state is not LastState.EVICTED]
+    nodes = [one for one in known_nodes.nodes if one.last_state is not LastState.EVICTED and not is_transient(one.meta)]
     public = [node for node in nodes if not _is_hidden_node(node)]
     stayed = [node for node in public if node.last_state is not LastState.LEFT]
     addresses = (address for node in stayed or public or nodes for address in (node.gossip_addr, node.proven_addr))

@@ -62,9 +62,12 @@ class Reconnector:
         try:
             while True:
                 self._changed.clear()
+                count = len(self._known_nodes.nodes)
                 self._known_nodes.observe(
                     self._node.members(), self._seconds_since_2020(), self._node.get_answered_keys()
                 )
+                if len(self._known_nodes.nodes) < count:
+                    self._local_node.save_soon()
                 room = MAX_CONCURRENT_EXCHANGES - len(self._attempts)
                 for to in self._schedule.take_due(self._find_targets(), self._attempts, room, monotonic()):
                     self._attempts[to] = asyncio.create_task(self._attempt_join(to))

@@ -32,11 +32,11 @@ class DoorVisits:
             self._local_node.save_soon()
 
     async def run(self) -> None:
-        """Visit the doors in turn. Return if there is no owner, or once this node is revoked."""
+        """Visit the doors in turn. Return if there is no owner. A revoked node pauses until it has a new token."""
         ownership, doors = self._local_node.ownership, self._local_node.doors
-        while ownership.has_owner and not ownership.is_evicted:
+        while ownership.has_owner:
             doors.remove(ownership.statements.revoked)
-            for endpoint in doors.take_next():
+            for endpoint in () if ownership.is_evicted else doors.take_next():
                 self._node.visit(endpoint, monotonic())
             self._gossip.process_output()
             await asyncio.sleep(VISIT_INTERVAL_S)

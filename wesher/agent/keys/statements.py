@@ -19,7 +19,7 @@ from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names, read_fault
 from wesher.host.clock import monotonic
-from wesher.mesh.metadata import decode_or_none, is_revoked
+from wesher.mesh.metadata import check_room_for_token, decode_or_none, is_revoked, read_public_key
 from wesher.mesh.statements import Certificate, Revocation, read_statement
 from wesher.swim.event import TurnedAway
 from wesher.swim.io import Endpoint
@@ -49,6 +49,7 @@ class StatementExchange:
         self._ownership = core.local_node.ownership
         self._known_nodes = core.known_nodes
         self._rng = core.rng
+        self._subnets = [route.network for route in core.config.routes]
         self._helper = helper
         self._member_log = member_log
         self._on_applied = on_applied
@@ -77,7 +78,8 @@ class StatementExchange:
     def _own_problem(self) -> str:
         """The encoded fault that explains why the members ignore this node, or an empty string if they don't."""
         if self._ownership.is_evicted:
-            return Fault.EVICTED_HERE.encode()
+            is_own_key = self._ownership.public_key in self._ownership.statements.revoked
+            return (Fault.EVICTED_HERE if is_own_key else Fault.TOKEN_REVOKED_HERE).encode()
         return Fault.NOT_SIGNED_HERE.encode() if self._ownership.needs_approval else ""
 
     @property
@@ -98,7 +100,10 @@ class StatementExchange:
         if name in self.ignored_names:
             return Fault.PEER_NOT_SIGNED.encode()
         meta = self._known_nodes.get_metadata(self._node.members()).get(name)
-        return Fault.PEER_REVOKED.encode() if is_revoked(meta, self._ownership.statements.revoked) else ""
+        revoked = self._ownership.statements.revoked
+        if read_public_key(meta) in revoked:
+            return Fault.PEER_REVOKED.encode()
+        return Fault.PEER_TOKEN_REVOKED.encode() if is_revoked(meta, revoked) else ""
 
     def on_node_ignored(self, name: str, meta: bytes) -> None:
         """Record that gossip has mentioned an unapproved node. Revoked nodes don't count."""
@@ -138,6 +143,11 @@ class StatementExchange:
             raise CommandRefused(Fault.BAD_REQUEST.encode()) from None
         if not self._ownership.is_valid_batch(statements):
             raise CommandRefused(Fault.WRONG_SIGNATURE.encode())
+        if self._ownership.includes_token_certificate(statements):
+            try:
+                check_room_for_token(self._subnets)
+            except ValueError:
+                raise CommandRefused(Fault.TOO_MANY_ROUTES.encode()) from None
         unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
         if self._ownership.merge_local(statements):
             self._on_merged(unknown)
@@ -208,4 +218,4 @@ class StatementExchange:
         if self._logged_problem and self._logged_problem != previous:
             log.warning("%s", read_fault(self._logged_problem))
         elif previous and not self._logged_problem:
-            log.info("an owner has approved this node")
+            log.info("%s has approved this node", "a token" if self._ownership.has_token else "an owner")

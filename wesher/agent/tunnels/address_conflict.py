@@ -95,6 +95,8 @@ class AddressConflictResolver:
         live = (read_overlay_addr(member.meta) for member in self._node.get_live_others())
         taken = {address for address in live if address is not None}
         taken |= {peer.overlay_addr for peer in self._peer_sync.active_peers.values()}
+        if self._local_node.ownership.has_token:
+            taken |= {one.address for one in self._local_node.ownership.statements.certificates}
         absent = self._known_nodes.get_overlay_addrs()
         net, name, signed = pinned.overlay_net, pinned.node_name, self._local_node.ownership.signed_addresses
         free = find_free_attempts(net, name, attempt, taken, absent, self._own_subnets)

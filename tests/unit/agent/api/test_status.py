@@ -252,6 +252,7 @@ def test_a_remembered_member_has_the_time_since_it_was_last_alive(last_state, st
         "meta_format": "0.2",
         "version": "go 0.2",
         "certificate": None,
+        "token": None,
         "signed": None,
         "chooses_peers": False,
         "networks": [],
