@@ -10,12 +10,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 import click
 
 from privhelper.addressing import Address, Network
 from wesher.cli.options import pass_daemon
+from wesher.cli.owner import owner_key_option
 from wesher.control.answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands, use_service
@@ -26,14 +28,21 @@ from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
 from wesher.messages import UserError
 from wesher.options import is_dns_name, parse_advertise_addr, parse_owners
-from wesher.text import Name
+from wesher.owner.mesh import encode_key, open_mesh
+from wesher.owner.tokens import issue_token, list_tokens, parse_pattern
+from wesher.text import Name, format_table
 
 
 @click.command()
 @click.option("--at", metavar="HOST", default="", help="Put this host's public address or DNS name in the token.")
 @click.option("--installer", is_flag=True, help="Print wesher with the token, to pipe into `ssh HOST sudo sh`.")
+@click.option(
+    "--for", "pattern", metavar="PREFIX*", help="Let nodes with such names join without the owner's approval."
+)
+@click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
+@owner_key_option
 @pass_daemon
-def invite(daemon: Daemon, at: str, installer: bool) -> None:
+def invite(daemon: Daemon, at: str, installer: bool, pattern: str | None, is_list: bool, owner_key: str | None) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
     the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
 
@@ -46,22 +55,37 @@ def invite(daemon: Daemon, at: str, installer: bool) -> None:
     If this host's public address can change, pass its DNS name with --at. Nodes that join with the token look it up
     whenever they lose contact, and pass it on in their own tokens.
 
+    With --for 'web-*', the owner signs a token with which any number of machines named web-... admit themselves, until
+    `wesher revoke 'web-*'` removes the token and all of them.
+
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
-    if not installer:
-        _invite(daemon, at, None)
+    if is_list:
+        if at or installer or pattern is not None:
+            raise click.UsageError("--list creates no token; leave out the other options")
+        tokens = list_tokens(daemon)
+        click.echo("\n".join(format_table([("FOR", "KEY", "NODES"), *tokens])) if tokens else "there are no tokens")
         return
+    if not installer:
+        _invite(daemon, at, None, pattern, owner_key)
+        return
+    if owner_key == "-":
+        raise click.UsageError("wesher-owner cannot pass on an installer; leave out --installer")
     if os.isatty(1):
         raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     try:
-        _invite(daemon, at, _get_release())
+        _invite(daemon, at, _get_release(), pattern, owner_key)
     except (UserError, click.UsageError):
         click.echo("exit 1")  # a pipeline has the status of its last command, and an empty script succeeds
         raise
 
 
-def _invite(daemon: Daemon, at: str, release: str | None) -> None:
+def _invite(daemon: Daemon, at: str, release: str | None, pattern: str | None, owner_key: str | None) -> None:
+    try:
+        prefix = None if pattern is None else parse_pattern(pattern)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--for") from None
     answer = daemon.get(InvitationData)
     use_service(find_helper_service(daemon.interface))
     configured = daemon.settings
@@ -84,6 +108,8 @@ def _invite(daemon: Daemon, at: str, release: str | None) -> None:
         hosts_suffix=configured.get("hosts-suffix", answer.hosts_suffix.raw),
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
+    if prefix is not None:  # last, so that no mistake leaves a signed token behind
+        invitation = replace(invitation, grant=issue_token(open_mesh(owner_key, daemon), prefix))
     if release is None:
         _print_token(invitation)
     if _are_private(contacts):
@@ -113,7 +139,10 @@ def _print_token(invitation: Invitation) -> None:
     click.echo(qualify_commands(hint), err=True)
     click.echo(encode_token(invitation))
     risk = "can join the mesh and impersonate any node"
-    if invitation.owners:
+    if invitation.grant is not None:
+        key = encode_key(invitation.grant.public_key)
+        risk = f"can join as any node named {invitation.grant.prefix}*, until you revoke its key {key}"
+    elif invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
     click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
 

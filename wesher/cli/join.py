@@ -2,9 +2,10 @@
 
     1   Look at the mesh through a contact (joining/preflight.py), and run `wesher check` on this host.
     2   Write the state file and the settings, and start the service.
-    3   Wait until another node answers through its tunnel.
+    3   If the token admits machines, sign this node with it (joining/self_signing.py).
+    4   Wait until another node answers through its tunnel.
 
-The first step changes nothing, and the second is all or nothing. A host that has already joined skips to the third.
+The first step changes nothing, and the second is all or nothing. A host that has already joined skips the first two.
 A host that can't run the systemd units stops after writing the files.
 """
 
@@ -31,6 +32,7 @@ from wesher.host.programs import make_start_command
 from wesher.host.systemd import read_variables
 from wesher.joining.containers import write_container_files
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
+from wesher.joining.self_signing import SelfSigning
 from wesher.joining.service import Finding, InstalledService, ManualService, find_service
 from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
 from wesher.joining.token import Invitation, decode_token, is_token
@@ -72,7 +74,8 @@ def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
     joined. It succeeds only once another node answers through its tunnel. Needs root.
 
     If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
-    and exits with status 0 without waiting.
+    and exits with status 0 without waiting. A token from `wesher invite --for` needs no approval: the command signs
+    this node with it, and stores nothing that could sign another.
 
     On a host that can't run the systemd units, it writes the settings and the key, and prints the command to run.
 
@@ -106,8 +109,9 @@ def _read_invitation(token: str | None) -> Invitation:
 
 
 def _join(service: InstalledService, host: str | None, token: str | None, owner: str) -> None:
-    """Run the three steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
+    """Run the steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
     use_interface(service.interface)
+    name, signing = service.get_option("WESHER_NODE_NAME") or os.uname().nodename, None
     if host:
         port = int(service.get_value("WESHER_CLUSTER_PORT"))
         contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
@@ -118,6 +122,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
         if owner and {*parse_owners(owner)} != {*invitation.owners}:
             raise CommandError("the token does not have the owners in --owner; nothing was changed")
+        signing = SelfSigning.prepare(service, invitation, name)
     saved, former = service.load_state(), read_text(service.settings_file)
     if not host and service.find_setting("WESHER_JOIN", strip_join_settings(former)):
         variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
@@ -126,11 +131,14 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
     is_same_mesh = has_held_key(saved, key)
     has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
     status = service.read_status() if is_same_mesh else None
+    if signing is not None and signing.sign(status) and isinstance(service, ManualService):
+        _wait_for_tunnel(service, WAIT_S)
+        return
     is_split = status is not None and is_partitioned(service, status, contacts, key)
     if (
         is_same_mesh
         and not (has_new_names or is_split)
-        and (_report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service))
+        and ((signing is None and _report_if_awaiting_approval(service)) or _test_tunnels_and_report_success(service))
     ):
         return
 
@@ -139,13 +147,12 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
         check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
-    name = service.get_option("WESHER_NODE_NAME") or os.uname().nodename
     is_connected = status is not None and status.cluster.size != 1 and not is_split and status.node.name.raw == name
     if is_connected and settings == former:
         _wait_for_tunnel(service, 0.0)  # a restart wouldn't help, so explain the failure at once
         return
 
-    view = probe_mesh(service, contacts, key, name, status)
+    view = probe_mesh(service, contacts, key, name, status, signing)
     if not is_same_mesh:
         check_previous_mesh(service, saved, view)
     check_configured_key(service, key)
@@ -157,11 +164,14 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     if isinstance(service, ManualService):
+        then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
         click.echo(
             f"{name} has the mesh's settings and key, but has not joined yet, because systemd cannot run wesher "
-            f"here. Run this, or have your init system run it:\n    {make_start_command(service.settings_file)}"
+            f"here. Run this, or have your init system run it{then}:\n    {make_start_command(service.settings_file)}"
         )
     else:
+        if signing is not None:
+            signing.sign_once_running()
         _wait_for_tunnel(service, WAIT_S)
 
 

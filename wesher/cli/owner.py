@@ -30,6 +30,7 @@ from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys,
 from wesher.owner.record import add_to_record
 from wesher.owner.remote import RemoteKey
 from wesher.owner.roster import list_roster
+from wesher.owner.tokens import check_not_covered, check_not_own_token, check_not_token_node, find_token_keys
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")
@@ -176,6 +177,7 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
             f"the key of {candidate.name} was revoked, which is final; run `sudo wesher status` on that node to see "
             "how to get a new one"
         )
+    check_not_covered(mesh, statements, name)
     holders = {record.names.get(key, name)}
     holders |= {one.name for one in statements.certificates if one.public_key == candidate.public_key}
     if other := min(holders - {name}, default=None):
@@ -283,14 +285,19 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
 
     The mesh must have an owner. A revoked public key is never accepted again; to readmit the host, give it a new key
     and approve that.
+
+    A NAME such as 'web-*' stands for every token from `wesher invite --for 'web-*'`, and all nodes that they have
+    admitted. To revoke only one of those tokens, pass the KEY that `wesher invite --list` shows.
     """
     mesh = open_mesh(owner_key, daemon)
     statements = mesh.read_statements()
     targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, statements, word)}
+    check_not_own_token(mesh, targets)
     mesh.sign_and_send([*map(_make_unsigned_revocation, targets)])
     add_to_record(mesh.key, [f"revoked {key}" for key in targets])
     for key, word in targets.items():
-        click.echo(f"revoked key {key}" if word == key else f"revoked {Name(word)} (key {key})")
+        what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else Name(word)
+        click.echo(f"revoked key {key}" if word == key else f"revoked {what} (key {key})")
 
 
 def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:
@@ -300,8 +307,11 @@ def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> 
     with suppress(ValueError):
         parse_public_key(word)
         return {word}
-    keys = mesh.find_keys(word, statements)
+    keys = mesh.find_keys(word, statements) | find_token_keys(statements, word)
+    if not keys and word.endswith("*"):
+        raise CommandError(f"no token is known for {Name(word[:-1])}*; see: sudo wesher invite --list")
     if not keys:
+        check_not_token_node(mesh, word)
         raise CommandError(
             f"no approved key is known for {Name(word)}; see in `sudo wesher members` whether it is revoked already, "
             "or pass its KEY"

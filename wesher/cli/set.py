@@ -9,6 +9,7 @@ from functools import partial
 
 import click
 
+from wesher.agent.state import StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service
 from wesher.control.daemon import Daemon
@@ -26,6 +27,9 @@ from wesher.host.systemd import (
     read_variables,
 )
 from wesher.launcher.start_options import StartOptions
+from wesher.mesh.metadata import check_room_for_token
+from wesher.mesh.ownership import has_token_certificate
+from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, warn
 from wesher.options import OPTIONS_BY_NAME
 from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
@@ -85,6 +89,8 @@ def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force:
         _refuse_overridden(service, file, changes)
     settings = _read_settings(service, file)
     options = check_settings({**settings, **changes})
+    if options.owner and options.routes and _is_admitted_by_token(settings, options):
+        check_room_for_token([route.network for route in options.routes])
     text = apply_changes(previous, changes)
     changed = [variable for variable, value in changes.items() if settings.get(variable, "") != value]
     if not changed:
@@ -109,6 +115,16 @@ def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force:
                 warn(f"{name} logs: {warning}")
         if has_new_routes:  # the restart has set up forwarding, but only this shows the result and any warnings
             click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
+
+
+def _is_admitted_by_token(settings: Mapping[str, str], options: StartOptions) -> bool:
+    """Ask the state file, because the service may not be running."""
+    directory = settings.get("WESHER_STATE_DIR") or options.state_dir
+    try:
+        saved = StateFile(f"{directory}/{settings.get('WESHER_INTERFACE') or options.interface}.json").load()
+    except StateError:
+        return False
+    return saved is not None and has_token_certificate(saved.statements, options.overlay_net)
 
 
 def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:

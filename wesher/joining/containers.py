@@ -18,6 +18,11 @@ AGENT_UID_IN_IMAGES: Final = 61001  # from dist/container/Containerfile
 def write_container_files(directory: str, invitation: Invitation) -> None:
     """Write helper.env, agent.env and cluster-key. All three are prepared before any is replaced. Raises
     CommandError."""
+    if invitation.grant is not None:
+        raise CommandError(
+            "--files cannot use a token from `wesher invite --for`, whose key is never written to disk; use a plain "
+            "token, and have the owner approve the node"
+        )
     helper = list_mesh_settings(invitation)
     agent = {
         "WESHER_CLUSTER_KEY_FILE": "/run/secrets/cluster-key",

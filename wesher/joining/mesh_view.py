@@ -21,10 +21,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import reduce
 from ipaddress import ip_address
+from itertools import islice
 from typing import Final, TypeVar
 
 from privhelper.addressing import Address
-from wesher.control.answers import ClusterKey, ContactAnswer
+from privhelper.certificates import revocation_statement
+from wesher.control.answers import Base64, ClusterKey, ContactAnswer
 from wesher.diagnosis.probes import OtherClusterKey, exchange
 from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.host.bind_address import is_private
@@ -71,6 +73,7 @@ class MeshView:
     namesake       another host that answers to our name, ignoring case
     unreached      set if the mesh is in another private network, where we reach a contact but no member at its
                    advertised address: one of those members
+    revocations    the unchecked signatures with which contacts say that the token's key is revoked
     """
 
     failures: tuple[int, ...]
@@ -81,20 +84,28 @@ class MeshView:
     members: tuple[ContactAnswer, ...] = ()
     namesake: ContactAnswer | None = None
     unreached: ContactAnswer | None = None
+    revocations: tuple[Base64, ...] = ()
 
 
 def view_mesh(
-    agent: Credentials, contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes
+    agent: Credentials,
+    contacts: Sequence[Contact],
+    key: bytes,
+    own_name: str,
+    own_public_key: bytes,
+    token_key: bytes = b"",
 ) -> MeshView:
     """Query all `contacts`, which must share a port, as the user `agent`. Raises OSError or ValueError.
 
     `own_name` is the name we would have in the mesh. If our daemon is already running, it may be among the contacts,
-    and `own_public_key` identifies it.
+    and `own_public_key` identifies it. `token_key` is the public key of a token that is to admit us.
     """
-    return call_unprivileged(agent, MeshView, _query_mesh, contacts, key, own_name, own_public_key)
+    return call_unprivileged(agent, MeshView, _query_mesh, contacts, key, own_name, own_public_key, token_key)
 
 
-def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes) -> MeshView:
+def _query_mesh(
+    contacts: Sequence[Contact], key: bytes, own_name: str, own_public_key: bytes, token_key: bytes
+) -> MeshView:
     """In the unprivileged child, fetch the members and keys from `contacts`, then probe for a live node with our name
     and for members that we can't reach."""
     keyring, now = Keyring([key]), seconds_since_2020()
@@ -108,8 +119,16 @@ def _query_mesh(contacts: Sequence[Contact], key: bytes, own_name: str, own_publ
     answers = [answer for answer in results if not isinstance(answer, int)]
     views = [(ip, answer) for ip, answer in answers if isinstance(answer, PushPull)]
     if not views:
-        doors = _list_doors([(ip, one) for ip, one in answers if isinstance(one, DoorAnswer)], own_public_key)
-        return MeshView(failures=failures, cluster_key=key if answers else None, contacts=doors, members=doors)
+        shown = [(ip, one) for ip, one in answers if isinstance(one, DoorAnswer)]
+        doors, revocation = _list_doors(shown, own_public_key), revocation_statement(token_key)
+        signatures = (one.signature for _, answer in shown for one in answer.statements if one.statement == revocation)
+        return MeshView(
+            failures=failures,
+            cluster_key=key if answers else None,
+            contacts=doors,
+            members=doors,
+            revocations=tuple(islice(signatures, _MAX_MEMBERS)),
+        )
     first, view = views[0]
     records = (one for one in decode_user_state(view.user_state) if isinstance(one, KeyRecord))
     keys = reduce(lambda keys, record: merge_record(keys, record, now), records, ClusterKeys.from_key(key))

@@ -15,6 +15,7 @@ from wesher.control.answers import NodeStatus
 from wesher.faults import Diagnosis, Fault
 from wesher.host.bind_address import is_private
 from wesher.joining.mesh_view import NOT_WESHER, OTHER_KEY, UNRESOLVED, MeshView, view_mesh
+from wesher.joining.self_signing import SelfSigning
 from wesher.joining.service import InstalledService
 from wesher.launcher.keys import read_key_file
 from wesher.mesh.cluster_keys import ClusterKeys, fingerprint
@@ -49,17 +50,25 @@ def is_partitioned(service: InstalledService, status: NodeStatus, contacts: Sequ
 
 
 def probe_mesh(
-    service: InstalledService, contacts: Sequence[Contact], key: bytes, own_name: str, status: NodeStatus | None
+    service: InstalledService,
+    contacts: Sequence[Contact],
+    key: bytes,
+    own_name: str,
+    status: NodeStatus | None,
+    signing: SelfSigning | None,
 ) -> MeshView:
     """Return the mesh as a contact sees it, or raise CommandError if this host can't join it as `own_name`. If the host
     is already a member, `status` is its daemon's."""
     own_public_key = b"" if status is None else base64.b64decode(status.node.public_key)
+    token_key = b"" if signing is None else signing.grant.public_key
     try:
-        view = view_mesh(service.user, contacts, key, own_name, own_public_key)
+        view = view_mesh(service.user, contacts, key, own_name, own_public_key, token_key)
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
         _refuse_to_join(_diagnose_silence(contacts, view.failures))
+    if signing is not None:
+        signing.check_revocations(view.revocations)
     if view.namesake is not None:
         fault = Fault.NAMESAKE_BY_OPTION if service.get_option("WESHER_NODE_NAME") else Fault.NAMESAKE
         _refuse_to_join(fault(ip=view.namesake.addr, name=view.namesake.name))

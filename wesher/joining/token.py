@@ -1,13 +1,10 @@
 """The token that `wesher invite` prints: the settings that all nodes must share, and some contacts to join through.
 
 A token is `wesher1_` followed by the unpadded base64url of a msgpack array and the first 4 bytes of its SHA-256. The
-array holds the version, node name, node key, cluster key, certificate, owners (32-byte public keys), contacts, overlay
-net, cluster port, WireGuard port and hosts suffix.
+array holds the version, name prefix, seed, cluster key, owner's signature, owners (32-byte public keys), contacts,
+overlay net, cluster port, WireGuard port and hosts suffix.
 
-Node name, node key and certificate are empty, and reserved for unattended installs. The inviting command would generate
-the node's private key and have the owner sign it, and `wesher join` would store the key in --key-dir and the
-certificate in the state file. The node would be approved at once, but anyone holding the token could impersonate it
-until its key is revoked.
+Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/tokens.py).
 """
 
 from __future__ import annotations
@@ -32,7 +29,8 @@ from wesher.options import (
     parse_owners,
     parse_port,
 )
-from wesher.wire.limits import CLUSTER_KEY_SIZE
+from wesher.owner.tokens import SEED_SIZE, Grant, parse_pattern
+from wesher.wire.limits import CLUSTER_KEY_SIZE, SIGNATURE_SIZE
 
 VERSION: Final = 1
 
@@ -62,6 +60,7 @@ class Invitation:
     wireguard_port: int
     hosts_suffix: str = ""
     owners: tuple[bytes, ...] = ()
+    grant: Grant | None = None
 
     @property
     def dns_names(self) -> list[str]:
@@ -77,8 +76,9 @@ def encode_token(invitation: Invitation) -> str:
         invitation.wireguard_port,
         invitation.hosts_suffix,
     ]
-    owners = list(invitation.owners)
-    content: bytes = msgpack.packb([VERSION, "", b"", invitation.cluster_key, b"", owners, contacts, *shared])
+    grant = invitation.grant or Grant("", b"", b"")
+    keys = [grant.prefix, grant.seed, invitation.cluster_key, grant.signature, list(invitation.owners)]
+    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared])
     return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
 
 
@@ -121,18 +121,30 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _parse_invitation(fields: Any) -> Invitation:
-    _, _, _, key, _, owners, contacts, net, cluster_port, wireguard_port, suffix = fields
-    if not isinstance(key, bytes) or len(key) != CLUSTER_KEY_SIZE or not contacts:
+    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix = fields
+    if not contacts:
         raise ValueError
+    grant = None
+    if prefix:
+        grant = Grant(
+            parse_pattern(prefix + "*"), _parse_bytes(seed, SEED_SIZE), _parse_bytes(signature, SIGNATURE_SIZE)
+        )
     return Invitation(
-        cluster_key=key,
+        cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),
         contacts=tuple(TokenContact(parse_node_name(name), _parse_address(str(address))) for name, address in contacts),
         overlay_net=str(_parse_text(net, parse_overlay_net)),
         cluster_port=parse_port(str(cluster_port)),
         wireguard_port=parse_port(str(wireguard_port)),
         hosts_suffix=_parse_text(suffix, parse_hosts_suffix) if suffix else "",
         owners=parse_owners(describe_value(tuple(owners))) if owners else (),
+        grant=grant,
     )
+
+
+def _parse_bytes(value: object, size: int) -> bytes:
+    if not isinstance(value, bytes) or len(value) != size:
+        raise ValueError
+    return value
 
 
 def _parse_address(text: str) -> str:

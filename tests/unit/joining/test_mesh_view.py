@@ -38,7 +38,7 @@ def look_at(*answers: DoorAnswer | bytes) -> MeshView:
     """Return NEW's view of contacts at 127.0.0.1, 127.0.0.2 and so on."""
     with ExitStack() as stack:
         contacts = [stack.enter_context(answering(f"127.0.0.{n}", bytes(one))) for n, one in enumerate(answers, 1)]
-        return _query_mesh(contacts, KEY, NEW.name, NEW.public_key)
+        return _query_mesh(contacts, KEY, NEW.name, NEW.public_key, token_key=b"")
 
 
 def list_contacts(view: MeshView) -> list[tuple[str, object]]:

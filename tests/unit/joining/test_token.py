@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.owner.tokens import Grant
 
 KEY = bytes(range(32))
 INVITATION = Invitation(
@@ -40,6 +41,7 @@ invitations = st.builds(
     wireguard_port=ports,
     hosts_suffix=st.sampled_from(["", "mesh.example"]),
     owners=st.sets(st.binary(min_size=32, max_size=32), max_size=4).map(lambda owners: tuple(sorted(owners))),
+    grant=st.none() | st.builds(Grant, st.just("web-"), st.binary(min_size=32, max_size=32), st.just(bytes(64))),
 )
 
 

@@ -1,0 +1,219 @@
+"""Machines admit themselves with a token from `wesher invite --for`. tests/deploy has the same with systemd."""
+
+from __future__ import annotations
+
+import base64
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass
+from ipaddress import ip_network
+from itertools import count
+from subprocess import CompletedProcess
+
+import pytest
+
+from privhelper.addressing import derive
+from tests.e2e.mesh import USERS, ask, await_mesh, managed_names, peer_keys, rename, start, status
+from tests.lab import Daemon, Lab, Node, until, wesher_command
+from wesher.control.answers import MemberList
+from wesher.joining.token import decode_token
+from wesher.owner.tokens import Grant
+
+pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
+
+KEY, SETTINGS, STATE = "/run/owner", "/etc/default/wesher", "/var/lib/wesher/wgoverlay.json"
+NET = ip_network("10.88.0.0/24")  # small enough to find names that collide
+
+
+@dataclass
+class Mesh:
+    """A mesh that `db1` has founded with these `options`. It has the owner's key."""
+
+    db1: Node
+    options: tuple[str, ...]
+
+    @classmethod
+    def found(cls, db1: Node, *options: str) -> Mesh:
+        rename(db1, "db1")
+        db1.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", KEY)
+        owner = db1.read(f"{KEY}.pub").decode().split()[1]
+        mesh = cls(db1, ("--owner", owner, "--overlay-net", str(NET), *options))
+        mesh.start(db1)
+        assert mesh.sign("approve").returncode == 0
+        return mesh
+
+    def start(self, node: Node, *options: str) -> Daemon:
+        daemon = start(node, *self.options, *options)
+        until(lambda: status(node), 10, f"{node.name} is up")
+        return daemon
+
+    def sign(self, *words: str) -> CompletedProcess[str]:
+        return self.db1.wesher(*words, "--owner-key", KEY, check=False)
+
+    def invite(self) -> str:
+        done = self.sign("invite", "--for", "web-*")
+        assert done.returncode == 0, done
+        return done.stdout.strip()
+
+    def admit(self, node: Node, name: str, token: str) -> Daemon:
+        """Start a node, and sign it with the token."""
+        rename(node, name)
+        daemon = self.start(node, "--join", self.db1.address)
+        done = join(node, token)
+        assert f"{name} is in the mesh" in done.stdout, done
+        return daemon
+
+
+def join(node: Node, token: str, *words: str) -> CompletedProcess[str]:
+    node.run("sh", "-c", f"[ -e {SETTINGS} ] || echo WESHER_USER={USERS} >{SETTINGS}")
+    script = 'token=$1; shift; echo "$token" | setsid -w "$@"'
+    return node.run("sh", "-c", script, "sh", token, wesher_command(), "join", *words, check=False, timeout=60)
+
+
+def read_grant(token: str) -> Grant:
+    grant = decode_token(token).grant
+    assert grant is not None
+    return grant
+
+
+def assert_refused(done: CompletedProcess[str], reason: str) -> None:
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1), done
+    assert reason in done.stderr
+
+
+def check(node: Node) -> str:
+    return node.wesher("status", "--check", check=False).stdout
+
+
+def list_states(node: Node) -> dict[str, str]:
+    return {member["name"]: member["state"] for member in ask(node, MemberList)["members"]}
+
+
+@pytest.mark.smoke
+@pytest.mark.cures("PEER_TOKEN_REVOKED")
+def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], Lab]) -> None:
+    db1, web = nodes = make_lab(2).nodes
+    mesh = Mesh.found(db1)
+    token = mesh.invite()
+    rename(web, "web-a")
+    web.start_program(*shlex.split(join(web, token).stdout.splitlines()[-1])[1:])
+    until(lambda: status(web), 10, "web-a is up")
+    assert "web-a is in the mesh" in join(web, token).stdout
+    await_mesh(nodes)
+
+    seed = read_grant(token).seed
+    paths = web.run("find", "/var/lib", "/run", "/tmp", "/etc/default", "-type", "f").stdout.split()
+    secrets = seed, seed.hex().encode(), base64.b64encode(seed)[:40], token.encode()
+    assert STATE in paths
+    assert [path for path in paths if any(secret in web.read(path) for secret in secrets)] == []
+
+    assert "revoked the token for web-* and its nodes" in mesh.sign("revoke", "web-*").stdout
+    until(lambda: not peer_keys(db1) and not managed_names(db1), 10, "db1 has dropped web-a")
+    assert (check(db1), list_states(db1)["web-a"]) == ("", "evicted")
+    assert "revoked the token that admitted it" in db1.wesher("why", "web-a", check=False).stdout
+    until(lambda: "revoked the token that admitted this node" in check(web), 30, "web-a knows why")
+    assert_refused(join(web, token), "an owner has revoked this token")
+    assert "web-a is in the mesh" in join(web, mesh.invite()).stdout
+
+
+def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab]) -> None:
+    db1, web, other = make_lab(3).nodes
+    mesh, keys = Mesh.found(db1), base64.b64encode(b"\1" * 32).decode() * 2
+    assert_refused(mesh.sign("invite", "--for", "DB*"), "could impersonate db1")
+    token = mesh.invite()
+    assert_refused(mesh.sign("approve", "Web-b", keys), "join with that token")
+
+    rename(other, "db3")
+    assert_refused(join(other, token), "the token only admits nodes named web-*")
+    assert_refused(join(other, token, "--files", "/tmp"), "--files cannot use")
+    assert other.run("ls", "/var/lib", "/tmp").stdout.split() == ["/tmp:", "/var/lib:"]
+
+    mesh.sign("approve", "db2", keys, "--wait", "0")
+    assert mesh.sign("revoke", "db2").returncode == 0  # which leaves the token valid
+    mesh.admit(web, "web-a", token)
+    assert_refused(mesh.sign("revoke", "web-a"), "sudo wesher revoke 'web-*'")
+    assert mesh.sign("approve", "--all", "--yes").stdout == "no live node is waiting for approval\n"
+    assert {contact.name for contact in decode_token(mesh.invite()).contacts} == {"db1"}
+
+    for suffix in ("", ".pub"):
+        web.write(KEY + suffix, db1.read(KEY + suffix))
+    assert_refused(Mesh(web, ()).sign("invite", "--for", "app-*"), "on a node that is here to stay")
+    assert_refused(Mesh(web, ()).sign("revoke", "web-*"), "revoke it from another one")
+
+
+def test_one_of_two_tokens_is_revoked_by_its_key(make_lab: Callable[[int], Lab]) -> None:
+    db1, renewed, stale, late = make_lab(4).nodes
+    mesh = Mesh.found(db1)
+    old, new = mesh.invite(), mesh.invite()
+    old_key, new_key = (base64.b64encode(read_grant(token).public_key).decode() for token in (old, new))
+    mesh.admit(renewed, "web-a", old)
+    mesh.admit(stale, "web-b", old)
+
+    def list_tokens() -> set[tuple[str, ...]]:
+        return {tuple(line.split()) for line in db1.wesher("invite", "--list").stdout.splitlines()[1:]}
+
+    assert join(renewed, new).returncode == 0
+    until(lambda: list_tokens() == {("web-*", old_key, "1"), ("web-*", new_key, "1")}, 10, "web-a has the new token")
+    assert mesh.sign("revoke", old_key).returncode == 0
+    assert list_tokens() == {("web-*", new_key, "1")}
+    await_mesh([db1, renewed])
+
+    rename(late, "web-c")
+    assert_refused(join(late, old), "an owner has revoked this token")
+    assert late.run("ls", "/var/lib").stdout == ""
+
+
+def test_a_node_whose_address_is_taken_moves_even_after_the_key_is_forgotten(make_lab: Callable[[int], Lab]) -> None:
+    db1, first, second = nodes = make_lab(3).nodes
+    mesh, wanted = Mesh.found(db1), derive(NET, b"web-a", 0)
+    token = mesh.invite()
+    mesh.admit(first, "web-a", token)
+    mesh.admit(second, next(name for n in count() if derive(NET, (name := f"web-b{n}").encode(), 0) == wanted), token)
+    await_mesh(nodes)
+    assert managed_names(db1)["web-a"] == str(wanted) != managed_names(db1)[second.name]
+
+    mesh.sign("approve", "db2", base64.b64encode(b"\1" * 32).decode() * 2, str(wanted), "--wait", "0")
+    until(lambda: managed_names(db1).get("web-a") not in (None, str(wanted)), 40, "web-a has made way for db2")
+    await_mesh(nodes)
+    until(lambda: not any(map(check, nodes)), 20, "nobody complains")
+
+
+@pytest.mark.nightly  # gossip takes a minute to drop a failed member
+def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int], Lab]) -> None:
+    lab = make_lab(3)
+    db1, first, second = lab.nodes
+    mesh = Mesh.found(db1, "--retain-failed", "0", "--forget-after", "1")
+    token = mesh.invite()
+    mesh.admit(first, "web-a", token).kill()
+    replacement = mesh.admit(second, "web-a", token)
+    await_mesh([db1, second])
+    until(lambda: check(db1) == check(second) == "", 20, "nobody complains about the replaced machine")
+
+    replacement.kill()
+    until(lambda: list_states(db1)["web-a"] == "failed", 30, "web-a has failed")
+    assert (check(db1), status(db1)["peers"]) == ("", [])
+    until(lambda: list_states(db1) == {"db1": "alive"}, 120, "db1 has forgotten web-a")
+    until(lambda: b"web-a" not in db1.read(STATE), 20, "so has its state file")
+    assert (peer_keys(db1), managed_names(db1)) == (set(), {})
+
+    mesh.start(second)  # without the token, and without --join
+    await_mesh([db1, second])
+
+
+@pytest.mark.cures("TOO_MANY_ROUTES")
+def test_routes_that_do_not_fit_next_to_a_token_are_refused(make_lab: Callable[[int], Lab]) -> None:
+    """By `wesher join`, by `wesher set`, and at the start."""
+    db1, web = make_lab(2).nodes
+    mesh = Mesh.found(db1, "--overlay-net", "fd88::/64")
+    token, routes = mesh.invite(), ",".join(f"fd00:{number}::/64" for number in range(1, 9))
+    rename(web, "web-a")
+    daemon = mesh.start(web, "--join", db1.address, "--routes", routes)
+    assert_refused(join(web, token), "--routes does not fit")
+    daemon.kill()
+    mesh.admit(web, "web-a", token).kill()
+
+    settings = f"owner={mesh.options[1]}", "overlay-net=fd88::/64", f"routes={routes}"
+    assert_refused(web.wesher("set", *settings, check=False), "keep only the first 4 subnets")
+    daemon = start(web, *mesh.options, "--routes", routes)
+    assert daemon.wait(10) == 1
+    assert "wesher: error: --routes does not fit" in daemon.stderr_text()

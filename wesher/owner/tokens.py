@@ -1,0 +1,173 @@
+"""Tokens with which machines admit themselves: `wesher invite --for 'web-*'`.
+
+Such a token holds an Ed25519 key, which an owner has signed for a prefix of names. A new node signs its own certificate
+with that key, and then forgets it. The members store only the owner's statement, so nodes can come and go without a
+trace, and revoking the token's key removes all of them at once.
+
+A name belongs either to the owner or to tokens. Otherwise a stolen token could stand in for an approved node wherever
+that node's certificate isn't known, which includes every helper.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import secrets
+import shlex
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
+
+from privhelper.addressing import Network
+from privhelper.certificates import PROOF, Proof, revocation_statement, token_statement
+from privhelper.protocol import MAX_NAME
+from privhelper.signatures import is_signed, wrap_statement
+from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
+from wesher.control.daemon import Daemon
+from wesher.faults import qualify_commands
+from wesher.mesh.statements import Statements
+from wesher.messages import CommandError
+from wesher.options import parse_owners
+from wesher.owner.mesh import OwnedMesh, encode_key
+from wesher.owner.record import add_to_record
+from wesher.owner.remote import RemoteKey
+from wesher.text import Name, abbreviate_list
+from wesher.wire.extensions import SignedStatement
+from wesher.wire.limits import SIGNATURE_SIZE
+
+SEED_SIZE: Final = 32
+
+_PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NAME - 1}}}")
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """The secret part of a token: the `seed` of its key, and the owner's `signature` of that key for `prefix`."""
+
+    prefix: str
+    seed: bytes = field(repr=False)
+    signature: bytes
+
+    @property
+    def public_key(self) -> bytes:
+        return crypto_sign_seed_keypair(self.seed)[0]
+
+    @property
+    def signed(self) -> SignedStatement:
+        """The owner's statement."""
+        return SignedStatement(token_statement(self.public_key, self.prefix), self.signature)
+
+    @property
+    def revocation(self) -> bytes:
+        return revocation_statement(self.public_key)
+
+    def sign(self, net: Network, statement: bytes) -> SignedStatement:
+        """Sign with the token's key, in the format that `ssh-keygen -Y sign` gives an owner's signatures."""
+        _, private_key = crypto_sign_seed_keypair(self.seed)
+        return SignedStatement(statement, crypto_sign(wrap_statement(net, statement), private_key)[:SIGNATURE_SIZE])
+
+
+def parse_pattern(text: str) -> str:
+    """Return the prefix in a pattern such as `web-*`. Raises ValueError."""
+    if not text.endswith("*") or not _PREFIX.fullmatch(text[:-1]):
+        raise ValueError(f"{text!r} is not the start of a host name followed by *; write it like 'web-*', in quotes")
+    return text[:-1]
+
+
+def covers(prefix: str, name: str) -> bool:
+    """Return whether a token for `prefix` could take `name`. The hosts file ignores case, so this does too."""
+    return name.lower().startswith(prefix.lower())
+
+
+def issue_token(mesh: OwnedMesh, prefix: str) -> Grant:
+    """Have the owner sign a new key for `prefix`, and tell the mesh. Raises CommandError."""
+    statements, record = mesh.read_statements(), mesh.read_record()
+    revoked = {*record.revoked, *map(encode_key, statements.revoked)}
+    approved = {one.name for one in statements.certificates}
+    if mesh.own_name not in approved:  # it would be the token's first contact
+        raise CommandError(
+            f"no owner has approved {Name(mesh.own_name)}; create the token on a node that is here to stay"
+        )
+    approved |= {name for key, name in record.names.items() if key not in revoked and not name.endswith("*")}
+    if covered := sorted(Name(name) for name in approved if covers(prefix, name)):
+        raise CommandError(
+            f"a token for {prefix}* could impersonate {abbreviate_list(covered)}, which an owner has approved; choose "
+            "a prefix that no approved node has"
+        )
+    seed = secrets.token_bytes(SEED_SIZE)
+    public_key, _ = crypto_sign_seed_keypair(seed)
+    (signature,) = mesh.key.sign(mesh.net, [token_statement(public_key, prefix)])
+    add_to_record(mesh.key, [f"signed {prefix}* {encode_key(public_key)}"])
+    grant = Grant(prefix, seed, signature)
+    send_statements(mesh.daemon, [grant.signed])
+    return grant
+
+
+def list_tokens(daemon: Daemon) -> list[tuple[str, str, str]]:
+    """Return the pattern, the key and the number of live nodes of each token that the daemon knows as valid. A hostile
+    one can hide a token, but not pass off another key as one. Raises CommandError."""
+    reported, settings = daemon.get(InvitationData), daemon.settings
+    owners = tuple(settings.get("owner", reported.owner and parse_owners(reported.owner)))
+    net, offered = settings.get("overlay-net", reported.overlay_net), daemon.get(StatementSet).statements
+    statements = Statements(one for one in offered if is_signed(owners, net, one.statement, one.signature))
+    live = (one for one in daemon.get(MemberList).members if one.state in ("alive", "suspect"))
+    counts = Counter(_read_token_key(member) for member in live)
+    tokens = {
+        (f"{Name(one.prefix)}*", encode_key(one.public_key), str(counts[one.public_key])) for one in statements.tokens
+    }
+    return sorted(tokens)
+
+
+def find_token_keys(statements: Statements, pattern: str) -> set[str]:
+    return {encode_key(one.public_key) for one in statements.tokens if f"{one.prefix}*".lower() == pattern.lower()}
+
+
+def check_not_covered(mesh: OwnedMesh, statements: Statements, name: str) -> None:
+    """Raise CommandError if a token admits nodes with this name, so that the owner must not approve it."""
+    record = mesh.read_record()
+    revoked = {*record.revoked, *map(encode_key, statements.revoked)}
+    patterns = record.names | {encode_key(one.public_key): f"{one.prefix}*" for one in statements.tokens}
+    for key, pattern in patterns.items():
+        if key not in revoked and pattern.endswith("*") and covers(pattern[:-1], name):
+            raise CommandError(
+                f"whoever has the token for {Name(pattern[:-1])}* could impersonate {Name(name)}; join with that token "
+                "instead, or rename the node"
+            )
+
+
+def check_not_token_node(mesh: OwnedMesh, name: str) -> None:
+    """Raise CommandError if a token has admitted the node `name`. Revoking it alone would achieve nothing, as it can
+    sign itself again, and it may have advertised another node's key to get that one revoked."""
+    for member in mesh.read_members():
+        if member.name.raw.lower() == name.lower() and _read_token_key(member) and mesh.is_signed(member):
+            prefix = member.name.raw[: Proof.unpack(member.certificate or b"").prefix_length]
+            if member.state == "evicted":
+                raise CommandError(f"{member.name} was admitted by a token for {Name(prefix)}*, and is already revoked")
+            program = f"wesher-owner {Name(mesh.own_name)}" if isinstance(mesh.key, RemoteKey) else "sudo wesher"
+            command = qualify_commands(f"{program} revoke {shlex.quote(prefix + '*')}")
+            raise CommandError(
+                f"{member.name} was admitted by a token, with which it could come back; to revoke that and all its "
+                f"nodes, run: {command}"
+            )
+
+
+def check_not_own_token(mesh: OwnedMesh, keys: Collection[str]) -> None:
+    """Raise CommandError if one of `keys` has admitted this node, which would be cut off before it had told anyone."""
+    own = (_read_token_key(member) for member in mesh.read_members() if member.name.raw == mesh.own_name)
+    if any(encode_key(key) in keys for key in own):
+        raise CommandError("this token has admitted this node; revoke it from another one")
+
+
+def _read_token_key(member: ListedMember) -> bytes:
+    """Return the key of the token that a member says has admitted it, or nothing."""
+    proof = Proof.unpack((member.certificate or b"")[: PROOF.size])
+    return proof.token_key if proof.prefix_length else b""
+
+
+def send_statements(daemon: Daemon, statements: Sequence[SignedStatement]) -> None:
+    daemon.post(
+        AcceptedStatements, {"statements": [base64.b64encode(bytes(one)).decode("ascii") for one in statements]}
+    )
