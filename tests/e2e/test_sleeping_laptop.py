@@ -16,7 +16,7 @@ import pytest
 from tests.e2e.mesh import await_mesh, start, states
 from tests.e2e.owned_mesh import OWNED, OWNER, key_of, knows, list_members, publish, start_signed
 from tests.e2e.thief import GOSSIP_PORT, Thief
-from tests.lab import Lab, Router, make_public, until
+from tests.lab import Lab, Node, Router, make_public, until
 from wesher.host.clock import seconds_since_2020
 from wesher.wire.extensions import ForgetMessage, encode_extensions
 from wesher.wire.messages import Alive, Dead, PacketMessage, UserMessage
@@ -61,6 +61,9 @@ class Scene:
     def wake_laptop(self) -> None:
         self.laptop.link_up()
         os.kill(self.daemon.agent_pid, signal.SIGCONT)
+
+    def is_dialling(self, server: Node) -> bool:
+        return bool(self.laptop.run("ss", "--no-header", "--tcp", "state", "syn-sent", "dst", server.address).stdout)
 
     def announce(self, name: str, address: str) -> Alive:
         """Return the news that a member is alive at `address`, with its real certificate."""
@@ -130,5 +133,7 @@ def test_the_lie_about_addresses_does_not_keep_a_revocation_away(make_lab: Calla
         if then == "restarts":
             scene.restart_laptop()
             scene.await_belief(*DECOYS)
+        else:  # a connection that it began on waking would bring the revocation by luck
+            until(lambda: not any(map(scene.is_dialling, scene.servers)), 60, "it has given up on the servers")
         scene.await_eviction()
         scene.await_healing()
