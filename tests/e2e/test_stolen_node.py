@@ -133,7 +133,7 @@ def test_the_cluster_key_never_changes_so_there_is_none_to_plant_or_to_steal(lab
     Thief(stolen, [db1]).tell(db1, UserMessage(encode_extensions([record])), leave := forge_leave(db1.name, 1))
     assert has_refuted(db1, leave)
     refused = db1.wesher("key", "rotate", check=False)
-    assert (refused.returncode, "wesher revoke NAME" in refused.stderr) == (1, True)
+    assert (refused.returncode, "revoke NAME" in refused.stderr) == (1, True)
     revoke_by_name(db1, stolen.name)
 
     await_mesh([db1, db2])
