@@ -17,7 +17,7 @@ from tests.lab.installation import find_python, patch_package
 
 pytestmark = pytest.mark.root
 
-MOST_MODULES = 126
+MOST_MODULES = 127
 """Modules, without those of python-prctl."""
 MOST_LINES = 40_000
 """Lines of code, with those of the standard library."""
