@@ -28,6 +28,7 @@ WITHOUT_TRIAL = {
     "only an attacker or another version causes it": """
         PEER_WEAK_KEY PEER_ENDPOINT_CLASS PEER_ENDPOINT_TUNNELLED PEER_ENDPOINT_OVERLAY BAD_METADATA NO_METADATA
         UNREAD_BY TUNNEL_LOOPS""",
+    "it takes two approvals of one address, by owners who cannot see each other's": "SIGNED_ADDRESS_TAKEN",
     "it is a choice between remedies that are followed for other faults": """
         NAMESAKE_BY_OPTION PEER_OWN_ADDRESS PEER_NOT_DERIVED ADDRESS_CONFLICT NAME_CONFLICT HOSTS_TAKEN
         HOSTS_OTHER_DOMAIN GIVEN_ADDRESS_TAKEN ADDRESS_TAKEN FAILED WIREGUARD_PORT_TAKEN CLUSTER_PORT_DENIED

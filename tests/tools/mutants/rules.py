@@ -184,6 +184,7 @@ SETS: Final = {
             "tests/unit/privhelper/test_monitor.py",
             "tests/unit/privhelper/test_owned_mesh.py",
             "tests/unit/privhelper/test_signatures.py",
+            "tests/unit/privhelper/test_tokens.py",
             "tests/unit/privhelper/test_tunnels.py",
             "tests/unit/privhelper/test_relays.py",
             "tests/unit/privhelper/test_blocked_addresses.py",
