@@ -68,7 +68,11 @@ _UINT32_MODULUS: Final = 1 << 32
 class Membership:
     """The member table and everything that changes it. New events are appended to `events`. `is_admitted` says whether
     a node with a given name and metadata may be a member, `is_hidden` whether a member with a given address and
-    metadata is hidden, and `is_same_node` whether two sets of metadata belong to the same node."""
+    metadata is hidden, and `is_same_node` whether two sets of metadata belong to the same node.
+
+    `requires_certificates` means that every member has one. Nobody can take a name from the key that it is signed for,
+    so a member's newest announcement wins at any address, and the member refutes one that isn't its own. That undoes
+    what a revoked member has said about others, whichever node believed it."""
 
     _config: SwimConfig
     _identity: Identity
@@ -83,6 +87,7 @@ class Membership:
     _is_admitted: Callable[[str, bytes], bool]
     _is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool]
     _is_same_node: Callable[[bytes, bytes], bool]
+    _requires_certificates: bool = False
 
     def __post_init__(self) -> None:
         self._suspicions: dict[str, Suspicion] = {}
@@ -301,6 +306,9 @@ class Membership:
             return
         is_self = message.node == self._identity.name
         ended = self._ended_incarnations.get_last_incarnation(message.node)
+        is_certified = (
+            self._requires_certificates and known is not None and self._is_same_node(known.meta, message.meta)
+        )
         match decide_alive(
             known,
             message,
@@ -308,8 +316,11 @@ class Membership:
             is_leaving=self._is_leaving,
             seconds_since_2020=today,
             last_ended_incarnation=ended,
-            is_holder_gone=is_holder_gone,
+            is_holder_gone=is_holder_gone or is_certified,
         ):
+            case Decision.CONFLICT if is_self and is_certified and message.incarnation >= self.me.incarnation:
+                self._events.append(NamesakeRefuted())
+                self._refute(message.incarnation)
             case Decision.CONFLICT if (
                 is_self and make_endpoint(message.addr, message.port) in self._identity.former_endpoints
             ):
@@ -317,7 +328,10 @@ class Membership:
             case Decision.CONFLICT if known is not None and not is_self and self._has_moved(known, message):
                 # This node has missed the leave. Assuming one is safe, because anybody could forge it.
                 self._on_dead(Dead(known.incarnation, known.name, known.name), now)
-                self._name_takeovers.add(message, now)
+                if is_certified:
+                    self._on_alive(message, now)
+                else:
+                    self._name_takeovers.add(message, now)
             case Decision.CONFLICT:
                 assert known is not None  # noqa: S101 - an unknown name has no conflict
                 self._events.append(NameConflictDetected(known, make_endpoint(message.addr, message.port)))
@@ -502,7 +516,8 @@ class Membership:
             return
         self._dead_reply_names.add(message.node)
         self._outbox.send_only(Member.from_alive(message, now), reply)
-        if message.incarnation == reply.incarnation and self._members.get(message.node) is None:
+        is_current = message.incarnation == reply.incarnation or self._requires_certificates  # `reply` may be forged
+        if is_current and self._members.get(message.node) is None:
             # Others think it alive. Without its tunnel there may be no path from here, but they pass suspicions on.
             for member in self._members.sample(1, self._is_public_other):
                 self._outbox.send_only(member, Suspect(reply.incarnation, reply.node, self._identity.name))

@@ -188,6 +188,7 @@ class Node:
             is_admitted,
             is_hidden,
             is_same_node,
+            door is not None and not door.authority.admits_unsigned,
         )
         self._leave_broadcast = LeaveBroadcast(config.leave_timeout)
         self._link_answer_at = now
