@@ -10,8 +10,7 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from tests.sim.run import Result, run
-from tests.sim.scenarios import SCENARIOS
+from tests.sim.run import SCENARIOS, Result, run
 
 
 def main() -> int:

@@ -13,6 +13,8 @@ Safety. After each step, the cluster checks each honest machine that has changed
     datagram       It is not larger than memberlist's limit, has no more parts than old peers can read, and can be
                    decrypted
     memory         The data of a node is limited by the number of members, and that number by --max-peers
+    revocations    A node that has heard of a revocation has no member with that key. Once its helper has, there is no
+                   such peer either, and the helper never forgets it
     other faults   Violations, unhandled errors and timers in the past. The machine and the loop report them
 
 Completeness. When all faults are over, `find_mesh_problems` lists the differences to a complete mesh.
@@ -26,9 +28,11 @@ from dataclasses import replace
 from typing import Final
 
 from privhelper.addressing import Address, Network
+from privhelper.certificates import PROOF, list_revocable_keys
 from privhelper.policy import HostsVerdict, name_verdict
 from privhelper.protocol import Peer
 from tests.sim.machine import Life, Machine
+from wesher.mesh.metadata import is_revoked
 from wesher.swim.admission import MAX_PROBED_NEWCOMERS
 from wesher.swim.members import compute_max_valid_time
 from wesher.swim.name_takeovers import MAX_TAKEOVERS
@@ -39,7 +43,7 @@ from wesher.wire.errors import WireError
 from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList
 from wesher.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
 from wesher.wire.messages import MessageType, NodeState
-from wesher.wire.packet import decrypt_packet
+from wesher.wire.packet import decode_packet
 
 MAX_STALE_HOSTS_S: Final = 35.0
 """Seconds. If an agent dies between two requests, its hosts line stays until the helper's next check, every 30 s."""
@@ -96,6 +100,17 @@ def hosts(machine: Machine, now: float) -> Iterator[str]:
         yield f"hosts lines for nobody in force: {', '.join(name for _, name in stale)}"
 
 
+def revocations(machine: Machine) -> Iterator[str]:
+    """Report the members and peers that a machine has although it knows that they are revoked."""
+    if machine.agent is not None and (revoked := machine.agent.core.local_node.ownership.revoked):
+        others = (member for member in machine.agent.core.node.members() if member.name != machine.name)
+        yield from (f"{member.name} is revoked, but a member" for member in others if is_revoked(member.meta, revoked))
+    if machine.helper is not None and not machine.helper.is_half_applied and (revoked := machine.revoked_in_helper):
+        for peer in machine.helper.tunnels.active_peers:
+            if not revoked.isdisjoint(list_revocable_keys(peer.public_key, peer.certificate)):
+                yield f"{peer.name} is revoked, but a peer"
+
+
 def _find_duplicates(values: Iterable[Hashable]) -> list[Hashable]:
     return [value for value, times in Counter(values).items() if times > 1]
 
@@ -131,7 +146,8 @@ def datagram(node: Node, data: bytes) -> Iterator[str]:
         yield f"a datagram of {len(data)} bytes"
     try:
         plain = node.keyring.decrypt(data, b"")
-        damage = decrypt_packet(data, node.keyring).damage
+        is_readable = plain[0] not in (MessageType.ENVELOPE, MessageType.KNOCK)
+        damage = decode_packet(plain).damage if is_readable else ()
     except WireError as error:
         yield f"a datagram that cannot be opened: {error}"
         return
@@ -147,7 +163,7 @@ def memory(machine: Machine, node: Node) -> Iterator[str]:
     membership, probing, exchanges = node._membership, node._prober, node._stream_table
     expected: set[Hashable] = {(KeyRecord, record.epoch) for record in node._server.key_records}
     expected |= {(ForgetMessage, message.node) for message in membership._forget_store.list_messages()}
-    # Only an owner can sign more of them. A certificate may be queued still when its node announces it.
+    # Only an owner can sign more of them.
     expected |= {subject for subject in node._outbox.broadcasts._by_subject if isinstance(subject, StatementList)}
     if strays := set(node._outbox.broadcasts._by_subject) - members.keys() - expected:
         yield f"news about strangers: {sorted(strays)}"
@@ -245,13 +261,9 @@ def _expected_peer(machine: Machine) -> Peer | None:
     address = machine.overlay_addr
     if helper is None or helper.is_down or address is None or agent is None:
         return None
-    return Peer(
-        helper.tunnels.public_key,
-        machine.at.ip,
-        address,
-        machine.name,
-        agent.core.local_node.ownership.certificate or b"",
-    )
+    proof = agent.core.local_node.ownership.certificate
+    certificate = b"" if proof is None else proof.ljust(PROOF.size, b"\0")
+    return Peer(helper.tunnels.public_key, machine.at.ip, address, machine.name, certificate)
 
 
 def _has_line(peer: Peer, machine: Machine) -> bool:

@@ -16,6 +16,7 @@ from tests.sim.machine import OVERLAY_NET, RETAIN_FAILED, Machine
 from tests.sim.network import endpoint
 from tests.sim.underlay import START, Underlay, Weather, nothing_is_cut
 from wesher.swim.io import Endpoint
+from wesher.wire.extensions import SignedStatement
 
 CHECK_INTERVAL_S: Final = 0.25
 """Seconds between two checks whether the mesh is complete."""
@@ -25,6 +26,8 @@ MEMORY_CHECK_INTERVAL_S: Final = 0.2
 
 STABLE_FOR_S: Final = 5.0
 """Seconds for which the mesh must stay complete."""
+
+COMMAND_WITHIN_S: Final = 10.0
 
 
 class Fault(AssertionError):
@@ -42,6 +45,8 @@ class Cluster:
         """The overlay network of all machines that are added later."""
         self.owner: Owner | None = None
         """The owner that all machines pin that are added later."""
+        self.approves_machines = False
+        """Whether those machines come with the owner's certificate in their state file."""
         self.underlay = Underlay(seed, keep_trace=False)
         self.machines: dict[str, Machine] = {}
         self.rng = Random(f"story of {seed}")
@@ -87,6 +92,9 @@ class Cluster:
         make: Callable[..., Machine] = Machine,
     ) -> Machine:
         """Add a machine that does not run yet. If `split` is None, its layout is random."""
+        if name in self.machines:  # this one replaces it
+            former = self.machines.pop(name)
+            self.machines[f"{name} at {former.at}"] = former
         machine = self.machines[name] = make(
             self.underlay,
             name,
@@ -102,6 +110,8 @@ class Cluster:
             can_handshake=self._can_handshake,
             owner=self.owner,
         )
+        if self.owner is not None and self.approves_machines:
+            machine.install(machine.get_certificate(self.owner))
         return machine
 
     def place(self) -> Endpoint:
@@ -129,6 +139,12 @@ class Cluster:
     def add_check(self, checker: Callable[[], Iterable[str]]) -> None:
         """From now on, check this rule too after each change."""
         self._extra_checks.append(checker)
+
+    def publish(self, machine: Machine, *statements: SignedStatement) -> None:
+        """Give an owner's statements to the machine's agent, as soon as that runs, and wait for its answer."""
+        self.until(lambda: machine.agent is not None, within=COMMAND_WITHIN_S, what=f"{machine.name} starts")
+        is_applied = machine.publish(*statements)
+        self.until(lambda: bool(is_applied()), within=COMMAND_WITHIN_S, what=f"{machine.name} applies statements")
 
     # --- network
 
@@ -253,6 +269,7 @@ class Cluster:
             if now - self._memory_seen.get(machine, 0.0) >= MEMORY_CHECK_INTERVAL_S:
                 self._memory_seen[machine] = now
                 yield from checkers.memory(machine, node)
+                yield from checkers.revocations(machine)
 
     def _judge(self) -> None:
         for machine in self.machines.values():

@@ -63,6 +63,7 @@ class Helper:
         *,
         split: bool,
         life: str,
+        private_gossip_key: bytes,
         revocations: bytearray,
         rng: Random,
         on_violation: Callable[[Violation], None],
@@ -85,6 +86,7 @@ class Helper:
             lambda: self._underlay.now,
             revoked=frozenset(map(bytes.fromhex, revocations.decode().split())),
             append_revoked=lambda lines: revocations.extend(lines) or len(lines),
+            private_gossip_key=private_gossip_key,
         )
         self.is_up = True
         self.is_half_applied = False

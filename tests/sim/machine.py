@@ -16,8 +16,9 @@ import errno
 import signal
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
+from hashlib import sha256
 from ipaddress import IPv4Network
 from random import Random
 from types import SimpleNamespace
@@ -49,6 +50,7 @@ from wesher.mesh.saved_state import SavedState, parse_state, render_state
 from wesher.options import Contact, Route
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
+from wesher.wire.envelope import GossipKey
 from wesher.wire.extensions import SignedStatement
 
 OVERLAY_NET: Final = IPv4Network("10.77.0.0/20")
@@ -122,7 +124,7 @@ class Machine:
         owner: Owner | None = None,
     ) -> None:
         self.name = name
-        self.at = at
+        self.at = self._first_at = at
         self.follows_addresses = False
         """Whether gossip listens on all addresses, so that the agent announces a new address of the machine."""
         self.split = split
@@ -230,13 +232,34 @@ class Machine:
 
     @property
     def _life_of_key(self) -> str:
-        number = self._helpers if self.owner is None else self._node_keys
-        return f"{self._underlay.seed} {self.name} {number}"
+        if self.owner is None:
+            return f"{self._underlay.seed} {self.name} {self._helpers}"
+        return f"{self._underlay.seed} {self._first_at} {self._node_keys}"  # a replacement may reuse the name
 
     @property
     def node_key(self) -> bytes:
         """Return the public key that this machine keeps in a mesh with an owner."""
         return public_half(self._life_of_key.encode())
+
+    @property
+    def gossip_key(self) -> GossipKey:
+        return GossipKey(self._private_gossip_key)
+
+    @property
+    def _private_gossip_key(self) -> bytes:
+        return b"" if self.owner is None else sha256(f"gossip {self._life_of_key}".encode()).digest()
+
+    def get_certificate(self, signer: Owner) -> SignedStatement:
+        """Return this machine's certificate for the first overlay address that follows from its name."""
+        return signer.approve(self.name, self.node_key, self.gossip_key.public_key)
+
+    def install(self, *statements: SignedStatement) -> None:
+        """Put statements into the state file before a start, as `wesher join` does."""
+        self.disk.save(replace(self.disk.load() or SavedState(KEY, (), None), statements=statements))
+
+    @property
+    def revoked_in_helper(self) -> frozenset[bytes]:
+        return frozenset(map(bytes.fromhex, self._revocations.decode().split()))
 
     def replace_node_key(self) -> None:
         """Remove the node key. The next helper makes another one."""
@@ -257,12 +280,6 @@ class Machine:
         """Run `wesher key rotate`, until it is done or the agent ends."""
         if self.life is not None and self.agent is not None:
             self.life.loop.create_task(_rotate(self.agent, grace))
-            self.life.loop.wake()
-
-    def order_key(self) -> None:
-        """Run `wesher key rotate` in a mesh with an owner."""
-        if self.life is not None and self.agent is not None and self.owner is not None:
-            self.life.loop.create_task(_order_key(self.agent, self.owner))
             self.life.loop.wake()
 
     def forget(self, name: str) -> None:
@@ -325,6 +342,7 @@ class Machine:
             pinned,
             split=self.split,
             life=self._life_of_key,
+            private_gossip_key=self._private_gossip_key,
             revocations=self._revocations,
             rng=Random(self._rng.getrandbits(64)),
             on_violation=self._on_violation,
@@ -478,15 +496,6 @@ async def _rotate(agent: Agent, grace: int) -> None:
 async def _publish(agent: Agent, statements: Iterable[SignedStatement], answers: list[object]) -> None:
     arguments = {"statements": list(map(as_argument, statements))}
     answers.append(await agent.api.get_commands()["/statements"](arguments))
-
-
-async def _order_key(agent: Agent, owner: Owner) -> None:
-    commands = agent.api.get_commands()
-    with suppress(CommandRefused):  # the disk is full
-        made = await commands["/key/order"]({})
-        assert isinstance(made, dict)
-        order = owner.order(made["epoch"], bytes.fromhex(made["digest"]), made["revocations"])
-        await commands["/statements"]({"statements": [as_argument(order)]})
 
 
 async def _forget(agent: Agent, name: str) -> None:

@@ -6,10 +6,13 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
+from tests.sim import owned_scenarios, scenarios
 from tests.sim.cluster import Cluster, Fault
-from tests.sim.scenarios import SCENARIOS
 from tests.sim.virtual_system import virtual_system
+
+SCENARIOS: Final = scenarios.SCENARIOS | owned_scenarios.SCENARIOS
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +52,7 @@ def run(
         cluster = Cluster(f"{scenario} {seed}", report=report)
         fault = ""
         try:
-            SCENARIOS[scenario].run(cluster)
+            SCENARIOS[scenario](cluster)
         except Fault as found:
             fault = str(found)
         try:

@@ -20,13 +20,11 @@ of these times in seconds, for the profile `mesh`:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Network
 from typing import Final
 
 from privhelper.addressing import Address, derive, is_edge
-from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.helper import SLOWEST
 from tests.sim.hostile_member import MAX_FAKES, Attacker
@@ -34,7 +32,6 @@ from tests.sim.machine import Machine
 from tests.sim.underlay import TODAY
 from tests.sim.world.second_day import second_day
 from wesher.agent.keys.rotation import MAX_SWITCH_DELAY_S, MIN_APPLY_INTERVAL_S
-from wesher.agent.keys.statements import REQUEST_INTERVAL_S
 from wesher.agent.tunnels.peer_sync import RETRY_INTERVAL_S
 from wesher.mesh.backoff import MAX_DELAY_S
 from wesher.mesh.own_address import INITIAL_MOVE_DELAY_S
@@ -43,7 +40,7 @@ from wesher.swim.io import Endpoint
 from wesher.swim.members import MAX_CLOCK_SKEW_S
 from wesher.swim.name_takeovers import TAKEOVER_TIMEOUT_S
 from wesher.wire.codec import encode
-from wesher.wire.extensions import KeyPhase, KeyRecord, SignedStatement, encode_extensions
+from wesher.wire.extensions import KeyPhase, KeyRecord, encode_extensions
 from wesher.wire.limits import CLUSTER_KEY_SIZE, NONCE_SIZE
 from wesher.wire.messages import UserMessage
 from wesher.wire.packet import encrypt_packet
@@ -79,20 +76,13 @@ def join_wait(age: float) -> float:
     return min(RETRY, 1.0 + 1.5 * age)
 
 
-@dataclass(frozen=True, slots=True)
-class Scenario:
-    """A scenario. `run` ends with a complete mesh, and its docstring explains the time limit."""
-
-    name: str
-    run: Callable[[Cluster], None]
-
-
-SCENARIOS: Final[dict[str, Scenario]] = {}
+SCENARIOS: Final[dict[str, Callable[[Cluster], None]]] = {}
+"""Each ends with a complete mesh, and its docstring explains the time limit. owned_scenarios.py has more."""
 
 
 def scenario(run: Callable[[Cluster], None]) -> Callable[[Cluster], None]:
     """Register a scenario under its function's name."""
-    SCENARIOS[run.__name__] = Scenario(run.__name__, run)
+    SCENARIOS[run.__name__] = run
     return run
 
 
@@ -540,83 +530,6 @@ def _make_conflicting_names(cluster: Cluster, conflicting: int, others: int) -> 
         if len(found) == conflicting and not is_edge(net, address):
             return [*found, *(f"n{number}" for number in range(others))]
     raise AssertionError("a thousand names never met in a net of sixteen addresses")
-
-
-# --- an owner
-
-
-@scenario
-def members_are_signed_and_evicted(cluster: Cluster) -> None:
-    """An owner approves and evicts nodes, while machines are cut off, crash and restart. Some never get a certificate.
-
-    An evicted machine may get another node key, and be approved again. In the end, all signed machines must have a
-    complete mesh. No other machine may have a tunnel or a name there, and evicted machines have none themselves.
-
-    A machine without a certificate asks a member every REQUEST_INTERVAL_S. All other times are those of a crash and a
-    cut. An operator repeats a command until an agent has answered.
-    """
-    rng = cluster.rng
-    cluster.owner = owner = Owner(net=cluster.overlay_net)
-    machines = [cluster.add(f"n{number}") for number in range(1, rng.randint(5, 8) + 1)]
-    machines[0].start()
-    for machine in machines[1:]:
-        machine.start(machines[0])
-    cluster.run(GREETING)
-    signed, evicted = machines[:2], []
-    _publish(cluster, machines, *(owner.approve(machine.name, machine.node_key) for machine in signed))
-    for _ in range(rng.randint(4, 9)):
-        machine = rng.choice(machines[1:])  # the first one is a contact of all others
-        match rng.choice(("approve", "approve", "evict", "crash", "cut", "full", "calm")):
-            case "approve" if machine not in signed:
-                if machine in evicted:
-                    cluster.report(f"{machine.name} gets another node key")
-                    machine.crash()
-                    machine.replace_node_key()
-                    evicted.remove(machine)
-                    cluster.run(rng.uniform(1, 3))
-                    machine.start(machines[0])
-                cluster.report(f"the owner approves {machine.name}")
-                _publish(cluster, signed, owner.approve(machine.name, machine.node_key))
-                signed.append(machine)
-            case "evict" if machine not in evicted:
-                cluster.report(f"the owner evicts {machine.name}")
-                signed = [other for other in signed if other is not machine]
-                evicted.append(machine)
-                _publish(cluster, signed, owner.revoke(machine.node_key))
-            case "crash":
-                cluster.report(f"{machine.name} crashes")
-                machine.crash()
-                cluster.run(rng.choice((rng.uniform(1, 3), rng.uniform(1, 90))))
-                machine.start(machines[0])
-            case "cut":
-                alone = rng.sample(machines, len(machines) // 2)
-                cluster.report(f"{', '.join(other.name for other in alone)} cut off")
-                cluster.cut(*alone)
-            case "full":
-                cluster.report(f"{machine.name}: its disk is full")
-                machine.disk.is_full = True
-            case "calm":
-                cluster.calm()
-            case _:
-                pass
-        cluster.run(rng.choice((rng.uniform(0, 1), rng.uniform(0, 20), rng.uniform(60, 120))))
-    cluster.calm()
-    outside = {machine.name for machine in machines if machine not in signed}
-    bound = GREETING + join_wait(GREETING) + PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC + REQUEST_INTERVAL_S
-    cluster.converge(signed, within=bound, gone=outside)
-    for machine in evicted:
-        cluster.until(lambda one=machine: not _in_force(one), within=RETRY, what=f"{machine.name} has no tunnels")
-
-
-def _publish(cluster: Cluster, machines: Sequence[Machine], *statements: SignedStatement) -> None:
-    """Give the statements to one machine after the other, until an agent has applied them."""
-    for _ in range(20):
-        get_answer = cluster.rng.choice(machines).publish(*statements)
-        cluster.until(lambda ask=get_answer: ask() is not None, within=STREAM, what="an agent applies statements")
-        if get_answer():
-            return
-        cluster.run(1)
-    raise Fault("no agent applies the statements")
 
 
 # --- keys

@@ -29,7 +29,7 @@ class MixedMesh:
         self.go.start()
         self.ours.start(self.go)
         self.cluster.run(5)
-        self.ours.publish(owner.approve("ours", self.ours.node_key))
+        self.ours.publish(self.ours.get_certificate(owner))
 
     def count_requests(self, seconds: float) -> int:
         """Run, and return how often the Go member is asked for a ping. Its stand-in refuses, and counts that."""

@@ -1,15 +1,22 @@
-"""A mesh gets its first owner while it is cut in two."""
+"""A mesh with an owner, in situations that the random scenarios don't reach."""
 
 from __future__ import annotations
+
+from itertools import permutations
 
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster
 from tests.sim.scenarios import PROBE, RETRY, SPREAD, STREAM, SUSPICION, SYNC, start_mesh
 from tests.sim.virtual_system import virtual_system
+from tests.sim.world.computer import Computer
+from tests.sim.world.internet import Kind
+from tests.sim.world.owned import OwnedWorld
+from wesher.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S
 
 
 def test_halves_that_were_approved_apart_find_each_other():
-    """Each half remembers the other one without certificates, and no node has a contact to join."""
+    """The mesh gets its first owner while it is cut in two. Each half remembers the other one without certificates,
+    and no node has a contact to join."""
     with virtual_system():
         cluster = Cluster("approved apart")
         machines = start_mesh(cluster, 4)
@@ -22,11 +29,48 @@ def test_halves_that_were_approved_apart_find_each_other():
         for machine in machines:
             machine.start()
         cluster.run(5)
-        certificates = [owner.approve(machine.name, machine.node_key) for machine in machines]
+        certificates = [machine.get_certificate(owner) for machine in machines]
         for half in (machines[:2], machines[2:]):
-            is_applied = half[0].publish(*certificates)
-            cluster.until(is_applied, within=STREAM, what="the agent applies the certificates")
+            cluster.publish(half[0], *certificates)
             cluster.converge(half, within=RETRY + SPREAD + SYNC)
         cluster.calm()
         cluster.converge(machines, within=PROBE + RETRY + STREAM + SUSPICION + SPREAD + SYNC)
         cluster.end()
+
+
+def test_instances_that_come_and_go_leave_nothing_behind():
+    """Only their addresses stay blocked for a while, as privhelper/tunnels.py explains."""
+    with virtual_system():
+        cluster = Cluster("churn")
+        world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
+        world.add_computer(world.add_site(Kind.HOME, (4,)))
+        world.set_up()
+        for _ in range(5):
+            instance = world.launch()
+            world.expect_healing()
+            world.terminate(instance)
+        cluster.run(30)
+        assert [computer.check_status() for computer in world.computers] == [[], []]
+        cluster.run(FORGET_TRANSIENT_AFTER_S + 60)
+        for computer, other in permutations(world.computers):
+            assert _list_memories(computer) == {
+                "members": {computer.name, other.name},
+                "known nodes": [other.name],
+                "ended incarnations": [],
+                "statements": 3,  # two certificates and the token
+                "doors": [other.node_key] * (other is world.hub),
+                "peers": [other.node_key],
+            }
+        cluster.end()
+
+
+def _list_memories(computer: Computer) -> dict[str, object]:
+    saved = computer.disk.load()
+    return {
+        "members": {member.name for member in computer.node.members()},
+        "known nodes": [node.name for node in saved.nodes],
+        "ended incarnations": list(saved.ended_incarnations),
+        "statements": len(saved.statements),
+        "doors": [door.public_key for door in saved.doors],
+        "peers": list(computer.helper.device.peers),
+    }

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.run import run
-from tests.sim.scenarios import SCENARIOS
+from tests.sim.run import SCENARIOS, run
 
 ROOT = Path(__file__).parent.parent.parent
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim.run import run
-from tests.sim.scenarios import SCENARIOS
+from tests.sim import owned_scenarios
+from tests.sim.run import SCENARIOS, run
 
 SEEDS = 3
 """Seeds of each scenario. The number does not depend on the machine, because a rare seed must not fail only on a fast
 one."""
+
+NIGHTLY_SEEDS = 20
 
 
 @pytest.mark.guards("T-39")
@@ -20,3 +22,10 @@ def test_the_mesh_keeps_all_rules_and_is_complete_in_time(scenario, seed):
     """The output of a failed run names the command that repeats it."""
     result = run(scenario, seed)
     assert not result.fault, f"{result.fault}\nreplay: {result.replay}"
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(SEEDS, NIGHTLY_SEEDS))
+@pytest.mark.parametrize("scenario", owned_scenarios.SCENARIOS)
+def test_a_mesh_with_an_owner_does_so_for_more_seeds(scenario, seed):
+    test_the_mesh_keeps_all_rules_and_is_complete_in_time(scenario, seed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,6 +17,9 @@ from tests.sim.network import KEY
 from tests.sim.world.host import Host, Sockets
 from tests.sim.world.wireguard import WireGuard
 from wesher.agent.config import AgentConfig
+from wesher.bounded_json import parse_json
+from wesher.control.answers import NodeStatus
+from wesher.diagnosis.health import find_faults
 from wesher.host.addresses import InterfaceAddress
 from wesher.host.bind_address import select_bind_address
 from wesher.mesh.saved_state import SavedNode, SavedState
@@ -35,7 +39,8 @@ class Computer(Machine):
 
     def take_token(self, name: str, address: Address) -> None:
         """Write the state file as `wesher join` does, after the member `name` has answered at `address`."""
-        self.disk.save(SavedState(KEY, (SavedNode(name, str(address), None),), None))
+        saved = self.disk.load() or SavedState(KEY, (), None)
+        self.disk.save(replace(saved, nodes=(SavedNode(name, str(address), None),)))
 
     def power_on(self) -> None:
         """Start the processes that do not run."""
@@ -57,6 +62,16 @@ class Computer(Machine):
             return ["the agent does not run"]
         with self.life.loop._as_running():
             return self.agent.list_problems()
+
+    def check_status(self) -> list[str]:
+        """Return what `wesher status --check` would report before it tests the tunnels."""
+        assert self.life is not None
+        assert self.agent is not None
+        answer = self.life.loop.create_task(self.agent.api.get_status())
+        self.life.loop.wake()
+        self._underlay.until(answer.done, within=10)
+        status = parse_json(json.dumps(answer.result()).encode(), NodeStatus)
+        return [found.explain() for found in find_faults(status)]
 
     def describe_path(self, other: Computer) -> str:
         """Return where WireGuard sends the packets for `other`."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from ipaddress import IPv4Network
 from itertools import combinations, permutations
-from typing import Final
+from typing import Final, Self
 
 from privhelper.addressing import Address
 from privhelper.policy import AcceptedSubnet
@@ -61,16 +61,19 @@ class World:
         self.update_dns()
 
     @classmethod
-    def draw(cls, cluster: Cluster) -> World:
+    def draw(cls, cluster: Cluster) -> Self:
         rng = cluster.rng
         if rng.random() < 0.3:
             cluster.owner = Owner(net=cluster.overlay_net)
         world = cls(cluster, rng.choice(list(Kind)), rng.choice([(4,), (4, 6)]), has_dns_name=rng.random() < 0.3)
         for _ in range(rng.randint(2, 5)):
-            site = rng.choice(world.sites) if rng.random() < 0.35 else world.add_site(*world.draw_site())
-            world.add_computer(site, has_firewall=rng.random() < 0.25)
+            world.draw_computer()
         world._choose_gateways()
         return world
+
+    def draw_computer(self, name: str = "") -> Computer:
+        site = self.rng.choice(self.sites) if self.rng.random() < 0.35 else self.add_site(*self.draw_site())
+        return self.add_computer(site, has_firewall=self.rng.random() < 0.25, name=name)
 
     def draw_site(self) -> tuple[Kind, tuple[int, ...]]:
         """Return the kind and the IP versions of a site from which the hub can be reached."""
@@ -94,10 +97,10 @@ class World:
     def update_dns(self) -> None:
         self.internet.dns[DNS_NAME] = [str(address) for address in self.list_hub_addresses()]
 
-    def add_computer(self, site: Site, *, has_firewall: bool = False) -> Computer:
+    def add_computer(self, site: Site, *, has_firewall: bool = False, name: str = "") -> Computer:
         host = Host(self.internet, has_firewall=has_firewall)
         site.plug_in(host, self.rng.randint(10, 12))
-        computer = self.cluster.add(f"n{len(self.computers) + 1}", make=partial(Computer, host=host))
+        computer = self.cluster.add(name or f"n{len(self.cluster.machines) + 1}", make=partial(Computer, host=host))
         assert isinstance(computer, Computer)
         self.computers.append(computer)
         layout = ("two units" if computer.split else "one command") + ", with a firewall" * has_firewall
@@ -121,8 +124,7 @@ class World:
                 self.join(computer)
             self.cluster.run(self.rng.uniform(1, 8))
             if self.cluster.owner is not None:
-                self.cluster.until(lambda: self.hub.agent is not None, within=STOP_WITHIN_S, what="the hub starts")
-                self.hub.publish(self.cluster.owner.approve(computer.name, computer.node_key))
+                self.cluster.publish(self.hub, computer.get_certificate(self.cluster.owner))
         self.expect_healing()
 
     def join(self, computer: Computer) -> None:
@@ -207,7 +209,8 @@ class World:
         site = self.hub.host.site
         assert site is not None
         # Without hairpinning, and with nobody outside, the hub's name really leads nowhere, and looks like a typo.
-        is_name_dead = site.kind is not Kind.PUBLIC and not site.has_hairpin and len(site.hosts) == len(self.computers)
+        is_one_site = all(computer.host.site is site for computer in self.computers)
+        is_name_dead = site.kind is not Kind.PUBLIC and not site.has_hairpin and is_one_site
         true_problems = [f"CONTACT_MISSING {DNS_NAME}"] * is_name_dead
         for computer in self.computers:
             yield from (
@@ -375,15 +378,21 @@ EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer]
 """Each event, and which computers it can hit."""
 
 
+def draw_event(world: World) -> tuple[Callable[[World, Computer], None], Computer]:
+    """Return an event and the computer that it hits, which is the hub twice as often as any other."""
+    choices = [(event, one) for event, can_hit in EVENTS.items() for one in world.computers if can_hit(world, one)]
+    event, computer = world.rng.choice([*choices, *(choice for choice in choices if choice[1] is world.hub)])
+    world.cluster.report(f"{computer.name}: {event.__name__.replace('_', ' ')}")
+    return event, computer
+
+
 def second_day(cluster: Cluster) -> None:
     """A mesh across clouds, homes and both IP versions goes through everyday events, and nobody logs in."""
     world = World.draw(cluster)
     world.set_up()
     for _ in range(4):
         cluster.run(world.rng.uniform(2, 30))
-        choices = [(event, one) for event, can_hit in EVENTS.items() for one in world.computers if can_hit(world, one)]
-        event, computer = world.rng.choice([*choices, *(choice for choice in choices if choice[1] is world.hub)])
-        cluster.report(f"{computer.name}: {event.__name__.replace('_', ' ')}")
+        event, computer = draw_event(world)
         event(world, computer)
         world.expect_healing()
     world.expect_calm()
