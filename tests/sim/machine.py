@@ -261,6 +261,14 @@ class Machine:
     def revoked_in_helper(self) -> frozenset[bytes]:
         return frozenset(map(bytes.fromhex, self._revocations.decode().split()))
 
+    def copy_disk_from(self, original: Machine) -> None:
+        """Get the node key and the state file of another machine, as the clone of a virtual machine does."""
+        self._first_at, self._node_keys, self.disk.content = (
+            original._first_at,
+            original._node_keys,
+            original.disk.content,
+        )
+
     def replace_node_key(self) -> None:
         """Remove the node key. The next helper makes another one."""
         assert self.helper is None

@@ -38,6 +38,25 @@ def test_halves_that_were_approved_apart_find_each_other():
         cluster.end()
 
 
+def test_a_server_and_its_clone_both_report_that_they_share_a_name():
+    """Each refutes the other's address, until the clone is gone."""
+    with virtual_system():
+        cluster = Cluster("clone")
+        world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
+        server = world.add_computer(world.add_site(Kind.PUBLIC, (4,)))
+        world.set_up()
+        clone = world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=server.name)
+        clone.copy_disk_from(server)
+        clone.power_on()
+        cluster.run(30)
+        for _ in range(5):
+            cluster.run(10)
+            assert all(f"NAME_SHARED {server.name}" in one.list_problems() for one in (server, clone))
+        world.terminate(clone)
+        world.expect_healing()
+        cluster.end()
+
+
 def test_instances_that_come_and_go_leave_nothing_behind():
     """Only their addresses stay blocked for a while, as privhelper/tunnels.py explains."""
     with virtual_system():

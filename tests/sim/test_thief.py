@@ -15,6 +15,8 @@ from tests.sim.world.second_day import World
 from tests.sim.world.thief import Tactics, Thief, expect_revocation, restart, steal
 from wesher.mesh.known_doors import KnownDoors
 
+pytestmark = pytest.mark.guards("T-69")
+
 
 @pytest.fixture
 def world() -> Iterator[World]:
