@@ -44,6 +44,11 @@ class Capture:
                 if destination in network:
                     self._leaks[name, destination].append(time.monotonic())
 
+    def discard_leaks(self, name: str) -> None:
+        """Forget what the machine `name` has leaked so far."""
+        for key in [key for key in list(self._leaks) if key[0] == name]:
+            del self._leaks[key]
+
     def take_leaks(self) -> list[str]:
         """Describe the leaks since the last call."""
         leaks, self._leaks = self._leaks, defaultdict(list)

@@ -15,7 +15,7 @@ import time
 from collections.abc import Collection, Iterable
 from typing import Final
 
-from tests.lab import bound
+from tests.lab import bound, until
 from tests.matrix.computer import Computer
 from tests.matrix.traffic import ROUND_S, Flow
 from tests.matrix.world import World
@@ -41,6 +41,22 @@ class Checks:
         not pretend that all is well."""
         self._check_flows(self._world.list_possible_flows(absent), f"without {', '.join(absent)}")
         self._check_that_outages_are_reported()
+
+    def check_eviction(self, *revoked: str) -> None:
+        """Check that the running nodes drop the `revoked` ones and carry on, and that those know what has happened."""
+        world = self._world
+        off = [name for name, computer in world.computers.items() if not computer.is_on]
+        members = [computer for name, computer in world.computers.items() if name not in (*revoked, *off)]
+        flows = [flow for flow in world.traffic.flows if flow.source in revoked or flow.target in revoked]
+
+        def is_evicted() -> bool:
+            is_named = any(one.machine.run("getent", "hosts", *revoked).out for one in members)
+            return not is_named and world.traffic.list_down(flows) == flows
+
+        until(is_evicted, HEAL_S, f"every node has dropped {', '.join(revoked)}", ROUND_S)
+        self.check_outage(*revoked, *off)
+        until(lambda: all("revoked" in self._collect_complaints()[name] for name in revoked), HEAL_S, "they know it")
+        assert is_evicted(), "a revoked node is back"
 
     def check_while_muted(self, name: str) -> None:
         """Check that the others reach a computer that sends no probes itself."""
@@ -93,7 +109,8 @@ class Checks:
 
     def _check_that_outages_are_reported(self) -> None:
         traffic = self._world.traffic
-        down_before = traffic.list_down(traffic.flows)
+        gone = {one.name for one in self._world.instances if not one.is_on}  # that is no fault: they come and go
+        down_before = traffic.list_down(flow for flow in traffic.flows if gone.isdisjoint((flow.source, flow.target)))
         complaints = self._collect_complaints()
         running = {name for name, computer in self._world.computers.items() if computer.is_on}
         # Nobody can report the path from a phone to its server while that is off.

@@ -61,7 +61,7 @@ class Computer:
         """When its link last came up, by the monotonic clock."""
         self._bench, self._number, self._boots = bench, number, 0
         self._machine: Machine | None = None
-        self._layers = (self._write_identity(), *bench.image.layers)
+        self._layers = self._fresh_layers = (self._write_identity(), *bench.image.layers)
 
     def _write_identity(self) -> Path:
         layer = self._bench.factory.directory(self.name)
@@ -119,6 +119,10 @@ class Computer:
         self._bench.traffic.detach(self.name)
         self.machine.kill()
         self._machine = None
+
+    def wipe(self) -> None:
+        """Give it the disk that it had before its first boot. It must be off."""
+        self._layers = self._fresh_layers
 
     def reconfigure(self, uplink: Uplink) -> None:
         """Replace its address, now and for later boots."""

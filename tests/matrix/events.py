@@ -5,13 +5,16 @@ An event returns when its fault is over. From then on, the mesh has 30 s to heal
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable
 from typing import Final
 
 from tests.deploy.releases import LATER
+from tests.lab import until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
+from tests.matrix.guides import AUTOSCALING, find_owner_command, issue_token
 from tests.matrix.pages import find_commands
 from tests.matrix.sites import DYNAMIC_NAME
 from tests.matrix.world import World
@@ -78,6 +81,56 @@ def change_address(world: World, computer: Computer, checks: Checks) -> float:
     return time.monotonic()
 
 
+def revoke(world: World, computer: Computer, checks: Checks) -> float:
+    """The machine is found again later, and gets back in with a new key."""
+    world.first.run(f"wesher revoke {computer.name}")
+    checks.check_eviction(computer.name)
+    return _readmit(world, computer)
+
+
+def miss_revocation(world: World, computer: Computer, checks: Checks) -> float:
+    """Another machine is revoked while this one is off."""
+    stolen = next(other for other in world.computers.values() if other not in (world.first, computer))
+    computer.cut_power()
+    world.first.run(f"wesher revoke {stolen.name}")
+    checks.check_eviction(stolen.name)
+    computer.boot()
+    checks.check_eviction(stolen.name)
+    return _readmit(world, stolen)
+
+
+def _readmit(world: World, computer: Computer) -> float:
+    """Follow the fixes that a revoked node prints."""
+
+    def find_fix(pattern: str) -> str:
+        return str(re.findall(pattern, computer.machine.run("wesher", "status").out)[0])
+
+    computer.run(f"{find_fix('sudo rm [^`]+')} && systemctl restart wesher")
+    until(lambda: find_fix("sudo wesher approve .+"), 30, f"{computer.name} has a new key")
+    world.first.run(find_fix("sudo wesher approve .+"))
+    return time.monotonic()
+
+
+def replace_instance(world: World, computer: Computer, checks: Checks) -> float:
+    """A new machine with the same name joins with the same token."""
+    computer.cut_power()
+    computer.wipe()
+    with world.expect_newcomer(computer):
+        computer.boot()
+        computer.run("wesher join", piped=world.token)
+        return time.monotonic()
+
+
+def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
+    """The instances then get a new token."""
+    computer.run(find_owner_command(AUTOSCALING, "revoke 'web-*'"))
+    checks.check_eviction(*(instance.name for instance in world.instances))
+    issue_token(world)
+    for instance in world.instances:
+        instance.run("wesher join", piped=world.token)
+    return time.monotonic()
+
+
 def reboot_all(world: World) -> float:
     world.on_each(Computer.shut_down)
     world.on_each(Computer.boot)
@@ -94,6 +147,14 @@ EVENTS: Final[dict[str, Event]] = {
     "new-address": change_address,
 }
 """Each of these happens to each machine in turn."""
+
+OWNER_EVENTS: Final[dict[str, Event]] = {
+    "revocation": revoke,
+    "missed-revocation": miss_revocation,
+    "replacement": replace_instance,
+    "token-revocation": revoke_token,
+}
+"""These need an owner, and happen only where a guide lists them."""
 
 MESH_EVENTS: Final[dict[str, Callable[[World], float]]] = {"reboot": reboot_all}
 """These happen to all machines at once, after the others."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from tests.matrix.computer import Computer
@@ -12,15 +12,18 @@ from tests.matrix.sites import Cafe, CloudRegion, DataCenter, Home, HomeWithServ
 from tests.matrix.world import Layout, World
 
 README: Final = "README.md"
+OWNER: Final = "docs/owner.md"
+AUTOSCALING: Final = "docs/autoscaling.md"
 
 
 @dataclass(frozen=True)
 class Guide:
     """`follow` sets up the machines of `layout`, and tells the world who must reach whom. The first machine is the one
-    that starts the mesh."""
+    that starts the mesh. `own_events` names rows of `OWNER_EVENTS`, each with the machines that it happens to."""
 
     follow: Callable[[World], None]
     layout: Layout
+    own_events: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     @property
     def machines(self) -> list[str]:
@@ -59,16 +62,38 @@ def follow_phone_page(world: World) -> None:
 
 def follow_owner_page(world: World) -> None:
     """The machines have no sshd, so the owner's key is on the first one, and has no passphrase."""
-    page = "docs/owner.md"
     first, *others = world.computers.values()
-    first.run(find_commands(README, "sudo wesher set overlay-net="))
-    first.run(find_commands(page, "ssh-keygen"), piped="\n\n")
-    first.run_on_terminal(find_commands(page, "sudo wesher set owner="), typed="y\n")
-    token = _invite(world, first, find_commands(page, "sudo wesher invite"))
+    _become_owner(first)
+    token = _invite(world, first, "sudo wesher invite")
     for computer in others:
-        approval = computer.run(find_commands(page, "sudo wesher join"), piped=token).splitlines()[-1]
+        approval = computer.run(find_commands(README, "sudo wesher join"), piped=token).splitlines()[-1]
         first.run(approval)
     world.expect_mesh()
+
+
+def follow_autoscaling_page(world: World) -> None:
+    first, *world.instances = world.computers.values()
+    _become_owner(first)
+    issue_token(world)
+    for computer in world.instances:
+        computer.run("wesher join", piped=world.token)
+    world.expect_mesh()
+
+
+def issue_token(world: World) -> None:
+    """Make a token for the instances, which becomes `world.token`."""
+    world.token = _invite(world, world.first, find_owner_command(AUTOSCALING, "invite --for"))
+
+
+def find_owner_command(page: str, start: str) -> str:
+    """Return what a page passes to db1 through wesher-owner, as a command for the node that has the owner's key."""
+    return find_commands(page, f"wesher-owner db1 {start}").replace("wesher-owner db1", "sudo wesher")
+
+
+def _become_owner(computer: Computer) -> None:
+    computer.run(find_commands(README, "sudo wesher set overlay-net="))
+    computer.run(find_commands(OWNER, "ssh-keygen"), piped="\n\n")
+    computer.run_on_terminal(find_commands(OWNER, "sudo wesher set owner="), typed="y\n")
 
 
 def _invite(world: World, computer: Computer, commands: str) -> str:
@@ -94,7 +119,16 @@ GUIDES: Final = {
     "two-clouds": Guide(follow_quick_start, {("aws1", "aws2"): CloudRegion, ("gcp1",): CloudRegion}),
     "home-server": Guide(follow_quick_start, {("server", "desktop"): HomeWithServer, ("laptop",): Cafe}),
     "nas": Guide(follow_nas_page, {("server",): DataCenter, ("gateway",): Home, ("laptop",): Cafe}),
-    "owner": Guide(follow_owner_page, {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office}),
+    "owner": Guide(
+        follow_owner_page,
+        {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office},
+        {"revocation": ["web1", "web2"], "missed-revocation": ["web2"]},
+    ),
+    "autoscaling": Guide(
+        follow_autoscaling_page,
+        {("db1", "web-a"): CloudRegion, ("web-b",): Office},
+        {"replacement": ["web-a", "web-b"], "token-revocation": ["db1"]},
+    ),
     "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}),
 }
 """The guides that take longest come first."""

@@ -40,6 +40,7 @@ def list_rows() -> Iterator[Row]:
     """Yield all rows, in the order in which they run."""
     for name, guide in GUIDES.items():
         yield from (Row(name, event, machine) for event in EVENTS for machine in guide.machines)
+        yield from (Row(name, event, machine) for event, machines in guide.own_events.items() for machine in machines)
         yield from (Row(name, event, ALL_MACHINES) for event in MESH_EVENTS)
 
 
@@ -114,5 +115,5 @@ class Results:
 def _describe_times(label: str, times: dict[Row, float]) -> str:
     worst = max(times, key=times.__getitem__)
     return (
-        f"time to heal, {label + ':':16} median {median(times.values()):4.1f} s, worst {times[worst]:4.1f} s ({worst})"
+        f"time to heal, {label + ':':18} median {median(times.values()):4.1f} s, worst {times[worst]:4.1f} s ({worst})"
     )

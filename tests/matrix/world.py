@@ -54,12 +54,20 @@ class World:
         self.computers: dict[str, Computer] = {}
         self.sites: dict[str, Site] = {}
         self.overlay_addresses: dict[str, str] = {}
+        self.token = ""
+        self.instances: list[Computer] = []
+        """The computers that have admitted themselves with `token`."""
         for names, make_site in layout.items():
             site = make_site(bench.lab, resolver)
             for name in names:
                 number = FIRST_NUMBER + len(self.computers)
                 self.computers[name] = Computer(bench, name, number, site.connect(name, number))
                 self.sites[name] = site
+
+    @property
+    def first(self) -> Computer:
+        """The computer that has started the mesh, and has the owner's key if there is one."""
+        return next(iter(self.computers.values()))
 
     def on_each(self, action: Callable[[Computer], T]) -> dict[str, T]:
         """Call `action` with all computers at once, and return the results by name."""
@@ -88,6 +96,15 @@ class World:
             self._await_name(self.computers[source], target)
             self.traffic.flows.append(Flow(source, target, self.overlay_addresses[target]))
             self.capture.protect(source, self.computers[source].port, self.overlay_addresses[target])
+
+    @contextmanager
+    def expect_newcomer(self, computer: Computer) -> Iterator[None]:
+        """Let a computer with a blank disk join in the block. Its probes and leaks count once it knows the others."""
+        with self.traffic.mute(computer.name):
+            yield
+            for name in self.computers.keys() - {computer.name}:
+                self._await_name(computer, name)
+            self.capture.discard_leaks(computer.name)
 
     def _await_name(self, computer: Computer, name: str) -> None:
         """Wait until the computer has heard of a new node. It cannot block an address that it doesn't know yet."""
