@@ -224,7 +224,7 @@ class Ownership:
 
     def _add_signed(self, statements: Sequence[SignedStatement], max_wrong: float) -> list[SignedStatement]:
         added, wrong = [], 0
-        for signed in statements:
+        for signed in dict.fromkeys(statements):
             if self._is_signed(signed):
                 if self.statements.add(signed):
                     added.append(signed)

@@ -178,7 +178,8 @@ class Statements:
             case Revocation(key) as revocation:
                 self.revocations[signed] = revocation
                 self.revoked.setdefault(key, signed)
-                self.approvals = {other: one for other, one in self.approvals.items() if one.public_key != key}
+                for ended in [other for other, one in self.approvals.items() if one.public_key == key]:
+                    del self.approvals[ended]
             case Certificate() | Token() as approval if approval.public_key not in self.revoked:
                 self.approvals[signed] = approval
             case _:

@@ -215,7 +215,8 @@ class Streams:
     def _read_answer(self, stream: int, exchange: ActiveStream, plain: bytes, now: float) -> list[StreamResult]:
         """Take a member's answer or a door's, and finish the exchange or repeat it. Raise WireError."""
         door = self._door
-        if is_door_answer(plain):
+        # Any stranger can order an address check, so its answer mustn't be a way to have signatures checked.
+        if is_door_answer(plain) and exchange.purpose is not StreamPurpose.ADDRESS_CHECK:
             if door is None:
                 return self._finish(stream, TurnedAway.HAS_OWNER)
             answer = DoorAnswer.from_bytes(plain)

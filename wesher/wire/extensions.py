@@ -241,14 +241,14 @@ def encode_extensions(messages: Iterable[ExtensionMessage]) -> bytes:
     return b"".join([MAGIC, bytes([_VERSION]), *parts]) if parts else b""
 
 
-def decode_extensions(data: bytes) -> tuple[ExtensionMessage, ...]:
+def decode_extensions(data: bytes, max_count: int = MAX_EXTENSION_MESSAGES) -> tuple[ExtensionMessage, ...]:
     """Return the messages in a payload. Raise WireError if it is bad, or belongs to another application."""
     if not is_extension_payload(data):
         raise WireError(Reason.UNSUPPORTED_TYPE, "no extension message of wesher")
     begins = len(MAGIC) + 1
     if data[len(MAGIC) : begins] != bytes([_VERSION]):
         raise WireError(Reason.UNSUPPORTED_TYPE, "extension messages of another version")
-    parts = _split(data[begins:], _HEADER, MAX_EXTENSION_MESSAGES)
+    parts = _split(data[begins:], _HEADER, max_count)
     messages = tuple(_decode(kind, body) for kind, body in parts)
     if not messages:
         raise WireError(Reason.EMPTY, "no extension message")
@@ -365,9 +365,11 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
 
 
 def _split_statements(body: bytes) -> Iterator[SignedStatement]:
-    at = 0
+    at = count = 0
     while at < len(body):
-        begins, at = at + 1, at + 1 + SIGNATURE_SIZE + body[at]
+        begins, at, count = at + 1, at + 1 + SIGNATURE_SIZE + body[at], count + 1
+        if count > MAX_STATEMENTS:
+            raise WireError(Reason.TOO_MANY, f"more than {MAX_STATEMENTS} statements")
         if at > len(body):
             raise WireError(Reason.TRUNCATED, "a statement ends early")
         yield _decode_signed(body[begins:at])

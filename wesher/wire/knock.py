@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from math import ceil
 from typing import Final
 
 from wesher.wire.codec import decode_packet_message, decode_stream_message
@@ -23,6 +24,7 @@ from wesher.wire.extensions import (
     encode_extensions,
     make_statement_lists,
 )
+from wesher.wire.limits import MAX_SENT_STATEMENTS, MAX_STATEMENTS
 from wesher.wire.messages import MessageType, Ping, StreamMessage
 
 MAX_SHORT_MESSAGE_BYTES: Final = 160
@@ -31,6 +33,7 @@ MAX_SHORT_MESSAGE_BYTES: Final = 160
 MAX_PING_BYTES: Final = 9216  # `wesher check` pads its pings to measure the MTU, up to a jumbo frame
 
 _KNOCK_BYTES: Final = 33
+_MAX_ANSWER_MESSAGES: Final = 1 + ceil(MAX_SENT_STATEMENTS / MAX_STATEMENTS)
 
 
 def encode_knock(public_key: bytes) -> bytes:
@@ -54,7 +57,7 @@ class DoorAnswer:
         """Raise WireError unless `data` is a door's answer."""
         if not is_door_answer(data):
             raise WireError(Reason.UNSUPPORTED_TYPE, "not the answer to a knock")
-        first, *others = decode_extensions(data[1:])
+        first, *others = decode_extensions(data[1:], _MAX_ANSWER_MESSAGES)
         if not isinstance(first, StatementList):
             raise WireError(Reason.MALFORMED, "the answer to a knock lacks its certificate")
         lists = (one.statements for one in others if isinstance(one, StatementList))
