@@ -292,9 +292,8 @@ class Node:
     def visit(self, door: Endpoint, now: float) -> None:
         """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no
         live member advertises it, join there too."""
-        if any(member.endpoint == door for member in self.get_live_others()):
-            self._streams.start_knock(door, now)
-        else:
+        self._streams.start_knock(door, now)
+        if all(member.endpoint != door for member in self.get_live_others()):
             to = Correspondent(door)
             self._on_stream_results(self._streams.start_push_pull(to, now, join=True, is_exact=True), now)
 

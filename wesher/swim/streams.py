@@ -108,7 +108,7 @@ class Streams:
         self._dial(StreamPurpose.PING, self._outbox.address(wanted.to), now, probe=wanted.probe)
 
     def start_knock(self, to: Endpoint, now: float) -> None:
-        """Ask the door at this very address for the owners' statements, unless too many streams are open."""
+        """Ask the door at this very address for the owners' statements."""
         self._dial(StreamPurpose.KNOCK, Correspondent(to), now, is_exact=True)
 
     def _dial(
