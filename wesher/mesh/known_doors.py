@@ -14,7 +14,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from wesher.swim.io import Endpoint
+from wesher.mesh.metadata import decode_or_none
+from wesher.mesh.statements import read_chain
+from wesher.swim.event import PushPullFinished
+from wesher.swim.io import Endpoint, make_endpoint
 
 MAX_DOORS: Final = 16
 VISIT_INTERVAL_S: Final = 15.0
@@ -24,6 +27,21 @@ DOORS_PER_VISIT: Final = 2
 class KnownDoor(NamedTuple):
     public_key: bytes
     endpoint: Endpoint
+
+
+def find_door(event: PushPullFinished) -> KnownDoor | None:
+    """Return the door of the member that has answered a push/pull, if an owner has signed it and it isn't hidden.
+
+    Only the member's own word, inside its envelope, says where it is. The dialled address alone proves nothing, because
+    a thief can forward connections from his address to every member, and stop once he has all the slots."""
+    certificate, own, dialled = read_chain(event.chain), event.first_entry, event.dialled
+    if certificate is None or certificate.token is not None or own is None or own.name != certificate.name:
+        return None
+    advertised, meta = make_endpoint(own.addr, own.port), decode_or_none(own.meta)
+    if meta is None or advertised.ip == certificate.address or not advertised.port:
+        return None
+    others = [Endpoint(ip, own.port) for ip in (meta.local_addr, meta.alternate_addr) if ip is not None]
+    return KnownDoor(certificate.public_key, next((one for one in others if one == dialled), advertised))
 
 
 class KnownDoors:

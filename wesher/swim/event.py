@@ -132,8 +132,10 @@ class PushPullFinished:
     """The name of the member that seems to have answered a join. This is a hint, not proof."""
     chain: Chain = field(default=(), compare=False)
     """The certificate of the node that has answered, if the answer came in an envelope."""
+    first_entry: PushNodeState | None = field(default=None, compare=False)
+    """The start of the answer, where a wesher node lists itself."""
     dialled: Endpoint | None = field(default=None, compare=False)
-    """The address at which it was reached, which may be another one than `endpoint` (address_book.py)."""
+    """The address that was dialled, which may be another one than `endpoint` (address_book.py)."""
 
 
 @dataclass(frozen=True, slots=True)

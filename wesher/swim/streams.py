@@ -327,7 +327,8 @@ class Streams:
         namesake = None if answer is None else self._find_namesake(answer)
         is_join = exchange.purpose is StreamPurpose.JOIN
         responder = _find_responder(answer, exchange.endpoint) if answer is not None and is_join else ""
-        details = is_unreadable, namesake, has_other_key, responder, exchange.chain, exchange.dialled
+        first_entry = answer.nodes[0] if answer is not None and answer.nodes else None
+        details = is_unreadable, namesake, has_other_key, responder, exchange.chain, first_entry, exchange.dialled
         return [PushPullFinished(exchange.endpoint, is_join, failure, *details)]
 
 

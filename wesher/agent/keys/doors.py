@@ -6,9 +6,7 @@ import asyncio
 
 from wesher.agent.core import Core
 from wesher.host.clock import monotonic
-from wesher.mesh.known_doors import VISIT_INTERVAL_S, KnownDoor
-from wesher.mesh.metadata import is_hidden
-from wesher.mesh.statements import read_chain
+from wesher.mesh.known_doors import VISIT_INTERVAL_S, find_door
 from wesher.swim.event import PushPullFinished
 
 
@@ -21,14 +19,8 @@ class DoorVisits:
         self._local_node = core.local_node
 
     def on_push_pull(self, event: PushPullFinished) -> None:
-        """Record the door of a member that has answered, if an owner has signed it and it can be reached directly."""
-        certificate = read_chain(event.chain)
-        if certificate is None or certificate.token is not None or event.dialled is None:
-            return
-        member = next((one for one in self._node.members() if one.name == certificate.name), None)
-        if member is None or is_hidden(member.endpoint.ip, member.meta) or event.dialled.ip == certificate.address:
-            return
-        if self._local_node.doors.record_answer(KnownDoor(certificate.public_key, event.dialled)):
+        door = find_door(event)
+        if door is not None and self._local_node.doors.record_answer(door):
             self._local_node.save_soon()
 
     async def run(self) -> None:
