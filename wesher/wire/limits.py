@@ -114,8 +114,9 @@ MAX_PUSH_PULL_NODES: Final = 8192
 MAX_USER_STATE_BYTES: Final = 1024 * 1024
 """Bytes of the user state in a push/pull (protocol 4.2). wesher's extension messages need much less."""
 
-MAX_EXTENSION_MESSAGES: Final = 96
-"""Extension messages that are read from one user state. A node with 4000 tunnels sends 16 handshake reports."""
+MAX_EXTENSION_MESSAGES: Final = 104
+"""Extension messages that are read from one user state. A push/pull has up to 12 cluster keys, 64 forget messages,
+a digest and 24 lists of statements."""
 
 MAX_FORGET_MESSAGES: Final = 64
 """Forget messages that this node keeps and sends. Each comes from a `wesher forget`, and is at most a day old."""
