@@ -9,6 +9,7 @@ other messages that count without an envelope are short, and `decode_short_messa
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import dataclass
 from math import ceil
@@ -30,7 +31,9 @@ from wesher.wire.messages import MessageType, Ping, StreamMessage
 MAX_SHORT_MESSAGE_BYTES: Final = 160
 """Enough for a ping, an ack, an error, and an address request or report, with the longest name that a node can have."""
 
-MAX_PING_BYTES: Final = 9216  # `wesher check` pads its pings to measure the MTU, up to a jumbo frame
+_PADDED_PING: Final = re.compile(rb"(\0\x83\xa7Ballast)\xda..\0*", re.DOTALL)
+"""The start of a ping that measures the MTU (diagnosis/probes.py). It counts as short, because the padding is cut off
+before decoding. Other long pings aren't decoded at all: nine kilobytes of nested arrays would take milliseconds."""
 
 _KNOCK_BYTES: Final = 33
 _MAX_ANSWER_MESSAGES: Final = 1 + ceil(MAX_SENT_STATEMENTS / MAX_STATEMENTS)
@@ -82,8 +85,10 @@ def decode_short_message(data: bytes) -> StreamMessage | None:
 
 def read_ping(data: bytes) -> Ping | None:
     """Return the ping that is a datagram's whole plaintext, or None if `data` is anything else."""
+    if padded := _PADDED_PING.match(data):
+        data = padded[1] + b"\xc0" + data[padded.end() :]
     with suppress(WireError):
-        if data[:1] == bytes([MessageType.PING]) and len(data) <= MAX_PING_BYTES:
+        if len(data) <= MAX_SHORT_MESSAGE_BYTES:
             message = decode_packet_message(data)
             return message if isinstance(message, Ping) else None
     return None
