@@ -33,7 +33,7 @@ GOLDEN = Path(__file__).parents[2] / "golden" / "mesh"
 VECTORS = {name: bytes.fromhex(data) for name, data in json.loads((GOLDEN / "gob_vectors.json").read_text()).items()}
 FACTS = {fact["name"]: fact for fact in json.loads((GOLDEN / "gob_go_verdicts.json").read_text())["facts"]}
 CAPTURES = json.loads((GOLDEN / "captured_meta.json").read_text())["captures"]
-BY_OWNER = json.loads((GOLDEN / "announced_by_owner.json").read_text())["metadata"]
+WITHOUT_OWNER = json.loads((GOLDEN / "announced_without_owner.json").read_text())["metadata"]
 
 KEY = bytes(range(32))
 KEY_TEXT = base64.b64encode(KEY).decode()
@@ -52,7 +52,7 @@ claims = st.builds(AddressClaim, st.integers(0, 15) | st.just(255), st.integers(
 public_keys = st.binary(min_size=32, max_size=32)
 fingerprints = st.lists(st.binary(min_size=4, max_size=4), max_size=MAX_ANNOUNCED_KEYS).map(tuple)
 versions = st.none() | st.from_regex(r"[0-9A-Za-z.+~_-]{1,16}", fullmatch=True)
-certificates = st.none() | st.just(b"") | st.binary(min_size=64, max_size=64)
+certificates = st.none() | st.sampled_from([bytes(range(size)) for size in (32, 96, 193)])
 metas = st.builds(
     NodeMeta, overlay_addresses, public_keys, st.sampled_from(MetaFormat), st.none() | claims
 ) | st.builds(
@@ -90,12 +90,19 @@ def with_net(ip: bytes, mask: bytes) -> bytes:
     return VECTORS["v026_v4"][: -1 - 63] + bytes([len(body)]) + body
 
 
+def encode_length(data: bytes) -> bytes:
+    """Return the length of `data` as gob writes it."""
+    size = len(data)
+    return bytes([size]) if size < 128 else b"\xff" + bytes([size]) if size < 256 else b"\xfe" + size.to_bytes(2)
+
+
 def with_extension(extension: bytes) -> bytes:
-    """Return the metadata of a 0.3 node with these bytes in the field Wesher. There must be fewer than 128."""
+    """Return the metadata of a 0.3 node with these bytes in the field Wesher."""
     plain = encode(NodeMeta(V4, KEY, MetaFormat.V03, AddressClaim(0, 0)))
     before, _, _ = plain.partition(b"\x40\xff\x82\1\4")  # the message of the value: 64 bytes
-    body = b"\xff\x82\1\4" + V4.packed + b"\1\x2c" + KEY_TEXT.encode() + bytes([1, len(extension)]) + extension + b"\0"
-    return before + (b"\xff" if len(body) > 127 else b"") + bytes([len(body)]) + body
+    field = b"\1" + encode_length(extension) + extension
+    body = b"\xff\x82\1\4" + V4.packed + b"\1\x2c" + KEY_TEXT.encode() + field + b"\0"
+    return before + encode_length(body) + body
 
 
 @pytest.mark.guards("C-84")
@@ -137,27 +144,25 @@ def test_the_longest_metadata_of_a_gateway_have_room_in_a_message(address: Addre
     """It has eight single addresses behind it, and each other field too."""
     keys, networks = (b"aaaa",) * MAX_ANNOUNCED_KEYS, MOST_NETWORKS[address.version]
     own = address, KEY, form, AddressClaim(3, 2**32 - 1, 255)
-    meta = NodeMeta(*own, keys, "1.2.3+sixteen.ch", bytes(64), address, networks, V6 if address == V4 else V4)
+    meta = NodeMeta(*own, keys, "1.2.3+sixteen.ch", bytes(96), address, networks, V6 if address == V4 else V4)
     assert len(encode(meta)) <= MAX_SENT_META_BYTES
     assert decode(encode(meta)) == meta
 
 
-@pytest.mark.parametrize("entry", BY_OWNER, ids=lambda e: f"{e['form']}-{e['address']}-{e['certificate'] and 'signed'}")
-def test_the_longest_metadata_of_nodes_with_and_without_an_owner_are_the_expected_bytes(entry: dict[str, str]) -> None:
-    """A wesher without certificates reads all of them, and it wrote those of a node without an owner itself."""
-    certificate = None if entry["certificate"] is None else bytes.fromhex(entry["certificate"])
+@pytest.mark.parametrize("entry", WITHOUT_OWNER, ids=lambda entry: f"{entry['form']}-{entry['address']}")
+def test_the_longest_metadata_of_a_node_without_an_owner_are_the_expected_bytes(entry: dict[str, str]) -> None:
+    """They were recorded before there were owners."""
     keys = (b"aaaa", b"bbbb", b"cccc", b"dddd")
     own = ip_address(entry["address"]), KEY, MetaFormat(entry["form"]), AddressClaim(3, 200_000_000)
 
-    assert encode(NodeMeta(*own, keys, "1.2.3+sixteen.ch", certificate)).hex() == entry["hex"]
+    assert encode(NodeMeta(*own, keys, "1.2.3+sixteen.ch")).hex() == entry["hex"]
 
 
 @settings(deadline=None)
 @given(metas)
-def test_the_encoding_leaves_two_hundred_bytes_for_later_fields(meta: NodeMeta) -> None:
+def test_metadata_without_subnets_fit_with_any_certificate(meta: NodeMeta) -> None:
     """Go nodes refuse more than 512 bytes."""
-    assert MAX_SENT_META_BYTES == 512
-    assert len(encode(meta)) <= MAX_SENT_META_BYTES - 200
+    assert len(encode(meta)) <= MAX_SENT_META_BYTES == 512
 
 
 CAPTURED = [
@@ -395,42 +400,45 @@ def test_the_version_is_a_field_after_the_fingerprints(rest: bytes, version: str
     assert (meta.claim, meta.version) == (AddressClaim(3, 7), version)
 
 
-SIGNATURE = bytes(range(64, 128))
+UNSIGNED, SIGNED, BY_TOKEN = (bytes(range(size)) for size in (32, 96, 193))
 
 
 @pytest.mark.parametrize(
     ("rest", "certificate"),
     [
-        (b"\0\2\x40" + SIGNATURE, SIGNATURE),
-        (b"\0\4\0031.2\2\x40" + SIGNATURE, SIGNATURE),
-        (b"\0\2\0", b""),
-        (b"\0\2\0\2\x40" + SIGNATURE, b""),
-        (b"\0\2\x3f" + SIGNATURE[1:], None),
-        (b"\0\2\x41" + SIGNATURE + b"x", None),
+        (b"\0\2\x20" + UNSIGNED, UNSIGNED),
+        (b"\0\2\x60" + SIGNED, SIGNED),
+        (b"\0\2\xc1" + BY_TOKEN, BY_TOKEN),
+        (b"\0\4\0031.2\2\x60" + SIGNED, SIGNED),
+        (b"\0\2\x20" + UNSIGNED + b"\2\x60" + SIGNED, UNSIGNED),
+        (b"\0\2\0", None),
+        (b"\0\2\x5f" + SIGNED[1:], None),
+        (b"\0\2\xc1" + BY_TOKEN[:-1] + b"\0", None),
         (b"\0\4\0031.2", None),
     ],
+    ids=range(9),
 )
-def test_the_certificate_is_a_field_of_64_bytes_or_none(rest: bytes, certificate: bytes | None) -> None:
-    """A node without a certificate announces an empty one, if it has an owner. Other lengths count as missing."""
+def test_the_certificate_is_a_field_of_one_of_three_lengths(rest: bytes, certificate: bytes | None) -> None:
+    """Other lengths count as missing, and so does a token without a prefix."""
     assert decode(with_extension(CLAIMED + rest)).certificate == certificate
 
 
 def test_metadata_with_a_certificate_can_be_cut_at_each_byte() -> None:
     """The parts of the field Wesher that are complete count. If the metadata end early, there is no peer."""
-    keys, version, certificate = b"\1aaaa", b"\4\0051.2.3", b"\2\x40" + SIGNATURE
+    keys, version, certificate = b"\1aaaa", b"\4\0051.2.3", b"\2\x60" + SIGNED
     extension = CLAIMED + keys + certificate + version
     for size in range(len(CLAIMED), len(extension) + 1):
         meta = decode(with_extension(extension[:size]))
         assert meta.claim == AddressClaim(3, 7)
         assert meta.key_fingerprints == ((b"aaaa",) if size >= len(CLAIMED + keys) else ())
-        assert meta.certificate == (SIGNATURE if size >= len(CLAIMED + keys + certificate) else None)
+        assert meta.certificate == (SIGNED if size >= len(CLAIMED + keys + certificate) else None)
         assert meta.version == ("1.2.3" if size == len(extension) else None)
     whole = with_extension(extension)
     assert {refusal(whole[:size]) for size in range(1, len(whole))} <= {"malformed", "no_address", "no_key"}
 
 
 @pytest.mark.parametrize(
-    ("claim", "certificate"), [(None, b""), (AddressClaim(0, 0), b"x" * 63), (AddressClaim(0, 0), b"x" * 65)]
+    ("claim", "certificate"), [(None, SIGNED), (AddressClaim(0, 0), b""), (AddressClaim(0, 0), b"x" * 64)], ids=range(3)
 )
 def test_an_impossible_certificate_cannot_be_announced(claim: AddressClaim | None, certificate: bytes) -> None:
     """A Go node has none."""

@@ -4,110 +4,67 @@ from __future__ import annotations
 
 from dataclasses import replace
 from ipaddress import ip_address
-from itertools import permutations
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from privhelper import signatures
-from privhelper.addressing import derive
+from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
-from tests.unit.mesh.members import POLICY, key, member
-from wesher.mesh.cluster_keys import digest_key, fingerprint
-from wesher.mesh.metadata import AddressClaim, decode
-from wesher.mesh.ownership import Ownership
-from wesher.mesh.saved_state import SavedState
-from wesher.mesh.statements import (
-    Certificate,
-    KeyOrder,
-    Statements,
-    merge_statement,
-    read_statement,
-)
-from wesher.swim.member import Member
+from wesher.mesh.ownership import MAX_WRONG_SIGNATURES, Ownership
+from wesher.mesh.statements import read_statement
 from wesher.wire.extensions import SignedStatement
-from wesher.wire.messages import NodeState
 
-OWNER, SECOND, STRANGER = Owner(), Owner(b"\2" * 32), Owner(b"\3" * 32)
-PINNED = replace(POLICY.pinned, owners=(OWNER.public_key, SECOND.public_key))
-EMPTY = SavedState(None, (), None)
+SECOND, STRANGER, TOKEN = Owner(b"\2" * 32), Owner(b"\3" * 32), Owner(b"\4" * 32)
+A, B, C = map(make_keys, "abc")
+WAITING = make_keys("a", None)
+WEB = make_keys("web-1", TOKEN, "web-")
 FIXED = "10.9.9.9"  # an address that does not follow from a name
-CERTIFICATE = OWNER.approve("a", key("a"))
 
 BROKEN = (
-    b"\4" + key("a"),  # of a later version
-    b"\4\1a" + key("a"),
-    b"\0" + key("a"),
-    b"\2" + key("a")[:-1],
-    b"\2" + key("a") + b"\0",
-    b"\3" + bytes(37),
-    b"\3" + bytes(39),
+    b"\3" + A.public_key,  # of a later version
+    b"\0" + A.public_key,
+    b"\2" + A.public_key[:-1],
+    b"\2" + A.public_key + b"\0",
+    b"\4" + A.public_key,  # a token for all names
+    b"\4" + A.public_key + b"web *",
     b"\1",
-    b"\1\0",
-    b"\1\0" + key("a"),
-    b"\1\2a" + key("a"),
-    b"\1\1\xff" + key("a"),
-    b"\1\1a" + key("a") + b"\x0a\0\0",
+    b"\1\0" + bytes(68),
+    b"\1\1\xff" + bytes(68),
+    b"\1\1a" + bytes(64),
+    b"\1\1a" + bytes(67),
+    b"\1\2a" + bytes(68),
 )
 
 
-def start(*statements: SignedStatement, saved: SavedState = EMPTY, name: str = "me", **options: object) -> Ownership:
-    """Return what the node `name` knows after it has received the statements."""
-    pinned = replace(PINNED, node_name=name, **options)
-    ownership = Ownership(pinned, key(name), pinned.address or derive(NET, name.encode(), 0), saved)
-    ownership.merge(statements, ())
+def start(*received: SignedStatement, keys: Keys = C, unsigned: tuple[str, ...] = ()) -> Ownership:
+    """Return what a node with two owners knows after it has received these statements."""
+    ownership = make_ownership(keys, owners=(OWNER, SECOND), unsigned=unsigned)
+    ownership.merge(received)
     return ownership
 
 
-def save(ownership: Ownership) -> SavedState:
-    """Return the state file of this node."""
-    return SavedState(None, (), None, certificate=ownership.saved_certificate, statements=ownership.saved_statements)
+def restart(ownership: Ownership, keys: Keys = C, owners: tuple[Owner, ...] = (OWNER, SECOND)) -> Ownership:
+    return make_ownership(replace(keys, chain=()), *ownership.saved_statements, owners=owners)
 
 
-def announce(
-    name: str,
-    certificate: SignedStatement | bytes | None,
-    *,
-    public_key: bytes | None = None,
-    address: str | None = None,
-) -> Member:
-    """Return the member `name` that announces this certificate."""
-    signature = certificate.signature if isinstance(certificate, SignedStatement) else certificate
-    overlay = None if address is None else ip_address(address)
-    claim = AddressClaim(0, 200_000_000)
-    return member(name, address=overlay, public_key=public_key, claim=claim, certificate=signature)
+def approve(signer: Owner, keys: Keys, address: str | None = None) -> SignedStatement:
+    return signer.approve(keys.name, keys.public_key, keys.gossip.public_key, address)
 
 
-def is_admitted(ownership: Ownership, node: Member) -> bool:
-    return ownership.is_admitted(node.name, node.meta)
+def is_admitted(ownership: Ownership, keys: Keys) -> bool:
+    return ownership.is_admitted(keys.name, keys.meta)
 
 
-def list_contents(statements: Statements) -> tuple[object, ...]:
-    """Return the statements without the order of the certificates."""
-    return statements.revocations, statements.order, set(statements.waiting)
-
-
-a_key = st.sampled_from([key("a"), key("b"), key("c")])
-a_statement = st.one_of(
-    st.builds(
-        Owner.approve,
-        st.sampled_from([OWNER, SECOND]),
-        st.sampled_from(["a", "b"]),
-        a_key,
-        st.sampled_from([None, FIXED]),
-    ),
-    st.builds(Owner.revoke, st.sampled_from([OWNER, SECOND, STRANGER]), a_key),
-    st.builds(
-        Owner.order,
-        st.sampled_from([OWNER, SECOND, STRANGER]),
-        st.integers(1, 3),
-        st.sampled_from([digest_key(b"k"), digest_key(b"l")]),
-        st.integers(0, 2),
-    ),
-    st.builds(Owner.sign, st.just(OWNER), st.sampled_from(BROKEN)),
+signers = st.sampled_from([OWNER, SECOND, STRANGER])
+some_statements = st.lists(
+    st.builds(approve, signers, st.sampled_from([A, B]), st.sampled_from([None, FIXED]))
+    | st.builds(Owner.grant, signers, st.just(TOKEN), st.sampled_from(["web-", "db-"]))
+    | st.builds(Owner.revoke, signers, st.sampled_from([A.public_key, B.public_key, TOKEN.public_key]))
+    | st.builds(OWNER.sign, st.sampled_from(BROKEN)),
+    max_size=12,
 )
-some_statements = st.lists(a_statement, max_size=12)
 
 
 # --- how statements merge
@@ -115,274 +72,137 @@ some_statements = st.lists(a_statement, max_size=12)
 
 @settings(deadline=None)
 @given(some_statements, st.data())
-def test_statements_have_one_result_in_each_order_of_arrival(statements, data):
-    """They come several times, and from different members."""
-    arrival = data.draw(st.permutations(statements * 2))
-    cut = data.draw(st.integers(0, len(arrival)))
-    ownership = start(*arrival[:cut])
-    ownership.merge(arrival[cut:], ())
-    assert list_contents(ownership.statements) == list_contents(start(*statements).statements)
+def test_the_set_and_its_digest_do_not_depend_on_the_order_of_arrival(statements, data):
+    one, other = start(*statements), start()
+    for signed in data.draw(st.permutations(statements * 2)):
+        other.merge([signed])
+        assert other.statements.digest  # a digest that was once computed must not go stale
+    assert set(one.statements) == set(other.statements)
+    assert one.statements.digest == other.statements.digest
+    assert not one.merge(statements)
+
+
+@settings(deadline=None)
+@given(some_statements, some_statements)
+def test_digests_are_equal_exactly_if_the_approvals_are(ours, theirs):
+    one, other = start(*ours).statements, start(*theirs).statements
+    assert (one.digest == other.digest) is (one.approvals.keys() == other.approvals.keys())
 
 
 @settings(deadline=None)
 @given(some_statements, some_statements)
 def test_a_revoked_key_stays_revoked(before, after):
-    """No certificate brings it back, whoever signed it, and whenever it comes."""
-    ownership = start(*before, OWNER.revoke(key("a")), *after)
-    assert key("a") in ownership.revoked
-    assert key("a") not in {certificate.public_key for certificate in ownership.statements.waiting}
-    assert not is_admitted(ownership, announce("a", OWNER.approve("a", key("a"))))
+    """No certificate brings it back, whoever has signed it and whenever it comes."""
+    ownership = start(*before, OWNER.revoke(A.public_key), *after, *A.chain)
+    assert A.public_key not in {one.public_key for one in ownership.statements.certificates}
+    assert not is_admitted(ownership, A)
+    assert ownership.authenticate(A.chain) is None
 
 
 @settings(deadline=None)
 @given(some_statements)
-def test_the_statements_of_the_state_file_give_the_same_result(statements):
-    """So a restart forgets no revocation, and no certificate that waits."""
+def test_a_restart_forgets_no_statement(statements):
     before = start(*statements)
-    after = start(saved=save(before))
-    assert list_contents(after.statements) == list_contents(before.statements)
-    assert save(after) == save(before)
+    assert set(restart(before).statements) == set(before.statements)
 
 
-@settings(deadline=None)
-@given(some_statements)
-def test_a_known_statement_is_not_merged_again(statements):
-    """Members pass on all of them again and again, and nothing is saved or sent because of it."""
-    ownership = start(*statements)
-    known = ownership.statements
-    assert all(merge_statement(known, signed) is known for signed in known.signed)
-    assert not ownership.merge(known.signed, ())
+def test_what_two_owners_have_signed_outlasts_either_of_them():
+    both = start(*(signed for one in (OWNER, SECOND) for signed in (approve(one, A), one.revoke(B.public_key))))
+    for owner in (OWNER, SECOND):
+        left = restart(both, owners=(owner,))
+        assert approve(owner, A) in left.statements
+        assert left.revoked == {B.public_key}
 
 
-def test_of_two_revocations_of_one_key_all_members_keep_the_same():
-    """Two owners have signed it."""
-    one, two = OWNER.revoke(key("a")), SECOND.revoke(key("a"))
-    assert start(one, two).statements == start(two, one).statements
-    assert len(start(one, two).statements.signed) == 1
-
-
-@pytest.mark.parametrize("address", [None, FIXED, "fd00::1"])
-def test_a_certificate_has_a_name_a_key_and_maybe_an_address(address):
-    """The address is there if it does not follow from the name."""
-    signed = OWNER.approve("node-a", key("a"), address)
-    packed = b"" if address is None else ip_address(address).packed
-    assert signed.statement == b"\1\6node-a" + key("a") + packed
-    assert read_statement(signed) == Certificate("node-a", key("a"), signed)
-
-
-def test_a_key_order_has_the_time_the_digest_and_the_number_of_revocations():
-    """The number has two bytes, and stays at the highest one. The digest begins with the fingerprint of the key."""
-    digest = digest_key(bytes(range(32, 64)))
-    assert digest.hex().startswith("4dc3978a")
-    assert digest[:4] == fingerprint(bytes(range(32, 64)))
-    signed = OWNER.order(0x0D1CEF00, digest, 70_000)
-    assert signed.statement == bytes.fromhex("030d1cef00") + digest + b"\xff\xff"
-    assert read_statement(signed) == KeyOrder(0x0D1CEF00, digest, 0xFFFF, signed)
-
-
-@pytest.mark.parametrize("statement", BROKEN, ids=bytes.hex)
+@pytest.mark.parametrize("statement", BROKEN, ids=range(len(BROKEN)))
 def test_an_invalid_statement_and_one_of_a_later_version_change_nothing(statement):
-    """This holds even if an owner has signed it."""
     assert read_statement(OWNER.sign(statement)) is None
-    ownership = start(OWNER.revoke(key("b")))
-    before = ownership.statements
-    assert not ownership.merge([OWNER.sign(statement)], ())
-    assert ownership.statements == before
+    assert not start().merge([OWNER.sign(statement)])
 
 
 @pytest.mark.parametrize(
-    "make",
-    [
-        lambda owner: owner.approve("a", key("a")),
-        lambda owner: owner.revoke(key("a")),
-        lambda owner: owner.order(1, digest_key(b"k"), 0),
-    ],
+    "make", [lambda one: approve(one, A), lambda one: one.revoke(A.public_key), lambda one: one.grant(TOKEN, "web-")]
 )
-def test_a_statement_counts_only_with_the_signature_of_an_owner(make):
-    """Another owner has not signed it, nor the owner of this mesh for one with another net."""
+def test_a_statement_counts_only_with_an_owners_signature_for_this_mesh(make):
+    """A token signs nothing for the set, even once an owner has granted it."""
     right = make(OWNER)
-    changed = bytes([right.signature[0] ^ 1]) + right.signature[1:]
-    for wrong in (
-        make(STRANGER),
-        replace(right, signature=changed),
-        make(replace(OWNER, net=POLICY.pinned.overlay_net.supernet())),
-    ):
-        assert start(wrong).statements == Statements()
-    assert start(right).statements.signed == (right,)
-    assert start(make(SECOND)).statements.signed == (make(SECOND),)
-
-
-def test_a_wrong_signature_is_checked_only_once():
-    """A member with other owners passes on its statements with each push/pull."""
-    foreign = [STRANGER.revoke(key(name)) for name in "abc"]
-    ownership = start(*foreign)
-    checks = signatures.is_signed.cache_info().misses
-    assert not ownership.merge(foreign, ())
-    assert signatures.is_signed.cache_info().misses == checks
+    flipped = replace(right, signature=bytes([right.signature[0] ^ 1]) + right.signature[1:])
+    wrong = make(STRANGER), make(TOKEN), flipped, make(replace(OWNER, net=NET.supernet()))
+    assert not start(OWNER.grant(TOKEN, "a")).merge(wrong)
+    assert start().merge([right])
+    assert start().merge([make(SECOND)])
 
 
 @pytest.mark.guards("T-63")
 def test_a_flood_of_wrong_signatures_costs_only_a_hundred_checks():
-    """A push/pull of an attacker with the cluster key can have ten thousand, which blocked the agent for a second."""
-    ownership = start()
-    flood = [STRANGER.revoke(number.to_bytes(32, "big")) for number in range(150)]
+    ownership, revocation = start(), OWNER.revoke(A.public_key)
+    flood = [STRANGER.revoke(number.to_bytes(32)) for number in range(150)]
     checks = signatures.is_signed.cache_info().misses
-    assert not ownership.merge([*flood, OWNER.revoke(key("a"))], ())
-    assert signatures.is_signed.cache_info().misses == checks + 100
-    assert ownership.merge([*flood[1:100], OWNER.revoke(key("a"))], ())
+    assert not ownership.merge([*flood, revocation])
+    assert signatures.is_signed.cache_info().misses - checks <= MAX_WRONG_SIGNATURES == 100
+    assert ownership.merge([*flood[1:100], revocation])
 
 
-def test_of_two_key_orders_the_one_with_the_higher_epoch_and_digest_counts():
-    """No clock is compared. So all members choose the same one."""
-    low, high = sorted([digest_key(b"k"), digest_key(b"l")])
-    orders = [OWNER.order(5, low, 9), OWNER.order(5, high, 0), OWNER.order(6, low, 0), OWNER.order(6, low, 1)]
-    for arrival in permutations(orders):
-        order = start(*arrival).statements.order
-        assert order is not None
-        assert (order.epoch, order.digest, order.revocation_count) == (6, low, 1)
-    assert start(*orders[:2]).statements.signed == (orders[1],)
-
-
-# --- certificates that wait for their node
-
-
-def test_a_certificate_is_passed_on_until_its_node_announces_it():
-    """After that, the members do not give it to each other again."""
-    certificate = OWNER.approve("a", key("a"))
-    members = [announce("b", None), announce("a", certificate)]
-    one, other = start(certificate), start(certificate)
-    assert not one.merge((), members[:1])
-    assert one.merge((), members)
-    assert one.statements.signed == ()
-    assert not one.merge(other.statements.signed, members)
-    assert one.statements.signed == ()
-
-
-@pytest.mark.parametrize(
-    "announced",
-    [
-        pytest.param(announce("a", None), id="no field"),
-        pytest.param(announce("a", b""), id="no certificate yet"),
-        pytest.param(announce("a", b"x" * 64), id="a wrong one, which --unsigned lets in"),
-        pytest.param(announce("a", STRANGER.approve("a", key("a"))), id="from a stranger"),
-        pytest.param(announce("a", OWNER.approve("a", key("b")), public_key=key("b")), id="for the former key"),
-        pytest.param(announce("a", OWNER.approve("a", key("a"), FIXED), address=FIXED), id="for the former address"),
-        pytest.param(announce("b", OWNER.approve("b", key("a")), public_key=key("a")), id="for another name"),
-        pytest.param(member("a", meta=b""), id="no metadata"),
-        pytest.param(replace(announce("a", CERTIFICATE), state=NodeState.DEAD), id="before it failed"),
-    ],
-)
-def test_a_certificate_waits_while_its_node_announces_another_one(announced):
-    """Otherwise the node would never get it."""
-    certificate = OWNER.approve("a", key("a"))
-    ownership = start(certificate)
-    assert not ownership.merge((), [announced])
-    assert ownership.statements.signed == (certificate,)
-
-
-def test_only_members_whose_certificate_waits_are_checked():
-    """Push/pulls are frequent, and a mesh can have a thousand members."""
-    ownership = start(CERTIFICATE)
-    before = signatures.is_signed.cache_info()
-    ownership.merge((), [announce("b", OWNER.approve("b", key("b")))])
-    assert signatures.is_signed.cache_info() == before
+@pytest.mark.parametrize("owners", [(), (STRANGER,)], ids=["no owner", "a wrong owner"])
+@pytest.mark.parametrize("keys", [A, WEB], ids=["signed by an owner", "by a token"])
+def test_a_run_with_a_wrong_owner_loses_nothing(owners, keys):
+    before = start(OWNER.revoke(B.public_key), keys=keys)
+    wrong = restart(before, keys, owners)
+    assert (list(wrong.statements), wrong.chain) == ([], ())
+    after = restart(wrong, keys)
+    assert (after.chain, after.revoked) == (keys.chain, {B.public_key})
 
 
 # --- this node's own certificate
 
 
 def test_a_node_takes_its_certificate_from_the_statements():
-    """Before, it has an empty one, which says that it keeps its key."""
-    node = start(name="a")
-    assert (node.certificate, node.needs_approval, node.signed_certificate) == (b"", True, None)
-    certificate = OWNER.approve("a", key("a"))
-    assert node.merge([OWNER.approve("b", key("b")), certificate], ())
-    assert (node.certificate, node.needs_approval, node.signed_certificate) == (
-        certificate.signature,
-        False,
-        certificate,
-    )
+    node = start(*B.chain, keys=WAITING)
+    assert (node.certificate, node.chain, node.needs_approval) == (A.gossip.public_key, (), True)
+    assert node.merge(A.chain)
+    assert (node.certificate, node.chain) == (A.gossip.public_key + A.chain[0].signature, A.chain)
+    assert not node.is_refused
 
 
-def test_a_node_keeps_its_certificate_if_another_owner_signs_it_too():
-    """Otherwise it would announce one after the other."""
-    first, second = OWNER.approve("a", key("a")), SECOND.approve("a", key("a"))
-    for one, other in ((first, second), (second, first)):
-        node = start(one, name="a")
-        node.merge([other], [announce("a", one)])
-        assert node.certificate == one.signature
-        assert node.statements.waiting == ()
+def test_a_node_shows_the_certificate_of_the_owner_that_is_listed_first():
+    first, second = approve(OWNER, A), approve(SECOND, A)
+    assert start(first, second, keys=WAITING).chain == start(second, first, keys=WAITING).chain == (first,)
 
 
-@pytest.mark.parametrize(
-    "other",
-    [OWNER.approve("a", key("b")), OWNER.approve("b", key("a")), OWNER.approve("a", key("a"), FIXED)],
-    ids=["another key", "another name", "another address"],
-)
-def test_a_certificate_for_another_node_is_not_taken(other):
-    """Name, key and address must all fit."""
-    assert start(other, name="a").certificate == b""
-    assert start(name="a", saved=replace(EMPTY, certificate=other.signature)).certificate == b""
+@pytest.mark.parametrize("change", [{"name": "b"}, {"public_key": B.public_key}, {"gossip": B.gossip}], ids=list)
+def test_a_certificate_for_another_node_is_not_taken(change):
+    assert start(approve(OWNER, replace(A, **change)), keys=WAITING).signed_addresses == set()
 
 
-def test_a_node_finds_the_certificate_for_its_new_address():
-    """The one for its former address waits, too."""
-    former, new = OWNER.approve("a", key("a")), OWNER.approve("a", key("a"), FIXED)
-    node = start(former, new, name="a", static_addresses=True, address=ip_address(FIXED))
-    assert node.certificate == new.signature
+def test_a_certificate_counts_only_at_its_address():
+    node = start(approve(OWNER, A, FIXED), keys=WAITING)
+    assert (node.chain, node.signed_addresses) == ((), {ip_address(FIXED)})
+    node.set_address(ip_address(FIXED))
+    assert node.chain == (approve(OWNER, A, FIXED),)
 
 
-def test_a_name_that_needs_no_certificate_does_not_ask_for_one():
-    """So a mesh that is being moved shows no fault."""
-    assert not start(name="a", unsigned=("a",)).needs_approval
-    assert not start(name="a", unsigned=("",)).needs_approval
-    assert start(name="a", unsigned=("b",)).needs_approval
+def test_a_tokens_certificate_for_this_node_is_taken_only_from_this_host():
+    """Whoever holds the token could otherwise bind a waiting node to it."""
+    node = start(*WEB.chain, keys=replace(WEB, chain=()))
+    assert node.chain == ()
+    assert node.merge_local(WEB.chain)
+    assert node.chain == WEB.chain
+    assert WEB.chain[0] not in node.statements
 
 
-def test_an_evicted_node_admits_no_other_node():
-    """The others ignore it, so it must not ping them. Its user has to give it a new key."""
-    node = start(OWNER.revoke(key("b")), CERTIFICATE, name="a")
-    assert (node.is_evicted, node.is_refused) == (False, False)
-    assert is_admitted(node, announce("c", OWNER.approve("c", key("c"))))
-
-    node.merge([OWNER.revoke(key("a"))], ())
-    assert (node.is_evicted, node.is_refused) == (True, True)
-    assert not is_admitted(node, announce("c", OWNER.approve("c", key("c"))))
-    assert not is_admitted(start(OWNER.revoke(key("a")), name="a", unsigned=("",)), announce("c", None))
+@pytest.mark.parametrize(("unsigned", "needs_approval"), [(("a",), False), (("",), False), (("b",), True)])
+def test_a_name_that_needs_no_certificate_does_not_ask_for_one(unsigned, needs_approval):
+    assert start(keys=WAITING, unsigned=unsigned).needs_approval is needs_approval
 
 
-def test_a_node_takes_its_certificate_from_what_members_remember():
-    """Its state file is lost. A member with the cluster key cannot give it another certificate."""
-    node = start(name="a")
-    assert node.is_refused
-    old = announce("a", OWNER.approve("a", key("old")), public_key=key("old"))
-    others = announce("b", OWNER.approve("b", key("b"))), announce("a", None), announce("a", b""), old
-    for useless in (b"", announce("a", b"x" * 64).meta, *(other.meta for other in others)):
-        node.recover_certificate(useless)
-        assert node.certificate == b""
-    node.recover_certificate(announce("a", CERTIFICATE).meta)
-    assert (node.certificate, node.is_refused) == (CERTIFICATE.signature, False)
-    node.recover_certificate(announce("a", SECOND.approve("a", key("a"))).meta)
-    assert node.certificate == CERTIFICATE.signature
-
-    without_owner = start(name="a", owners=())
-    without_owner.recover_certificate(announce("a", CERTIFICATE).meta)
-    assert without_owner.certificate is None
-
-
-@pytest.mark.parametrize("owners", [(), (STRANGER.public_key,)], ids=["no owner", "a wrong owner"])
-def test_a_run_with_a_wrong_owner_loses_nothing(owners):
-    """The user corrects `--owner`, and starts the node again. Members may have forgotten its certificate."""
-    certificate, revocation = OWNER.approve("a", key("a")), OWNER.revoke(key("b"))
-    before = start(certificate, revocation, name="a")
-    before.merge((), [announce("a", certificate)])
-    wrong = start(saved=save(before), name="a", owners=owners)
-    assert (wrong.statements, wrong.certificate) == (Statements(), b"" if owners else None)
-    assert not wrong.revoked
-
-    after = start(saved=save(wrong), name="a")
-    assert (after.certificate, after.statements) == (certificate.signature, before.statements)
-    assert save(after) == save(before)
+@pytest.mark.parametrize(("keys", "revoked"), [(A, A.public_key), (WEB, WEB.public_key), (WEB, TOKEN.public_key)])
+@pytest.mark.parametrize("unsigned", [(), ("",)])
+def test_a_revoked_node_shows_no_certificate_and_admits_nobody(keys, revoked, unsigned):
+    node = start(keys=keys, unsigned=unsigned)
+    assert is_admitted(node, B)
+    node.merge([OWNER.revoke(revoked)])
+    for one in (node, restart(node, keys)):
+        assert (one.is_evicted, one.chain, is_admitted(one, B)) == (True, (), False)
 
 
 # --- who is a member
@@ -390,56 +210,79 @@ def test_a_run_with_a_wrong_owner_loses_nothing(owners):
 
 @pytest.mark.parametrize("unsigned", [(), ("b",), ("a",), ("",)], ids=["nobody", "another", "this name", "all"])
 @pytest.mark.parametrize("is_revoked", [False, True])
-@pytest.mark.parametrize("certificate", [CERTIFICATE, STRANGER.approve("a", key("a")), b"", None], ids=range(4))
-def test_a_node_is_admitted_if_it_is_signed_or_exempt_and_its_key_is_not_revoked(unsigned, is_revoked, certificate):
-    """A Go node has no certificate, and can only be exempt."""
-    ownership = start(*[OWNER.revoke(key("a"))] * is_revoked, unsigned=unsigned)
-    is_exempt = unsigned in (("a",), ("",))
-    assert is_admitted(ownership, announce("a", certificate)) is (
-        not is_revoked and (is_exempt or certificate is CERTIFICATE)
-    )
+@pytest.mark.parametrize(
+    "meta", [A.meta, make_keys("a", STRANGER).meta, WAITING.meta, A.encode_meta(None)], ids=range(4)
+)
+def test_a_node_is_admitted_if_it_is_signed_or_exempt_and_its_key_is_not_revoked(unsigned, is_revoked, meta):
+    ownership = start(*[OWNER.revoke(A.public_key)] * is_revoked, unsigned=unsigned)
+    is_signed, is_exempt = meta == A.meta, unsigned in (("a",), ("",))
+    assert ownership.is_admitted("a", meta) is (not is_revoked and (is_signed or is_exempt))
+    assert ownership.find_gossip_key("a", meta) == (A.gossip.public_key if is_signed and not is_revoked else None)
 
 
-def test_a_certificate_of_another_node_admits_nobody():
-    """An attacker with the cluster key can hear all certificates."""
-    ownership = start()
-    assert is_admitted(ownership, announce("a", CERTIFICATE))
-    assert not is_admitted(ownership, announce("b", CERTIFICATE, public_key=key("a")))
-    assert not is_admitted(ownership, announce("a", CERTIFICATE, public_key=key("b")))
-    assert not is_admitted(ownership, announce("a", CERTIFICATE, address=FIXED))
-    assert is_admitted(ownership, announce("a", OWNER.approve("a", key("a"), FIXED), address=FIXED))
-
-
-@pytest.mark.parametrize(("name", "meta"), [("a", b""), ("a", b"x" * 40), ("\udcff", b""), ("a b", b"")])
-def test_a_node_without_readable_metadata_is_admitted_only_if_its_name_is_exempt(name, meta):
-    """A Go node announces itself without metadata at first. A name may have any bytes."""
-    assert not start().is_admitted(name, meta)
-    assert start(unsigned=(name,)).is_admitted(name, meta)
-    assert start(unsigned=("",)).is_admitted(name, meta)
-
-
-def test_a_name_that_no_peer_can_have_is_not_certified():
-    """An owner cannot have signed it. With `--unsigned=all`, such a node is a member."""
-    meta = announce("a", b"x" * 64).meta
-    assert not start().is_admitted("\udcff", meta)
-    assert not start(unsigned=("",)).is_certified("\udcff", decode(meta))
+def test_a_certificate_binds_name_keys_and_address():
+    """Anybody with the cluster key can collect certificates. Having the real one in the set doesn't help a forgery."""
+    ownership, signature = start(*A.chain), A.chain[0].signature
+    assert is_admitted(ownership, A)
+    assert not ownership.is_admitted("b", A.meta)
+    assert not is_admitted(ownership, replace(A, public_key=B.public_key))
+    assert not ownership.is_admitted("a", A.encode_meta(B.gossip.public_key + signature))
+    assert not ownership.is_admitted("a", A.meta.replace(A.address.packed, B.address.packed))
 
 
 @pytest.mark.parametrize(
-    ("certificate", "expected"), [(CERTIFICATE, True), (b"x" * 64, False), (b"", False), (None, False)], ids=range(4)
+    ("name", "meta"), [("a", b""), ("a", b"x" * 40), ("\udcff", A.meta), ("a b", b"")], ids=range(4)
 )
-def test_an_exempt_node_can_be_certified_too(certificate, expected):
-    """`wesher status` shows which members are ready."""
-    assert start(unsigned=("",)).is_certified("a", decode(announce("a", certificate).meta)) is expected
+def test_a_node_without_a_readable_certificate_is_admitted_only_if_its_name_is_exempt(name, meta):
+    """A Go node announces itself without metadata at first, and a name may have any bytes."""
+    assert not start().is_admitted(name, meta)
+    assert start(unsigned=(name,)).is_admitted(name, meta)
+
+
+@pytest.mark.parametrize(
+    "chain",
+    [
+        pytest.param(WEB.chain[:1], id="no grant"),
+        pytest.param(WEB.chain[::-1], id="the wrong order"),
+        pytest.param((*WEB.chain, WEB.chain[1]), id="three statements"),
+        pytest.param((WEB.chain[0], STRANGER.grant(TOKEN, "web-")), id="a stranger's grant"),
+        pytest.param((WEB.chain[0], TOKEN.grant(TOKEN, "web-")), id="its own grant"),
+        pytest.param((WEB.chain[0], OWNER.grant(STRANGER, "web-")), id="another token's grant"),
+        pytest.param((approve(TOKEN, A), WEB.chain[1]), id="another prefix"),
+        pytest.param((approve(TOKEN, WEB, FIXED), WEB.chain[1]), id="a static address"),
+    ],
+)
+def test_a_token_certifies_only_what_it_was_granted(chain):
+    ownership = start(WEB.chain[1])
+    assert ownership.authenticate(WEB.chain) == WEB.gossip.public_key
+    assert ownership.authenticate(chain) is None
+
+
+def test_revoking_a_token_ends_its_nodes_and_no_others():
+    ownership = start(OWNER.revoke(A.public_key), OWNER.revoke(bytes(32)))
+    assert is_admitted(ownership, WEB)
+    ownership.merge([OWNER.revoke(TOKEN.public_key)])
+    assert (is_admitted(ownership, WEB), ownership.authenticate(WEB.chain)) == (False, None)
+    assert is_admitted(ownership, B)
+
+
+@pytest.mark.parametrize(
+    "rival",
+    [
+        pytest.param(approve(OWNER, replace(A, name="WEB-1")), id="name"),
+        pytest.param(approve(OWNER, replace(A, public_key=WEB.public_key)), id="key"),
+        pytest.param(approve(OWNER, A, str(WEB.address)), id="address"),
+    ],
+)
+def test_a_tokens_node_yields_to_what_an_owner_has_signed(rival):
+    ownership = start()
+    assert is_admitted(ownership, WEB)
+    ownership.merge([rival])
+    assert not is_admitted(ownership, WEB)
 
 
 def test_without_an_owner_all_nodes_are_admitted_and_no_statement_counts():
-    """A member with an owner may be in the same mesh."""
-    ownership = start(owners=())
-    assert (ownership.has_owner, start().has_owner) == (False, True)
-    assert not ownership.merge([CERTIFICATE, OWNER.revoke(key("a"))], [announce("a", CERTIFICATE)])
-    assert (ownership.statements, ownership.certificate, ownership.needs_approval) == (Statements(), None, False)
-    assert is_admitted(ownership, announce("a", None))
+    ownership = make_ownership(WAITING, owners=())
+    assert not ownership.merge([*A.chain, OWNER.revoke(B.public_key)])
+    assert (ownership.certificate, ownership.needs_approval, ownership.saved_statements) == (None, False, ())
     assert ownership.is_admitted("b", b"")
-    assert not ownership.is_certified("a", decode(announce("a", CERTIFICATE).meta))
-    assert save(ownership) == EMPTY

@@ -420,13 +420,12 @@ def test_a_retained_peer_whose_endpoint_is_a_live_overlay_address_is_left_out():
 
 def test_in_a_mesh_with_an_owner_only_signed_peers_are_wanted():
     """This also holds for retained peers, so an evicted member loses its tunnel at once."""
-    owner = Owner()
+    owner, gossip_key = Owner(), key("gossip")
     with_owner = changed(POLICY, owners=(owner.public_key,), unsigned=("go",))
-    signed = {
-        name: member(name, claim=AddressClaim(0, 0), certificate=owner.approve(name, key(name)).signature)
-        for name in ("a", "evicted")
-    }
-    members = [*signed.values(), member("b", claim=AddressClaim(0, 0), certificate=b""), member("c"), member("go")]
+    proofs = {name: gossip_key + owner.approve(name, key(name), gossip_key).signature for name in ("a", "evicted")}
+    proofs["b"] = gossip_key
+    members = [member(name, claim=AddressClaim(0, 0), certificate=proof) for name, proof in proofs.items()]
+    members += [member("c"), member("go")]
     before = select_peers(members, with_owner, {})
     assert [peer.name for peer in before.peers] == ["a", "evicted", "go"]
     assert before.refused == (Refusal("b", "PEER_NOT_SIGNED"), Refusal("c", "PEER_NOT_SIGNED"))

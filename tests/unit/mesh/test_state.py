@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
+from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import MetaFormat
 from wesher.mesh.saved_state import (
     MAX_NODES,
@@ -25,6 +27,7 @@ from wesher.mesh.saved_state import (
     parse_state,
     render_state,
 )
+from wesher.swim.io import Endpoint
 from wesher.wire.extensions import KeyPhase, SignedStatement
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "mesh"
@@ -60,7 +63,6 @@ states = st.builds(
     st.none() | own_claims,
     st.none() | st.sampled_from(MetaFormat),
     ended_incarnations=st.lists(st.tuples(names, u32s), max_size=3).map(tuple),
-    certificate=st.just(b"") | signatures,
     statements=st.lists(st.builds(SignedStatement, st.binary(min_size=1, max_size=255), signatures), max_size=3).map(
         tuple
     ),
@@ -745,13 +747,14 @@ def test_the_key_under_which_a_member_answered_is_read_again(value, key):
 # --- what owners have signed
 
 SIGNATURE = bytes(range(64))
-SIGNED = SavedState(KEY, (), None, certificate=SIGNATURE, statements=(SignedStatement(b"\2" + KEY, SIGNATURE),))
+DOORS = tuple(KnownDoor(KEY, Endpoint(ip_address(addr), 7946)) for addr in ("192.0.2.1", "2001:db8::1"))
+SIGNED = SavedState(KEY, (), None, statements=(SignedStatement(b"\2" + KEY, SIGNATURE),), doors=DOORS)
 
 
-def test_the_certificate_and_the_statements_of_owners_are_read_again():
-    """They are base64, each statement after its signature. Without an owner, the file has neither."""
+def test_the_statements_of_owners_and_the_known_doors_are_read_again():
+    """Each statement is in base64, after its signature. Without an owner, the file has neither."""
     ours = json.loads(render_state(SIGNED))["Wesher"]
-    assert base64.b64decode(ours["Certificate"]) == SIGNATURE
+    assert ours["Doors"][0] == {"Key": base64.b64encode(KEY).decode(), "Addr": "192.0.2.1", "Port": 7946}
     assert [base64.b64decode(text) for text in ours["Statements"]] == [SIGNATURE + b"\2" + KEY]
     assert parse_state(render_state(SIGNED)) == SIGNED
     assert parse_state(render_state(SIGNED)).remark is None
@@ -768,9 +771,8 @@ def test_an_invalid_statement_is_left_out_alone(size):
     assert state.remark is not None
 
 
-@pytest.mark.parametrize("value", [None, 5, "no base64", base64.b64encode(bytes(63)).decode(), []])
-def test_an_invalid_certificate_costs_nothing_else(value):
-    """The node then needs another one."""
+@pytest.mark.parametrize("change", [{"Key": "no base64"}, {"Addr": "db1"}, {"Port": 0}, {"Port": 65536}, {"Port": "1"}])
+def test_an_invalid_door_costs_nothing_else(change):
     file = json.loads(render_state(SIGNED))
-    file["Wesher"]["Certificate"] = value
-    assert parse_state(json.dumps(file).encode()) == replace(SIGNED, certificate=b"")
+    file["Wesher"]["Doors"][0] |= change
+    assert parse_state(json.dumps(file).encode()) == replace(SIGNED, doors=DOORS[1:])

@@ -63,7 +63,8 @@ def make_owned_node(meta: bytes = b"S", **members: int) -> tuple[Node, Owner]:
 def revoke(node: Node, owner: Owner) -> None:
     """Revoke the keys of all nodes whose metadata begin with S."""
     owner.signed = b"N"
-    node.set_statements([REVOCATION], START)
+    node.broadcast_statements([REVOCATION])
+    node.evict_refused(START)
 
 
 @pytest.mark.parametrize("meta", [b"", b"U"])
@@ -127,7 +128,7 @@ def test_a_member_cannot_be_changed_into_an_unsigned_one():
     assert find_member(node, "b").meta == b"S"
 
 
-def test_an_evicted_member_leaves_the_table_at_once_and_learns_why():
+def test_an_evicted_member_leaves_the_table_at_once():
     """It is suspect at this time. Its suspicion and its queued messages end too."""
     node, owner = make_owned_node(b=2, c=3)
     node.receive_datagram(sealed(Suspect(1, "b", "c"), alive("c", 3, 2, b"N")), STRANGER, START)
@@ -139,7 +140,7 @@ def test_an_evicted_member_leaves_the_table_at_once_and_learns_why():
     assert {member.name for member in node.members()} == {"a", "c"}
     assert node.drain_events() == [MemberEvicted(evicted)]
     news = UserMessage(encode_extensions([StatementList((REVOCATION,))]))
-    assert take_messages(node, UserMessage) == [(endpoint(2), news)]
+    assert take_messages(node, UserMessage) == []
     assert take_broadcasts(node) == [encode(news)]
     node.handle_timer(START + 60)
     assert find_member(node, "b") is None
@@ -152,16 +153,6 @@ def test_a_received_statement_is_reported_and_not_passed_on():
     node.receive_datagram(sealed(UserMessage(encode_extensions([StatementList((REVOCATION,))]))), STRANGER, START)
     assert node.drain_events() == [StatementsReceived((REVOCATION,))]
     assert take_broadcasts(node) == []
-
-
-def test_a_revocation_that_evicts_many_members_still_reaches_the_others():
-    """The packets to evicted members do not count for the retransmit limit."""
-    node, owner = make_owned_node(**{f"b{number}": number for number in range(2, 30)})
-    node.receive_datagram(sealed(alive("b2", 2, 2, b"N")), STRANGER, START)
-    discard_output(node)
-    revoke(node, owner)
-    assert {member.name for member in node.members()} == {"a", "b2"}
-    assert len(take_broadcasts(node)) == 1
 
 
 @pytest.mark.parametrize("before", [(), (Dead(1, "b", "b"),)], ids=["alive", "left"])

@@ -11,14 +11,13 @@ from hypothesis import strategies as st
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
     MAX_REFUSAL_BYTES,
+    CertificateDigest,
     ForgetMessage,
     Handshake,
     HandshakeReport,
     HandshakeRequest,
     KeyPhase,
     KeyRecord,
-    KeyRequest,
-    SealedKey,
     SignedStatement,
     StatementList,
     TunnelReport,
@@ -54,10 +53,8 @@ REPORTS = st.builds(
     st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=MAX_REFUSAL_BYTES),
 )
 SIGNED = st.builds(SignedStatement, st.binary(min_size=1, max_size=255), st.binary(min_size=64, max_size=64))
-OWNED = (
-    st.builds(StatementList, st.lists(SIGNED, max_size=5).map(tuple))
-    | st.builds(KeyRequest, st.integers(0, 0xFFFF_FFFF), st.none() | SIGNED)
-    | st.builds(SealedKey, st.binary(min_size=80, max_size=80))
+OWNED = st.builds(StatementList, st.lists(SIGNED, max_size=5).map(tuple)) | st.builds(
+    CertificateDigest, st.binary(min_size=32, max_size=32)
 )
 UNKNOWNS = st.builds(UnknownExtension, st.integers(100, 255), st.binary(max_size=50))
 FORGET_BYTES = b"wesher\x01" + b"\x01\x00\x0a\x00\x01\x02\x03node-b"
@@ -157,13 +154,12 @@ SIGNATURE = bytes(range(64))
 
 
 def test_the_messages_of_owners_have_a_fixed_format():
-    """A statement comes after its length and its signature. A request has only one, so it needs no length."""
+    """A statement comes after its length and its signature."""
     one, two = SignedStatement(b"one", SIGNATURE), SignedStatement(b"x" * 255, SIGNATURE)
     body = b"\x03" + SIGNATURE + b"one" + b"\xff" + SIGNATURE + b"x" * 255
     data = b"wesher\x01\x05" + len(body).to_bytes(2, "big") + body
-    data += b"\x06\x00\x04\x00\x01\x02\x03" + b"\x06\x00\x47\x00\x01\x02\x03" + SIGNATURE + b"one"
-    data += b"\x07\x00\x50" + b"k" * 80
-    messages = (StatementList((one, two)), KeyRequest(0x10203), KeyRequest(0x10203, one), SealedKey(b"k" * 80))
+    data += b"\x06\x00\x20" + b"d" * 32
+    messages = (StatementList((one, two)), CertificateDigest(b"d" * 32))
     assert encode_extensions(messages) == data
     assert decode_extensions(data) == messages
 
@@ -174,6 +170,16 @@ def test_an_extension_message_has_room_for_the_highest_number_of_the_longest_sta
     full = StatementList((longest,) * MAX_STATEMENTS)
     assert decode_extensions(encode_extensions([full])) == (full,)
     assert len(encode_extensions([full])) + len(encode_extensions([StatementList((longest,))])) > 0xFFFF
+
+
+def test_short_statements_do_not_raise_that_number():
+    shortest = SignedStatement(b"x", SIGNATURE)
+    assert get_error_code(encode_extensions([StatementList((shortest,) * (MAX_STATEMENTS + 1))])) == "too_many"
+
+
+@pytest.mark.parametrize("size", [0, 31, 33])
+def test_a_digest_has_32_bytes(size):
+    assert get_error_code(encode_extensions([CertificateDigest(bytes(size))])) == "malformed"
 
 
 @pytest.mark.parametrize(("statement", "signature"), [(b"", 64), (b"x" * 256, 64), (b"x", 63), (b"x", 65)])
@@ -237,11 +243,7 @@ def test_without_extension_messages_the_encoding_is_empty():
         (b"wesher\x01\x05\x00\x41\x00" + SIGNATURE, "malformed"),
         (b"wesher\x01\x05\x00\x42\x02" + SIGNATURE + b"x", "truncated"),
         (b"wesher\x01\x05\x00\x43\x01" + SIGNATURE + b"xy", "truncated"),
-        (b"wesher\x01\x06\x00\x03\x00\x00\x00", "truncated"),
-        (b"wesher\x01\x06\x00\x44\x00\x00\x00\x00" + SIGNATURE, "malformed"),
         (b"wesher\x01\x06\x01\x44\x00\x00\x00\x00" + SIGNATURE + 256 * b"x", "malformed"),
-        (b"wesher\x01\x07\x00\x4f" + bytes(79), "malformed"),
-        (b"wesher\x01\x07\x00\x51" + bytes(81), "malformed"),
         (b"wesher\x01\x09\x00\x00", "bad_name"),
         (b"wesher\x01\x0a\x00\x25" + bytes(37), "truncated"),
         (b"wesher\x01\x0a\x00\x26" + bytes(21) + b"\x03" + bytes(16), "malformed"),
