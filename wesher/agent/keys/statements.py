@@ -28,8 +28,8 @@ from wesher.wire.extensions import SignedStatement
 RETRY_INTERVAL_S: Final = 5.0  # for a revocation that the helper could not store
 
 MAX_NEWS: Final = 16
-"""A few new statements are news, which this node gossips and logs. More at once mean that it is catching up with what
-the others already know."""
+"""A few new statements from another node are news, which this node gossips and logs. More at once mean that it is
+catching up with what the others already know."""
 
 IGNORED_EXPIRY_S: Final = 60.0
 """How long an ignored node is reported after its last message. Push/pulls are usually more frequent."""
@@ -129,7 +129,7 @@ class StatementExchange:
         shuffled: every valid one gets through eventually."""
         unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
         if self._ownership.merge(self._rng.sample(unknown, len(unknown))):
-            self._on_merged(unknown)
+            self._on_merged(unknown, MAX_NEWS)
 
     async def add_statements(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Add statements that a command has signed, and return once this node has applied them.
@@ -150,7 +150,7 @@ class StatementExchange:
                 raise CommandRefused(Fault.TOO_MANY_ROUTES.encode()) from None
         unknown = [signed for signed in statements if not self._ownership.has_statement(signed)]
         if self._ownership.merge_local(statements):
-            self._on_merged(unknown)
+            self._on_merged(unknown, len(unknown))  # nobody else has them yet
         await self._apply()
         return {}
 
@@ -160,12 +160,12 @@ class StatementExchange:
             "statements": [base64.b64encode(bytes(signed)).decode("ascii") for signed in self._ownership.statements]
         }
 
-    def _on_merged(self, candidates: Sequence[SignedStatement]) -> None:
+    def _on_merged(self, candidates: Sequence[SignedStatement], max_news: int) -> None:
         """Gossip and report those of `candidates` that have made it into the set, and wake the task that applies them.
         Revoked members go at once, before gossip can tell them anything else."""
         new = [signed for signed in candidates if self._ownership.has_statement(signed)]
         decoded = [read_statement(signed) for signed in new]
-        if len(new) <= MAX_NEWS:
+        if len(new) <= max_news:
             self._node.broadcast_statements(new)
             for name in (one.name for one in decoded if isinstance(one, Certificate)):
                 self._member_log.report("signed", name)
