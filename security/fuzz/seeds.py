@@ -13,28 +13,30 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_network
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from privhelper import protocol
-from security.fuzz.targets import TARGETS, hosts, packet, state_file, stream
+from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stream
 from tests.lab import helper_protocol
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
+from wesher.mesh.known_doors import KnownDoor
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
 from wesher.mesh.saved_state import SavedLocalNode, SavedNode, SavedState, render_state
+from wesher.swim.io import Endpoint
 from wesher.wire.codec import encode
 from wesher.wire.compression import decompress_message
 from wesher.wire.extensions import (
+    CertificateDigest,
     ForgetMessage,
     Handshake,
     HandshakeReport,
     HandshakeRequest,
-    KeyRequest,
-    SealedKey,
     StatementList,
     TunnelReport,
     TunnelRequest,
@@ -48,8 +50,11 @@ CORPUS = Path(__file__).parent / "corpus"
 GOLDEN = Path(__file__).parents[2] / "tests" / "golden"
 _CAPTURED = Keyring([base64.b64decode("ILICZ3yBMCGAWNIq5Pn0bewBVimW3Q2yRVJ/Be+b1Uc=")])
 _EACH_CAPTURE = 12
-_CERTIFICATE = Owner().approve("node-b", bytes(range(32)), "10.1.2.3")
-_STATEMENTS = _CERTIFICATE, Owner().revoke(bytes(range(32))), Owner().order(200_000_000, bytes(32), 1)
+_STATEMENTS = (
+    Owner().approve("node-b", bytes(range(32)), bytes(range(1, 33)), "10.1.2.3"),
+    Owner().grant(Owner(bytes(32)), "web-"),
+    Owner().revoke(bytes(range(32))),
+)
 
 
 def main() -> None:
@@ -64,6 +69,7 @@ def main() -> None:
         ("node_meta", _metadata()),
         ("state_file", _state_files()),
         ("node", _lives()),
+        ("door", _attacks()),
         ("helper_protocol", _helper_messages()),
         ("helper_session", _sessions()),
         ("hosts", _hosts_files()),
@@ -133,9 +139,7 @@ def _extensions() -> Iterator[bytes]:
     yield encode_extensions(
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]
     )
-    yield encode_extensions(
-        [StatementList(_STATEMENTS), KeyRequest(5, _CERTIFICATE), KeyRequest(5), SealedKey(bytes(80))]
-    )
+    yield encode_extensions([StatementList(_STATEMENTS), CertificateDigest(bytes(32))])
 
 
 def _code_streams() -> Iterator[bytes]:
@@ -158,7 +162,7 @@ def _metadata() -> Iterator[bytes]:
         for address in (IPv4Address("10.1.2.3"), IPv6Address("fd00::1")):
             for claim, version in ((None, None), (claimed, None), (claimed, "1.2.3")):
                 yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claim, version=version))
-            for certificate in (b"", _CERTIFICATE.signature):
+            for certificate in (bytes(range(size)) for size in (32, 96, 193)):
                 yield node_meta.encode(NodeMeta(address, bytes(range(32)), form, claimed, certificate=certificate))
             wide, single = ("10.42.0.0/16", "192.168.7.9") if address.version == 4 else ("fd01::/64", "fd02::9")
             networks = AdvertisedSubnet(ip_network(wide)), AdvertisedSubnet(ip_network(single), is_silent=True)
@@ -172,7 +176,8 @@ def _state_files() -> Iterator[bytes]:
     whole = render_state(SavedState(bytes(range(32)), nodes, SavedLocalNode("node-a", 1, 255, 2), MetaFormat.V03))
     yield whole
     yield whole[: len(whole) // 2]
-    yield render_state(SavedState(bytes(32), (), None, certificate=_CERTIFICATE.signature, statements=_STATEMENTS))
+    doors = (KnownDoor(bytes(32), Endpoint(IPv4Address("192.0.2.1"), 7946)),)
+    yield render_state(SavedState(bytes(32), (), None, statements=_STATEMENTS, doors=doors))
     yield b'{"ClusterKey": "' + state_file.SECRET + b'"}'
 
 
@@ -203,6 +208,12 @@ def _lives() -> Iterator[bytes]:
     yield b"\2" + alive + b"\3\5\1\0\2\1\1" + b"\3\6\1\0\1\1" + b"\6\xff" * 3
 
 
+def _attacks() -> Iterator[bytes]:
+    """Yield tapes on which a stranger says each thing in each way. targets/door.py defines the choices."""
+    for is_waiting, move, kind in product(range(2), range(door.MOVES), range(len(door.MESSAGES))):
+        yield bytes([is_waiting]) + b"".join(bytes([move, kind, wrapping]) for wrapping in range(door.WRAPPINGS))
+
+
 def _helper_messages() -> Iterator[bytes]:
     address = IPv4Address("10.1.2.3")
     peer = protocol.Peer(bytes(range(32)), IPv6Address("2001:db8::1"), address, "node-b")
@@ -215,6 +226,7 @@ def _helper_messages() -> Iterator[bytes]:
         helper_protocol.WriteHosts(),
         helper_protocol.Status(1),
         helper_protocol.Bye(),
+        helper_protocol.Revoke(bytes(range(32)), bytes(64)),
     ):
         yield helper_protocol.encode_request(1, request)
     yield protocol.encode_event(protocol.Event.TERMINATE)

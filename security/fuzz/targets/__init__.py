@@ -5,7 +5,7 @@ from typing import Final
 TARGETS: Final = {
     name: f"{__name__}.{name}"
     for name in (
-        *("packet", "stream", "codec", "extensions", "lzw", "gob", "node_meta", "state_file", "node"),
+        *("packet", "stream", "codec", "extensions", "lzw", "gob", "node_meta", "state_file", "node", "door"),
         *("helper_protocol", "helper_session", "hosts", "uapi", "relay"),
     )
 }

@@ -8,7 +8,7 @@ Promises:
 - Each statement of an owner can be read, or is ignored.
 """
 
-from wesher.mesh.statements import Statements, merge_statement
+from wesher.mesh.statements import Statements
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
     ForgetMessage,
@@ -38,5 +38,5 @@ def check(data: bytes) -> None:
     assert encode_extensions(words) == data
     known = Statements()
     for signed in (signed for word in words if isinstance(word, StatementList) for signed in word.statements):
-        known = merge_statement(known, signed)
-        assert merge_statement(known, signed) is known
+        known.add(signed)
+        assert not known.add(signed)
