@@ -291,11 +291,12 @@ class Node:
 
     def visit(self, door: Endpoint, now: float) -> None:
         """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no
-        live member advertises it, join there too."""
-        self._streams.start_knock(door, now)
+        live member advertises it, join there, which begins with the same question."""
         if all(member.endpoint != door for member in self.get_live_others()):
-            to = Correspondent(door)
-            self._on_stream_results(self._streams.start_push_pull(to, now, join=True, is_exact=True), now)
+            is_refused = self._streams.start_push_pull(Correspondent(door), now, join=True, is_exact=True)
+            if not is_refused:
+                return
+        self._streams.start_knock(door, now)  # even if too many streams are open
 
     def set_keys(self, keys: Sequence[bytes], records: Iterable[KeyRecord]) -> None:
         """Encrypt with the first of `keys` and decrypt with any of them. Send `records` with each push/pull, and gossip

@@ -1,11 +1,8 @@
-"""Which answers make a known door, and the visits to them."""
+"""Saving the known doors, and visiting them. tests/unit/mesh/test_known_doors.py has the answers that make one."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from ipaddress import IPv4Address
-
-import pytest
 
 from tests.unit.agent.owned_node import Other, OwnedNode, approve_me, in_event_loop, running, wait_until
 from tests.unit.privhelper.helper_with_fakes import OWN_KEY, OWNER, PINNED
@@ -13,14 +10,14 @@ from wesher.agent.keys import doors as module
 from wesher.mesh.known_doors import KnownDoor
 from wesher.swim.event import PushPullFinished, StatementsReceived
 from wesher.swim.io import Connect, Endpoint
+from wesher.wire.messages import NodeState, PushNodeState
 
 DB, THIEF = Other("db", 2), Other("thief", 3)
-HIDDEN, WEB = Other("laptop", 0), Other("web", 4, has_token=True)
-ELSEWHERE = Endpoint(IPv4Address("198.51.100.1"), 7946)
 
 
 def answer(other: Other) -> PushPullFinished:
-    return PushPullFinished(other.endpoint, join=False, chain=other.certificate.chain, dialled=other.endpoint)
+    own = PushNodeState(other.name, other.endpoint.ip.packed, other.endpoint.port, other.meta, 1, NodeState.ALIVE)
+    return PushPullFinished(other.endpoint, join=False, chain=other.certificate.chain, first_entry=own)
 
 
 def door(other: Other) -> KnownDoor:
@@ -32,33 +29,13 @@ def take_dialled(node: OwnedNode) -> list[Endpoint]:
 
 
 @in_event_loop
-async def test_the_address_at_which_a_member_has_answered_is_saved_as_its_door() -> None:
+async def test_the_address_of_a_member_that_has_answered_is_saved_as_its_door() -> None:
     node = OwnedNode(approve_me())
     node.meet(DB)
     async with running(node.local_node.keep_saving()):
-        node.keys.on_event(replace(answer(DB), dialled=ELSEWHERE))
+        node.keys.on_event(answer(DB))
         await wait_until(lambda: node.disk.saved)
-    assert node.disk.saved.doors == (KnownDoor(DB.public_key, ELSEWHERE),)
-
-
-@pytest.mark.parametrize(
-    "event",
-    [
-        pytest.param(replace(answer(DB), failure="timeout"), id="a failure"),
-        pytest.param(replace(answer(DB), chain=()), id="no envelope"),
-        pytest.param(replace(answer(DB), dialled=None), id="no address"),
-        pytest.param(replace(answer(DB), dialled=Endpoint(DB.address, 7946)), id="through a tunnel"),
-        pytest.param(replace(answer(HIDDEN), dialled=ELSEWHERE), id="a hidden member"),
-        pytest.param(answer(WEB), id="a token's node"),
-        pytest.param(answer(THIEF), id="not a member"),
-    ],
-)
-@in_event_loop
-async def test_other_answers_make_no_door(event: PushPullFinished) -> None:
-    node = OwnedNode(approve_me())
-    node.meet(DB, HIDDEN, WEB)
-    node.keys.on_event(event)
-    assert node.local_node.doors.doors == ()
+    assert node.disk.saved.doors == (door(DB),)
 
 
 @in_event_loop
