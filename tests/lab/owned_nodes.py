@@ -128,6 +128,8 @@ class Machine:
             rng=rng,
             nonce=lambda: rng.randbytes(12),
             is_admitted=ownership.is_admitted,
+            is_hidden=metadata.is_hidden,
+            is_same_node=metadata.is_same_node,
             door=Door(ownership, keys.gossip, lambda: rng.randbytes(12)) if ownership.has_owner else None,
         )
 

@@ -109,6 +109,8 @@ def test_a_removed_door_is_not_visited():
     assert doors.take_next() == doors.take_next() == [make_door(2).endpoint]
 
 
+@pytest.mark.guards("T-69")
+@pytest.mark.guards("F-111")
 @pytest.mark.parametrize("lie", ["none", "it has left", "it has moved", "all streams are busy"])
 def test_a_visit_brings_the_revocation_whatever_the_thief_has_said(lie):
     network = Network()

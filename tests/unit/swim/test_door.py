@@ -67,6 +67,8 @@ def read_packet(plain: bytes, receiver: Keys) -> tuple[object, ...]:
 # --- the door changes nothing
 
 
+@pytest.mark.guards("T-62")
+@pytest.mark.guards("F-113")
 @pytest.mark.parametrize("is_waiting", [False, True])
 @pytest.mark.parametrize("move", range(attack.MOVES))
 def test_no_message_in_any_disguise_changes_a_node(is_waiting, move):

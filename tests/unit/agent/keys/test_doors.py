@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 from tests.unit.agent.owned_node import Other, OwnedNode, approve_me, in_event_loop, running, wait_until
@@ -65,5 +66,6 @@ async def test_a_revoked_door_is_neither_saved_nor_visited() -> None:
 async def test_a_node_that_is_revoked_or_has_no_owner_visits_nobody() -> None:
     doors = (door(DB),)
     for node in (OwnedNode(approve_me(), OWNER.revoke(OWN_KEY), doors=doors), OwnedNode(pinned=PINNED, doors=doors)):
-        await node.keys.doors.run()
+        async with running(node.keys.doors.run()):
+            await asyncio.sleep(0)  # the first round comes before the first wait
         assert take_dialled(node) == []

@@ -166,3 +166,11 @@ async def test_a_node_without_an_owner_learns_at_the_door_that_it_needs_one() ->
     node = OwnedNode(pinned=PINNED)
     node.keys.on_event(PushPullFinished(DB.endpoint, join=True, failure=TurnedAway.HAS_OWNER))
     assert node.keys.statements.problems == ["OWNER_MISSING"]
+
+
+@in_event_loop
+async def test_all_that_a_command_has_signed_is_gossiped_however_much_it_is() -> None:
+    node = OwnedNode(approve_me())
+    before, signed = node.node.queued_broadcasts, [OWNER.revoke(bytes([number]) * 32) for number in range(100, 140)]
+    await post(node, *signed)
+    assert node.node.queued_broadcasts - before >= len(signed)
