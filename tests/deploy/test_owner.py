@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_network
@@ -21,6 +21,7 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import count_lost_packets, status
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
 from tests.deploy.releases import ARCHITECTURE, NOW, RUN, Layers, Way
+from tests.interop.go import GoPeer, WesherMeta
 from tests.lab import Lab, until
 from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
 from tests.matrix.pages import find_commands
@@ -28,6 +29,7 @@ from tests.matrix.pages import find_commands
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
 PAGE: Final = "docs/owner.md"
+NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = "/root/.ssh/wesher.pub"
 PASSWORD: Final = "it's a $ecret\\"
 PASSWORD_PROMPT: Final = r"sudo password on .*: "
@@ -63,6 +65,7 @@ def has_no_complaint(machine: Machine) -> bool:
 
 @dataclass
 class Site:
+    lan: Lab
     laptop: Machine
     servers: dict[str, Machine] = field(default_factory=dict)
 
@@ -123,7 +126,7 @@ def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
             return machine
 
         def make(installed: Sequence[str], bare: Sequence[str]) -> Site:
-            site, config = Site(start("laptop", 10, ())), "StrictHostKeyChecking accept-new\nForwardAgent yes\n"
+            site, config = Site(lan, start("laptop", 10, ())), "StrictHostKeyChecking accept-new\nForwardAgent yes\n"
             site.laptop.write("/usr/local/bin/sudo", SUDO, "755")
             site.laptop.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
             for number, name in enumerate((*installed, *bare), start=11):
@@ -133,7 +136,7 @@ def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
                 server.run_ok("sh", "-ec", f"{setup}\nsystemctl start ssh", "sh", PASSWORD)
                 config += f"Host {name}\nHostname 192.168.77.{number}\nUser {user}\n"
             site.laptop.write("/root/.ssh/config", config)
-            site.servers[installed[0]].run_ok("wesher", "set", "overlay-net=10.70.0.0/16")
+            site.servers[installed[0]].run_ok("wesher", "set", f"overlay-net={NET}")
             site.follow("scp ")
             return site
 
@@ -214,6 +217,22 @@ def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -
     assert site.laptop.run_ok("sh", "-c", "ls -d /tmp/wesher-owner.*; pgrep -x ssh; true") == ""
 
 
+def test_init_keeps_a_go_node_by_its_name(make_site: MakeSite) -> None:
+    site = make_site(["db1"], [])
+    db1, (node,) = site.servers["db1"], site.lan.nodes
+    site.start_mesh("db1")
+    key = base64.b64decode(db1.run_ok("wesher", "key", "show"))
+    meta = WesherMeta(str(derive(NET, b"go1", 0)), base64.b64encode(bytes([9]) * 32).decode())
+    with closing(GoPeer("go1", node.address, node=node, key=key, meta=meta, join=["192.168.77.11"])):
+        until(partial(has_members, db1, 1), 30, "the Go node has joined")
+        question = r"Keep them in the mesh\? \[y/N\] "
+        assert site.type("wesher-owner init db1", {question: "n"}).status == 1
+        assert "owner=" not in db1.run_ok("wesher", "set")
+        assert site.type("wesher-owner init db1", ANSWERS | {question: "y"}).status == 0
+        assert "unsigned=go1\n" in db1.run_ok("wesher", "set")
+        until(partial(has_members, db1, 1), 30, "the Go node is still a member")
+
+
 @pytest.mark.parametrize("shell", ["bash --posix", "busybox"])
 def test_a_new_mesh_under_another_shell(make_site: MakeSite, factory: MachineFactory, shell: str) -> None:
     """The other tests use dash. With BusyBox, every program but OpenSSH's is BusyBox's too."""
@@ -266,7 +285,7 @@ def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(ma
     """The laptop's record knows nothing of that approval."""
     site = make_site(["db1", "web1"], [])
     assert site.type("wesher-owner init db1").status == 0
-    first, second = (str(derive(ip_network("10.70.0.0/16"), b"web1", attempt)) for attempt in (0, 1))
+    first, second = (str(derive(NET, b"web1", attempt)) for attempt in (0, 1))
     key = base64.b64encode(bytes([9]) * 32).decode()
     assert (
         site.type(f"wesher-owner db1 approve squatter {key}{key} {first} --wait 0; rm .ssh/wesher.signed").status == 0
