@@ -31,6 +31,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 PAGE: Final = "docs/owner.md"
 NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = "/root/.ssh/wesher.pub"
+RENEW_KEY: Final = "rm /var/lib/wesher-priv/wgoverlay.key; systemctl restart wesher-privhelper wesher"
 PASSWORD: Final = "it's a $ecret\\"
 PASSWORD_PROMPT: Final = r"sudo password on .*: "
 ANSWERS: Final = {
@@ -70,7 +71,7 @@ class Site:
     servers: dict[str, Machine] = field(default_factory=dict)
 
     def type(self, commands: str, answers: dict[str, str] = ANSWERS) -> Session:
-        return run_on_terminal(self.laptop.command("sh", "-ec", f"cd\n{commands}"), answers, 60)
+        return run_on_terminal(self.laptop.command("sh", "-ec", f"trap : INT; cd\n{commands}"), answers, 60)
 
     def follow(self, start: str) -> Session:
         """Type the guide's commands that begin with `start`, which must succeed."""
@@ -172,7 +173,7 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     site.await_no_complaint(*staying)
 
     # The thief of the key brings web1 back, and the laptop is left without the key.
-    web1.run_ok("sh", "-ec", "rm /var/lib/wesher-priv/wgoverlay.key; systemctl restart wesher-privhelper wesher")
+    web1.run_ok("sh", "-ec", RENEW_KEY)
     site.follow("wesher-owner web1 approve")
     site.await_mesh("db1", "web1")
     site.laptop.run_ok("sh", "-ec", "mkdir ~/thief; mv ~/.ssh/wesher* ~/thief")
@@ -215,6 +216,26 @@ def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -
     owner = site.laptop.run_ok("cat", OWNER).split()[1]
     assert all(f"owner={owner}\n" in server.run_ok("wesher", "set") for server in site.servers.values())
     assert site.laptop.run_ok("sh", "-c", "ls -d /tmp/wesher-owner.*; pgrep -x ssh; true") == ""
+
+
+def test_a_node_that_missed_init_is_added_later_and_one_that_a_thief_revoked_comes_back(make_site: MakeSite) -> None:
+    site = make_site(["db1", "db2"], [])
+    db2 = site.servers["db2"]
+    site.start_mesh("db1", "db2")
+    db2.run_ok("systemctl", "stop", "wesher")
+    until(lambda: site.type("wesher-owner db1 forget db2").status == 0, 30, "db2 is forgotten")
+    assert site.type("wesher-owner init db1").status == 0
+    db2.run_ok("systemctl", "start", "wesher")
+    assert site.type("wesher-owner add db1 db2").status == 0
+
+    assert site.type("wesher-owner db1 revoke db2").status == 0
+    until(lambda: "has revoked this node" in db2.run("wesher", "status").out, 60, "db2 knows it")
+    assert "the key of db2 was revoked" in site.type("wesher-owner replace db1 db2").screen
+    lock_out = "wesher-owner $host set --force owner=$(cut -d ' ' -f 2 .ssh/wesher.new.pub)"
+    assert site.type(f"for host in db1 db2; do {lock_out}; done").status == 0
+    db2.run_ok("sh", "-ec", RENEW_KEY)
+    assert site.type("wesher-owner replace db1 db2").status == 0
+    site.await_mesh("db1", "db2")
 
 
 def test_init_keeps_a_go_node_by_its_name(make_site: MakeSite) -> None:
