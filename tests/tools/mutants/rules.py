@@ -138,6 +138,7 @@ SETS: Final = {
         modules={
             "wesher.mesh.cluster_keys": ALL,
             "wesher.mesh.key_holders": ALL,
+            "wesher.mesh.known_doors": ALL,
             "wesher.mesh.statements": ALL,
             "wesher.mesh.ownership": ALL,
             "wesher.agent.keys.doors": ("DoorVisits.on_push_pull",),
@@ -147,6 +148,7 @@ SETS: Final = {
             "tests/unit/agent/keys/test_doors.py",
             "tests/unit/mesh/test_cluster_keys.py",
             "tests/unit/mesh/test_key_holders.py",
+            "tests/unit/mesh/test_known_doors.py",
             "tests/unit/mesh/test_ownership.py",
         ),
         tables=True,
