@@ -90,4 +90,4 @@ def test_only_an_encrypted_answer_is_blamed_on_the_cluster_key(reply, fault, fai
     assert found is not None
     assert (found.fault, "key" in str(found)) == (fault, fault is Fault.FOREIGN_KEY)
     with answering(reply) as port:
-        assert mesh_view._query_mesh([Contact("127.0.0.1", port)], KEY, "new", b"").failures == (failure,)
+        assert mesh_view._query_mesh([Contact("127.0.0.1", port)], KEY, "new", b"", b"").failures == (failure,)

@@ -34,7 +34,7 @@ def test_without_the_helper_the_user_compares_the_key(
     with serving(tmp_path, {"/status": answer}):
         _, out, _ = ask_daemon("status", "--check")
     assert "if the key here starts with the output of `sudo wg show wgoverlay public-key` on this host" in out
-    assert out.endswith(f", or with their key on a node of the mesh: sudo wesher approve {arguments}\n")
+    assert out.endswith(f", have the owner run on a node of the mesh: sudo wesher approve {arguments}\n")
 
 
 @pytest.mark.parametrize(
