@@ -119,6 +119,7 @@ async def test_a_node_advertises_its_certificate_once_it_is_approved_and_knows_w
     node = OwnedNode()
     assert node.keys.statements.problems == ["NOT_SIGNED_HERE"]
     async with running(node.keys.statements.run()):
+        await wait_until(lambda: node.disk.saved)  # the task is past its first round, and has to be woken
         node.keys.on_event(StatementsReceived((approve_me(),)))
         await wait_until(lambda: read_advertised_certificate(ME.name, node.node.me.meta))
         assert node.keys.statements.problems == []

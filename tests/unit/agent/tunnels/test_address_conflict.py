@@ -65,6 +65,17 @@ async def test_a_node_moves_to_the_address_in_its_certificate_without_a_conflict
     await assert_moves(OwnedNode(approve_me(7)), 7)
 
 
+@pytest.mark.parametrize("attempts", [(), (0, 5)], ids=["unapproved", "approved for two addresses"])
+@in_event_loop
+async def test_without_a_conflict_any_other_node_stays_where_it_is(attempts: tuple[int, ...]) -> None:
+    node = OwnedNode(*map(approve_me, attempts))
+    resolver, task = make_resolver(node)
+    resolver.problem = "not checked yet"
+    async with task:
+        await wait_until(lambda: not resolver.problem)
+    assert node.helper.link.address == ME.address
+
+
 @in_event_loop
 async def test_a_node_that_loses_its_address_skips_those_that_are_not_signed_for_it() -> None:
     node = OwnedNode(approve_me(0), approve_me(5), pinned=STATIC)
