@@ -17,6 +17,7 @@ from dataclasses import asdict
 from ipaddress import ip_address
 from typing import Any, Final
 
+from privhelper.certificates import get_prefix_length
 from privhelper.protocol import Peer, PeerStatus
 from wesher.agent.tunnels.session import HelperSession
 from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length
@@ -183,7 +184,7 @@ def build_members(
             "chooses_peers": found is not None and found.chooses_peers,
             "networks": [] if found is None else [str(one.network) for one in found.networks],
             "certificate": _encode_certificate(found),
-            "token": _describe_token(name, meta),
+            "token": _describe_token(name, meta, peer),
             "incarnation": member and member.incarnation,
             "last_seen_s": 0.0 if is_live else last_seen,
             "in_gossip": member is not None,
@@ -211,9 +212,9 @@ def _encode_certificate(meta: NodeMeta | None) -> str | None:
     return None if meta is None or meta.certificate is None else _encode_base64(meta.certificate)
 
 
-def _describe_token(name: str, meta: bytes | None) -> str | None:
+def _describe_token(name: str, meta: bytes | None, peer: Peer | None) -> str | None:
     """Return the pattern of the token that has admitted a node, such as `web-*`, or None if none has."""
-    length = read_prefix_length(meta)
+    length = get_prefix_length(peer) if meta is None and peer is not None else read_prefix_length(meta)
     return f"{name[:length]}*" if length else None
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from privhelper.certificates import PROOF
 from privhelper.protocol import Backend, Peer, PeerStatus
 from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
@@ -343,3 +344,17 @@ def test_a_member_that_has_left_is_not_shown_as_missing():
 def test_a_remembered_member_that_is_live_is_shown_as_alive():
     found = status(member("b"), known_nodes=[SavedNode("b", "192.0.2.9", None, TODAY - 5, LastState.ALIVE)])
     assert [(peer["name"], peer["state"], peer["since_s"]) for peer in found["peers"]] == [("b", "alive", 60.0)]
+
+
+def test_a_failed_node_of_a_token_is_in_the_status_only_if_a_subnet_depends_on_it():
+    """That holds whether gossip still knows it, or only the state file, or only WireGuard."""
+    proof = PROOF.pack(b"", b"", b"", b"", len("web-"))
+    meta = encode(NodeMeta(IPv4Address("10.0.0.7"), key("web"), MetaFormat.V03, AddressClaim(0, 0), certificate=proof))
+    remembered = {
+        "known_nodes": [SavedNode("web-b", "192.0.2.9", meta, TODAY, LastState.FAILED)],
+        "retained": [replace(make_retained_peer("web-c"), certificate=proof)],
+    }
+    failed = member("web-a", NodeState.DEAD, meta=meta)
+    assert [(one["state"], one["token"]) for one in list_members(failed, **remembered)] == [("failed", "web-*")] * 3
+    assert status(failed, **remembered)["peers"] == []
+    assert [peer["name"] for peer in status(failed, networks=[{"gateway": "web-a"}])["peers"]] == ["web-a"]
