@@ -58,6 +58,7 @@ class StatementExchange:
         self._logged_problem = ""
         self._ignored: dict[str, tuple[float, bytes]] = {}  # the time and the metadata, by name
         self._turned_away = ""  # the encoded fault, since a member last joined
+        self._turned_away_at = 0.0
         self._revoking = asyncio.Lock()  # a command and the task may be sending the same revocations
         self._changed = asyncio.Event()
 
@@ -67,7 +68,8 @@ class StatementExchange:
     def problems(self) -> list[str]:
         """The encoded faults that concern ownership."""
         others = self._node.get_live_others()
-        turned_away = "" if others or self._ownership.is_evicted else self._turned_away
+        is_over = others or self._ownership.is_evicted or monotonic() - self._turned_away_at >= IGNORED_EXPIRY_S
+        turned_away = "" if is_over else self._turned_away
         if not self._ownership.has_owner:
             is_owned = any((meta := decode_or_none(member.meta)) and meta.is_signed for member in others)
             return [Fault.OWNER_MISSING.encode()] if is_owned or turned_away else []
@@ -115,8 +117,13 @@ class StatementExchange:
             self._ignored[name] = now, meta
 
     def on_turned_away(self, endpoint: Endpoint, reason: TurnedAway) -> None:
-        """Record that the node at `endpoint` disagrees about the owner. That is a problem only for a lone node."""
+        """Record that the node at `endpoint` disagrees about the owner. That is a problem only for a lone node,
+        and not if the other has just been revoked."""
+        there = (node for node in self._known_nodes.nodes if node.gossip_addr == str(endpoint.ip))
+        if any(is_revoked(node.meta, self._ownership.statements.revoked) for node in there):
+            return
         if reason is not TurnedAway.NOT_ACCEPTED and not self._node.get_live_others():
+            self._turned_away_at = monotonic()
             self._turned_away = Fault.UNSIGNED_IGNORED.encode(encode_names([str(endpoint.ip)]))
 
     def on_member_joined(self) -> None:

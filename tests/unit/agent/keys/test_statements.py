@@ -163,6 +163,21 @@ async def test_a_contact_with_another_owner_is_a_problem_only_for_a_lone_node() 
 
 
 @in_event_loop
+async def test_being_turned_away_is_no_lasting_problem_and_none_at_all_by_a_revoked_node(monkeypatch) -> None:
+    """Revoking a token can leave this node alone, with an exchange still in flight."""
+    node = OwnedNode(approve_me())
+    node.meet(WEB)
+    await post(node, *WEB.certificate.chain[1:])
+    await post(node, OWNER.revoke(TOKEN.public_key))
+    node.keys.on_event(PushPullFinished(WEB.endpoint, join=True, failure=TurnedAway.NOT_APPROVED))
+    assert node.keys.statements.problems == []
+    node.keys.on_event(PushPullFinished(DB.endpoint, join=True, failure=TurnedAway.NOT_APPROVED))
+    assert node.keys.statements.problems != []
+    monkeypatch.setattr(module, "IGNORED_EXPIRY_S", 0.0)
+    assert node.keys.statements.problems == []
+
+
+@in_event_loop
 async def test_a_node_without_an_owner_learns_at_the_door_that_it_needs_one() -> None:
     node = OwnedNode(pinned=PINNED)
     node.keys.on_event(PushPullFinished(DB.endpoint, join=True, failure=TurnedAway.HAS_OWNER))
