@@ -189,6 +189,12 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
     await_mesh([db1, second])
     until(lambda: check(db1) == check(second) == "", 20, "nobody complains about the replaced machine")
 
+    lab.partition([second])
+    until(lambda: list_states(db1)["web-a"] == list_states(second)["db1"] == "failed", 30, "each has lost the other")
+    assert (check(db1), "db1 failed" in check(second)) == ("", True)
+    lab.heal()
+    until(lambda: set(list_states(db1).values()) == {"alive"}, 30, "web-a is back")
+
     replacement.kill()
     until(lambda: list_states(db1)["web-a"] == "failed", 30, "web-a has failed")
     assert (check(db1), status(db1)["peers"]) == ("", [])

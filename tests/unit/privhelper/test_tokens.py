@@ -48,7 +48,8 @@ def test_a_revoked_key_of_zeros_evicts_nobody() -> None:
     }
 
 
-def test_nodes_that_come_and_go_neither_fill_the_routing_table_nor_unblock_an_approved_node() -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_nodes_that_come_and_go_neither_fill_the_routing_table_nor_unblock_an_approved_node(restarts: bool) -> None:
     """Not even one whose address they have borrowed, and not across a restart of the helper."""
     borrower = instance("web-x")
     approved = signed(replace(borrower, public_key=A.public_key))
@@ -59,6 +60,7 @@ def test_nodes_that_come_and_go_neither_fill_the_routing_table_nor_unblock_an_ap
             helper.send(SetPeers((one,)))
             helper.device.received[one.public_key] = 1
             record.update(helper.link.blocked, helper.tunnels.transient)
-            helper.tunnels.transient = BlockedRecord(file.fileno()).transient
+            if restarts:
+                helper.tunnels.transient = BlockedRecord(file.fileno()).transient
     newest = {instance(f"web-{n}").overlay_addr for n in (6, 7, 8)}
     assert set(helper.link.blocked) == {approved.overlay_addr, B.overlay_addr, *newest}
