@@ -125,9 +125,12 @@ class OwnedWorld(World):
 
     def _list_blemishes(self) -> Iterator[str]:
         yield from super()._list_blemishes()
+        # A node that nobody can tell its public address may advertise a stale one, which looks like a closed port.
+        is_port_blamed = not all(map(self._can_learn_address, self.computers))
         for computer in self.computers:
-            if not computer.list_problems():  # those have been judged already
-                yield from (f"{computer.name} reports: {line}" for line in computer.check_status())
+            for line in () if computer.list_problems() else computer.check_status():  # problems are judged above
+                if not (is_port_blamed and "open its gossip port" in line):
+                    yield f"{computer.name} reports: {line}"
 
 
 def _is_approved(computer: Computer) -> bool:
