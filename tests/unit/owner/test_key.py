@@ -6,6 +6,7 @@ import os
 import pty
 import subprocess
 from ipaddress import ip_network
+from itertools import permutations
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from privhelper.signatures import is_signed
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.messages import CommandError
+from wesher.options import describe_value, parse_owners
 from wesher.owner.key import find_owner_key
 
 NET = ip_network("10.0.0.0/8")
@@ -113,3 +115,9 @@ def test_the_key_of_a_user_whom_only_the_host_knows_is_found(tmp_path: Path, mon
     monkeypatch.setenv("SUDO_USER", "from-ldap")
     monkeypatch.setattr("os.geteuid", lambda: 0)
     assert find_owner_key(None).path == path
+
+
+def test_the_owners_keep_their_order() -> None:
+    """Replacing an owner relies on it, because a node shows the certificate of the first."""
+    for owners in permutations((bytes(32), b"\xff" * 32)):
+        assert parse_owners(describe_value(owners)) == owners
