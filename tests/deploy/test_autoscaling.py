@@ -1,0 +1,200 @@
+"""docs/autoscaling.md, with real cloud-init: instances boot from the page's one file of user data, and come and go.
+
+Set WESHER_TEST_INSTANCES=20 for a larger group.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.quick_start import has_members, pings
+from tests.deploy.releases import NOW, RUN, Layers
+from tests.lab import Lab, until
+from tests.lab.terminal import SIGN, run_on_terminal
+from tests.matrix.pages import find_commands
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
+
+PAGE: Final = "docs/autoscaling.md"
+
+INSTANCES: Final = int(os.environ.get("WESHER_TEST_INSTANCES", "3"))
+
+BOOTS_AT_ONCE: Final = 4
+
+IMAGE: Final = """
+apt-get install --yes --no-install-recommends /srv/*.deb
+systemctl enable systemd-networkd
+cat >/etc/cloud/cloud.cfg.d/90-lab.cfg <<END
+datasource_list: [NoCloud]
+locale: false
+ssh_genkeytypes: [ed25519]
+system_info: {network: {renderers: [networkd]}}
+END
+rm /usr/lib/sysctl.d/*.conf # a container may only change `net`
+"""
+
+OWNERS_COMPUTER: Final = f"""
+install /srv/{NOW}/wesher-owner /usr/local/bin
+for key in id_ed25519 wesher; do ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/$key; done
+cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys
+printf 'Host db1\\nHostname 127.0.0.1\\nStrictHostKeyChecking accept-new\\n' >~/.ssh/config
+systemctl start ssh
+"""
+"""db1 doubles as the owner's computer, and logs in to itself."""
+
+CURL: Final = f"#!/bin/sh\nexec cat {RUN.locate()}\n"
+"""Stands in for the web server with the release file."""
+
+
+@dataclass
+class Cloud:
+    """Boots machines on one Ethernet. cloud-init gives them their names and addresses, and runs their user data."""
+
+    factory: MachineFactory
+    image: Layers
+    releases: Path
+    lan: Lab
+    cleanup: ExitStack
+
+    def boot(self, name: str, number: int, user_data: str = "#cloud-config\n{}\n", disk: Layers = ()) -> Machine:
+        """Return once cloud-init has finished. With the `disk` of an earlier boot, it is the same instance again."""
+        boot = f"{number}{'again' if disk else ''}"
+        seed = self.factory.directory(f"seed-{boot}")
+        network = {"version": 2, "ethernets": {"host0": {"addresses": [f"192.168.77.{number}/24"]}}}
+        (seed / "meta-data").write_text(json.dumps({"instance-id": f"i-{number}", "local-hostname": name}))
+        (seed / "network-config").write_text(json.dumps(network))
+        (seed / "user-data").write_text(user_data)
+        (seed / "curl").write_text(CURL)
+        (seed / "curl").chmod(0o755)
+
+        def plug_in(pid: int) -> None:
+            self.lan.lan.ip(
+                f"link add name m{boot} type veth peer name host0 netns {pid}", f"link set m{boot} master lan up"
+            )
+
+        options = [f"--bind-ro={seed}:/var/lib/cloud/seed/nocloud", f"--bind-ro={seed}/curl:/usr/local/bin/curl"]
+        machine = Machine(
+            self.factory.directory(f"instance-{boot}"), disk or self.image, self.releases, options, plug_in
+        )
+        self.cleanup.callback(machine.kill)
+        machine.run("cloud-init", "status", "--wait")
+        return machine
+
+
+def make_image(factory: MachineFactory, directory: Path) -> None:
+    """Install Debian's cloud-init on a new machine, and keep what that has written."""
+    packages = factory.directory("cloud-init-packages")
+    (packages / "partial").mkdir()
+    settings = (
+        f"Dir::State::status={factory.root}/var/lib/dpkg/status",
+        f"Dir::Cache={packages}",
+        "Dir::Cache::archives=.",
+    )
+    download = "install", "--yes", "--download-only", "--no-install-recommends", "cloud-init", "hostname"
+    subprocess.run(["apt-get", "-qq", *(f"-o={one}" for one in settings), *download], check=True)
+    with factory.machine(packages) as machine:
+        machine.run_ok("sh", "-ec", IMAGE, environment={"DEBIAN_FRONTEND": "noninteractive"})
+        subprocess.run(["cp", "--archive", machine.layer()[0], directory / "layer"], check=True)
+
+
+@pytest.fixture
+def cloud(factory: MachineFactory, releases: Path) -> Iterator[Cloud]:
+    image = factory.get_cached_directory("cloud-init", IMAGE.encode(), partial(make_image, factory))
+    with Lab(1) as lan, ExitStack() as cleanup:
+        yield Cloud(factory, (image / "layer", factory.root), releases, lan, cleanup)
+
+
+@pytest.fixture
+def pool() -> Iterator[ThreadPoolExecutor]:
+    """A machine dies with the thread that has started it, so the threads must last as long as the test."""
+    with ThreadPoolExecutor(BOOTS_AT_ONCE) as threads:
+        yield threads
+
+
+def start_owned_mesh(db1: Machine) -> None:
+    assert RUN.install(db1).status == 0
+    db1.run_ok("sh", "-ec", OWNERS_COMPUTER)
+    as_owner(db1, "wesher-owner init db1")
+
+
+def as_owner(db1: Machine, command: str) -> str:
+    """Type a command and confirm it. Return what the terminal shows."""
+    session = run_on_terminal(db1.command("sh", "-ec", command), {SIGN: "y"}, 60)
+    assert session.status == 0, session.screen
+    return session.screen
+
+
+def create_token(db1: Machine) -> str:
+    (token,) = re.findall(r"wesher1_\S+", as_owner(db1, find_commands(PAGE, "wesher-owner db1 invite --for")))
+    return str(token)
+
+
+def read_log(instance: Machine) -> str:
+    return instance.run_ok("cat", "/var/log/cloud-init-output.log")
+
+
+def is_healthy(machine: Machine) -> bool:
+    done = machine.run("wesher", "status", "--check")
+    print(done.out, end="")
+    return done.status == 0
+
+
+def await_health(machines: dict[str, Machine]) -> None:
+    """Wait until the machines are each other's only peers, db1 pings them by name, and none of them complains."""
+    for name, machine in machines.items():
+        until(partial(has_members, machine, len(machines) - 1), 60, f"{name} has exactly the other machines")
+    for name, machine in machines.items():
+        until(partial(is_healthy, machine), 60, f"{name} has no complaint")
+    for name in machines.keys() - {"db1"}:
+        until(partial(pings, machines["db1"], name), 15, f"db1 pings {name}")
+
+
+@pytest.mark.cures("TOKEN_REVOKED_HERE")
+def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
+    pool: ThreadPoolExecutor, cloud: Cloud
+) -> None:
+    db1 = cloud.boot("db1", 10)
+    start_owned_mesh(db1)
+    user_data = find_commands(PAGE, "#cloud-config").replace("TOKEN", create_token(db1))
+
+    names = [f"web-{number}" for number in range(1, INSTANCES + 1)]
+    group = dict(zip(names, pool.map(cloud.boot, names, range(101, 250), [user_data] * INSTANCES), strict=True))
+    for name, instance in group.items():
+        assert f"{name} is in the mesh" in read_log(instance), read_log(instance) + instance.journal()
+    await_health({"db1": db1, **group})
+
+    # web-1 is replaced at once under its name, web-2 loses power and boots again, and web-3 is gone for good.
+    disk = group["web-2"].layer()
+    for name in ("web-1", "web-3"):
+        group.pop(name).kill()
+    group["web-1"] = cloud.boot("web-1", 21, user_data)
+    assert "web-1 is in the mesh" in read_log(group["web-1"]), read_log(group["web-1"])
+    group["web-2"] = cloud.boot("web-2", 102, user_data, disk)
+    await_health({"db1": db1, **group})
+
+    as_owner(db1, find_commands(PAGE, "wesher-owner db1 revoke"))
+    await_health({"db1": db1})
+    assert not any(pings(db1, name) for name in group)
+    late = cloud.boot("web-late", 22, user_data)
+    assert "an owner has revoked this token" in read_log(late), read_log(late)
+    assert late.run("systemctl", "is-enabled", "wesher").status != 0
+
+    survivor = group["web-1"]
+    until(lambda: "revoked the token" in survivor.run("wesher", "status", "--check").out, 60, "web-1 knows why")
+    survivor.run_ok("wesher", "join", stdin=create_token(db1))
+    installer = subprocess.check_output(db1.command("wesher", "invite", "--installer", "--for", "web-*"))
+    subprocess.run(late.command("sh"), input=installer, check=True)
+    await_health({"db1": db1, "web-1": survivor, "web-late": late})
