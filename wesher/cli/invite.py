@@ -55,8 +55,8 @@ def invite(daemon: Daemon, at: str, installer: bool, pattern: str | None, is_lis
     If this host's public address can change, pass its DNS name with --at. Nodes that join with the token look it up
     whenever they lose contact, and pass it on in their own tokens.
 
-    With --for 'web-*', the owner signs a token with which any number of machines named web-... admit themselves, until
-    `wesher revoke 'web-*'` removes the token and all of them.
+    With --for 'web-*', the owner signs a token with which any number of machines with such names admit themselves,
+    until `wesher revoke 'web-*'` removes the token and all of them.
 
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
