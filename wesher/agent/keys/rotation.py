@@ -97,6 +97,7 @@ class KeyRotation:
         key = self._local_node.keys.pending_key
         if (
             key is None
+            or self._ownership.has_owner  # the rotation can't be continued, and the key just expires
             or key.seconds_left is None
             or key.seconds_left > UNUSED_KEY_LIFETIME_S - PENDING_KEY_WARNING_DELAY_S
         ):
