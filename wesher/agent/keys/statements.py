@@ -174,7 +174,9 @@ class StatementExchange:
         decoded = [read_statement(signed) for signed in new]
         if len(new) <= max_news:
             self._node.broadcast_statements(new)
-            for name in (one.name for one in decoded if isinstance(one, Certificate)):
+            # A node that joins also gets the certificates of those who were members long before it.
+            members = {one.name for one in self._node.get_live_others() if self._ownership.find_certificate(one.name, one.meta)}
+            for name in (one.name for one in decoded if isinstance(one, Certificate) and one.name not in members):
                 self._member_log.report("signed", name)
         if revoked := {one.public_key for one in decoded if isinstance(one, Revocation)}:
             for name, meta in self._known_nodes.get_metadata(self._node.members()).items():

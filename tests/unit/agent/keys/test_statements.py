@@ -190,3 +190,11 @@ async def test_all_that_a_command_has_signed_is_gossiped_however_much_it_is() ->
     before, signed = node.node.queued_broadcasts, [OWNER.revoke(bytes([number]) * 32) for number in range(100, 140)]
     await post(node, *signed)
     assert node.node.queued_broadcasts - before >= len(signed)
+
+
+@in_event_loop
+async def test_the_certificate_of_a_node_that_is_already_a_member_is_not_reported_as_an_approval() -> None:
+    node = OwnedNode(approve_me())
+    node.meet(DB)
+    node.keys.on_event(StatementsReceived((*DB.certificate.chain, *THIEF.certificate.chain)))
+    assert list_events(node) == [("signed", "thief")]
