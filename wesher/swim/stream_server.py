@@ -29,6 +29,7 @@ from wesher.swim.view_query import (
 )
 from wesher.wire.codec import encode
 from wesher.wire.extensions import (
+    AddressReport,
     AddressRequest,
     ExtensionMessage,
     KeyRecord,
@@ -205,13 +206,19 @@ class StreamServer:
         """Keep the stream open for `send_report`, and return the request that this must be called with."""
         if isinstance(request, AddressRequest):
             request = replace(request, source=exchange.source)
-            self._start_address_check(request, exchange.reader.key, now)
+            self._start_address_check(request, exchange, now)
         exchange.report_request, exchange.deadline = request, now + REPORT_TIMEOUT_S[type(request)]
         return request
 
     def send_report(self, request: ReportRequest, report: Sequence[ExtensionMessage]) -> None:
         """Send `report` to all nodes that wait for the answer to `request`."""
         self._answer_report_requests(self._stream_table.find_awaiting_report(request), report)
+
+    def send_address_report(self, check: ActiveStream, report: AddressReport) -> None:
+        """Send the result of a check to the node that it was made for. A stranger may have asked the same question."""
+        waiting = [] if check.report_request is None else self._stream_table.find_awaiting_report(check.report_request)
+        own = [stream for stream in waiting if self._stream_table[stream].gossip_key == check.gossip_key]
+        self._answer_report_requests(own, [report])
 
     def _answer_report_requests(self, streams: list[int], report: Sequence[ExtensionMessage]) -> None:
         """Answer and close those of `streams` that await a report. All but an address report go with the members."""
@@ -225,15 +232,17 @@ class StreamServer:
                     self._reply(stream, exchange, self._outbox.encode_push_pull(join=False, user_state=user_state))
                 self._close(stream)
 
-    def _start_address_check(self, request: AddressRequest, key: bytes | None, now: float) -> None:
+    def _start_address_check(self, request: AddressRequest, served: ActiveStream, now: float) -> None:
         """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
-        to a datagram would prove nothing, because NAT and firewalls let replies in."""
+        to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an envelope, or
+        whoever has forwarded its request could answer in its place."""
         if request.source is None:
             return
         to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_address_check_targets()
         if len(checked) >= MAX_ADDRESS_CHECKS or checked.count(to) >= MAX_ADDRESS_CHECKS // 8:
             return
-        stream = self._stream_table.dial(StreamPurpose.ADDRESS_CHECK, to, now, key=key, report_request=request)
+        stream = self._stream_table.dial(StreamPurpose.ADDRESS_CHECK, to, now, key=served.reader.key, report_request=request)
         if stream is not None:
-            self._stream_table[stream].deadline = now + ADDRESS_CHECK_TIMEOUT_S
+            check = self._stream_table[stream]
+            check.deadline, check.gossip_key = now + ADDRESS_CHECK_TIMEOUT_S, served.gossip_key
             self._outbox.add_action(Connect(stream, to))

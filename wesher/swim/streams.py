@@ -294,7 +294,7 @@ class Streams:
         """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
         request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
         if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
-            self._server.send_report(request, [AddressReport(request.source, is_reached=not failure)])
+            self._server.send_address_report(check, AddressReport(request.source, is_reached=not failure))
 
     def _close(self, stream: int) -> ActiveStream:
         self._outbox.add_action(CloseStream(stream))

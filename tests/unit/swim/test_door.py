@@ -165,6 +165,16 @@ def test_a_strangers_address_request_is_answered_without_telling_the_agent(netwo
     assert [type(event) for event in alpha.events] == [ReportRequested]
 
 
+@pytest.mark.guards("F-114")
+def test_whoever_forwards_a_members_address_request_cannot_answer_the_callback(network, alpha):
+    network.outsider = lambda _: encode(Ack(0))
+    network.ask(alpha, request := B.seal(encode(make_view_query(AddressRequest(A.at.ip, "bravo"))), A))
+    callback, answer = (one.plain for one in network.sent if one.sender is alpha)
+    assert isinstance(decode_stream_message(B.open(callback, A)), Ping)
+    report = decode_stream_message(B.open(answer, A, Envelope.from_bytes(request).nonce))
+    assert read_address_report(report) == AddressReport(OUTSIDE.ip, is_reached=False)
+
+
 def test_a_long_address_request_gets_the_doors_answer(network, alpha):
     padded = encode_extensions([AddressRequest(A.at.ip, "x"), UnknownExtension(99, bytes(MAX_SHORT_MESSAGE_BYTES))])
     assert DoorAnswer.from_bytes(network.ask(alpha, encode(PushPull(False, (), padded))))

@@ -42,7 +42,7 @@ from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import has_claim, is_hidden
+from wesher.mesh.metadata import has_claim, is_hidden, is_revoked
 from wesher.mesh.saved_state import LastState, SavedLocalNode
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
@@ -121,7 +121,7 @@ class OuterAddress:
         known = [(ip_address(node.gossip_addr), node) for node in self._known_nodes.nodes]
         known.sort(key=lambda one: one[1].last_state is not LastState.ALIVE)
         found += [at for ip, node in known if not is_hidden(ip, node.meta) for at in (ip, node.proven_ip) if at]
-        others = [ip for ip in dict.fromkeys(found) if not is_of_this_host(ip) and self._has_route(ip)]
+        others = [ip for ip in self._drop_revoked(found) if not is_of_this_host(ip) and self._has_route(ip)]
         referrals = await self._ask_and_advertise(others[:MAX_ASKED]) if others else []
         if referrals and self._witness is None:
             self._rng.shuffle(referrals)
@@ -150,7 +150,7 @@ class OuterAddress:
     def on_push_pull_answered(self, ip: Address) -> None:
         """Schedule a query to the member that has answered at `ip` if that is a public address which nobody advertises,
         because the member may not know that it has it."""
-        if not is_private(ip) and not self._is_advertised_by_member(ip):
+        if not is_private(ip) and not self._is_advertised_by_member(ip) and self._drop_revoked([ip]):
             self._new = ip
             self.ask_soon()
 
@@ -197,7 +197,7 @@ class OuterAddress:
         found = [ip for member in self._node.get_live_others() for ip in self._list_askable_addresses(member)]
         self._asked.intersection_update(found)
         self._rng.shuffle(found)
-        contacts = [contact.ip for contact in await resolve_contacts(self._config)]
+        contacts = self._drop_revoked([contact.ip for contact in await resolve_contacts(self._config)])
         found[:0] = [ip for ip in contacts if not (is_private(ip) or is_of_this_host(ip)) and self._has_route(ip)][:1]
         found.sort(key=self._rank, reverse=True)
         own_version, new, self._new = self._node.identity.own_ip.version, self._new, None
@@ -312,6 +312,14 @@ class OuterAddress:
         """Return the addresses at which a member can be asked."""
         endpoints = list_endpoints(member) if member.is_live and self._can_answer(member) else []
         return [at.ip for at in endpoints if self._has_route(at.ip)]
+
+    def _drop_revoked(self, addresses: Iterable[Address]) -> list[Address]:
+        """Return the addresses without duplicates, and without those that only a revoked node is known to have. It could
+        forward a request to a member, and both ends would then take the thief for their NAT."""
+        revoked, suspect, honest = self._local_node.ownership.statements.revoked, set[str](), set[str]()
+        for node in self._known_nodes.nodes if revoked else ():
+            (suspect if is_revoked(node.meta, revoked) else honest).add(node.gossip_addr)
+        return [ip for ip in dict.fromkeys(addresses) if str(ip) not in suspect or str(ip) in honest]
 
     def _has_route(self, ip: Address) -> bool:
         return ip.version == self._node.identity.own_ip.version or find_source_address(ip) is not None
