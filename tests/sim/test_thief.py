@@ -12,8 +12,9 @@ from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.internet import Kind
 from tests.sim.world.second_day import World
-from tests.sim.world.thief import Tactics, Thief, expect_revocation, restart, steal
+from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, restart, steal
 from wesher.mesh.known_doors import KnownDoors
+from wesher.wire.extensions import AddressReport
 
 pytestmark = pytest.mark.guards("T-69")
 
@@ -66,3 +67,37 @@ def test_a_laptop_finds_another_one_that_the_thief_has_made_it_forget(world: Wor
     """The other one has to refute that, and can't be told without a tunnel."""
     lie_until_revoked(world, Tactics([Thief.have_forgotten], 1000, ()))
     world.expect_healing()
+
+
+@pytest.mark.guards("F-115")
+def test_a_member_that_misleads_the_hub_about_its_address_does_not_replace_its_door(world: World) -> None:
+    """He reports that the hub is reached at his proxy, and closes that once he has been revoked."""
+    hub, stolen, laptop, _ = world.computers
+    proxy = Proxy(world, hub.node.me.endpoint.ip, ("udp", "tcp"))
+    server, lie = stolen.node._server, AddressReport(proxy.address, is_reached=True)
+    send = server.send_address_report
+    server.send_address_report = lambda check, _: send(check, lie)
+    hub.life.loop.call_soon(hub.agent.addresses.outer.ask_soon)
+    hub.life.loop.wake()
+
+    def has_the_proxy_as_a_door() -> bool:
+        return proxy.address in {door.endpoint.ip for door in laptop.disk.load().doors}
+
+    world.cluster.until(has_the_proxy_as_a_door, within=300, what="the laptop believes the hub")
+    world.cluster.run(120)
+    proxy._protocols = ()
+    lie_until_revoked(world, Tactics([Thief.move_to_his_address], 1000, ()))
+
+
+@pytest.mark.guards("F-114")
+def test_nobody_asks_a_revoked_contact_for_its_address(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    hub, stolen, laptop, _ = world.computers
+    laptop.contacts = [str(one.node.me.endpoint.ip) for one in (stolen, hub)]
+    world.cluster.publish(hub, world.cluster.owner.revoke(stolen.node_key))
+    world.cluster.run(30)
+    restart(world, laptop)
+    world.cluster.run(30)
+    asked, query = set(), laptop.node.start_view_query
+    monkeypatch.setattr(laptop.node, "start_view_query", lambda to, *rest: asked.add(to) or query(to, *rest))
+    world.cluster.run(700)
+    assert asked == {hub.node.me.endpoint}

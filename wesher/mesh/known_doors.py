@@ -7,11 +7,15 @@ round all sixteen in two minutes.
 
 Only a completed push/pull adds an entry, and each WireGuard key has at most one, so a thief occupies a single slot.
 Nodes that a token has admitted get none, because a token's holder can make any number of keys.
+
+A member says itself where it is, but a thief can mislead it about that while he is still a member, by a false address
+report. So a member that has moved is visited at both addresses, until the former one has proved dead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from wesher.mesh.metadata import decode_or_none
@@ -22,6 +26,10 @@ from wesher.swim.io import Endpoint, make_endpoint
 MAX_DOORS: Final = 16
 VISIT_INTERVAL_S: Final = 15.0
 DOORS_PER_VISIT: Final = 2
+
+MAX_MISSED_VISITS: Final = 3
+"""Visits in a row at which a member's former address may be silent. One counts only if the member then answers at its
+new address, so that being offline doesn't."""
 
 
 class KnownDoor(NamedTuple):
@@ -44,35 +52,67 @@ def find_door(event: PushPullFinished) -> KnownDoor | None:
     return KnownDoor(certificate.public_key, next((one for one in others if one == dialled), advertised))
 
 
+@dataclass(slots=True)
+class _Slot:
+    """The addresses of one member."""
+
+    proven: Endpoint
+    latest: Endpoint
+    is_visit_open: bool = False  # the last visit to `proven` has had no answer
+    missed_visits: int = 0
+
+    @property
+    def endpoints(self) -> list[Endpoint]:
+        return [*dict.fromkeys((self.proven, self.latest))]
+
+
 class KnownDoors:
     """The doors of the members that have answered last, starting with the `saved` ones."""
 
     def __init__(self, saved: Iterable[KnownDoor] = ()) -> None:
-        self._endpoints = dict(list(saved)[-MAX_DOORS:])  # the latest answer comes last
-        self._queue = list(self._endpoints)  # the next to visit comes first
+        self._slots: dict[bytes, _Slot] = {}  # the latest answer comes last
+        self._queue: list[bytes] = []  # the next to visit comes first
+        for door in saved:
+            self.record_answer(door)
 
     @property
     def doors(self) -> tuple[KnownDoor, ...]:
-        return tuple(KnownDoor(*door) for door in self._endpoints.items())
+        return tuple(KnownDoor(key, endpoint) for key, slot in self._slots.items() for endpoint in slot.endpoints)
 
     def record_answer(self, door: KnownDoor) -> bool:
         """Record an answered push/pull, and return whether the list is worth saving at once. Replacing one member with
         another is not: in a large mesh, nearly every push/pull does that."""
-        former = self._endpoints.pop(door.public_key, None)
-        self._endpoints[door.public_key] = door.endpoint
-        if former is None:
-            self._queue.append(door.public_key)
-        if len(self._endpoints) > MAX_DOORS:
-            self.remove([next(iter(self._endpoints))])
+        key, endpoint = door
+        slot = self._slots.pop(key, None)
+        former = None if slot is None else slot.endpoints
+        if slot is None:
+            slot = _Slot(endpoint, endpoint)
+            self._queue.append(key)
+        self._slots[key] = slot
+        slot.latest = endpoint
+        slot.missed_visits += slot.is_visit_open
+        slot.is_visit_open = False
+        if endpoint == slot.proven or slot.missed_visits >= MAX_MISSED_VISITS:
+            slot.proven, slot.missed_visits = endpoint, 0
+        if len(self._slots) > MAX_DOORS:
+            self.remove([next(iter(self._slots))])
             return False
-        return former != door.endpoint
+        return former != slot.endpoints
+
+    def record_knock(self, door: KnownDoor) -> None:
+        """Record that a door has shown this member's certificate. Anybody can, so that only keeps an address."""
+        slot = self._slots.get(door.public_key)
+        if slot is not None and slot.proven == door.endpoint:
+            slot.is_visit_open, slot.missed_visits = False, 0
 
     def remove(self, keys: Collection[bytes]) -> None:
-        self._endpoints = {key: endpoint for key, endpoint in self._endpoints.items() if key not in keys}
+        self._slots = {key: slot for key, slot in self._slots.items() if key not in keys}
         self._queue = [key for key in self._queue if key not in keys]
 
     def take_next(self) -> list[Endpoint]:
         """Return the doors that are next in turn."""
         due = self._queue[:DOORS_PER_VISIT]
         self._queue = self._queue[DOORS_PER_VISIT:] + due
-        return [self._endpoints[key] for key in due]
+        for key in due:
+            self._slots[key].is_visit_open = True
+        return [endpoint for key in due for endpoint in self._slots[key].endpoints]

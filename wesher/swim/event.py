@@ -150,6 +150,8 @@ class StatementsReceived:
     """Another node has passed on owners' statements, as members do regularly. The agent checks the signatures."""
 
     statements: tuple[SignedStatement, ...]
+    door: Endpoint | None = None
+    """The address that this node has dialled, if they come from a door's answer. The first is then its certificate."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -220,7 +220,7 @@ class Streams:
             if door is None:
                 return self._finish(stream, TurnedAway.HAS_OWNER)
             answer = DoorAnswer.from_bytes(plain)
-            statements = StatementsReceived((*answer.chain[-1:], *answer.statements))
+            statements = StatementsReceived((*answer.chain[-1:], *answer.statements), exchange.dialled)
             return [statements, *self._repeat_after_door(door, stream, exchange, answer, now)]
         if door is None:
             return self._on_answer(stream, exchange, exchange.reader.decode(plain))

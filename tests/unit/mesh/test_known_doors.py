@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Keys, Machine, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.mesh import metadata
-from wesher.mesh.known_doors import MAX_DOORS, VISIT_INTERVAL_S, KnownDoor, KnownDoors, find_door
+from wesher.mesh.known_doors import MAX_DOORS, MAX_MISSED_VISITS, VISIT_INTERVAL_S, KnownDoor, KnownDoors, find_door
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint
 from wesher.swim.stream_table import MAX_STREAMS
@@ -93,7 +93,22 @@ def test_one_key_has_one_slot_wherever_it_answers():
     for port in range(1, 100):
         assert doors.record_answer(make_door(0, port))
     assert not doors.record_answer(make_door(0, 99))
-    assert doors.doors == (*map(make_door, range(1, MAX_DOORS)), make_door(0, 99))
+    assert doors.doors == (*map(make_door, range(1, MAX_DOORS)), make_door(0), make_door(0, 99))
+    assert KnownDoors(doors.doors).doors == doors.doors
+
+
+@pytest.mark.parametrize(("is_silent", "is_online"), [(True, True), (True, False), (False, True)])
+def test_a_former_address_is_dropped_only_if_it_stays_silent_while_the_new_one_answers(is_silent, is_online):
+    former, new = make_door(1), make_door(1, 99)
+    doors = KnownDoors([former, new])
+    for _ in range(MAX_MISSED_VISITS):
+        assert doors.take_next() == [former.endpoint, new.endpoint]
+        if not is_silent:
+            doors.record_knock(former)
+        if is_online:
+            doors.record_answer(new)
+    doors.record_answer(new)
+    assert doors.doors == ((new,) if is_silent and is_online else (former, new))
 
 
 def test_the_member_that_has_not_answered_for_longest_makes_room():

@@ -6,8 +6,9 @@ import asyncio
 
 from wesher.agent.core import Core
 from wesher.host.clock import monotonic
-from wesher.mesh.known_doors import VISIT_INTERVAL_S, find_door
-from wesher.swim.event import PushPullFinished
+from wesher.mesh.known_doors import VISIT_INTERVAL_S, KnownDoor, find_door
+from wesher.mesh.statements import read_chain
+from wesher.swim.event import PushPullFinished, StatementsReceived
 
 
 class DoorVisits:
@@ -22,6 +23,10 @@ class DoorVisits:
         door = find_door(event)
         if door is not None and self._local_node.doors.record_answer(door):
             self._local_node.save_soon()
+
+    def on_statements(self, event: StatementsReceived) -> None:
+        if event.door is not None and (shown := read_chain(event.statements[:1])) is not None:
+            self._local_node.doors.record_knock(KnownDoor(shown.public_key, event.door))
 
     async def run(self) -> None:
         """Visit the doors in turn. Return if there is no owner. A revoked node pauses until it has a new token."""

@@ -52,6 +52,7 @@ class Keys:
                 self.rotation.on_key_record_received(record)
             case StatementsReceived(statements):
                 self.statements.on_statements_received(statements)
+                self.doors.on_statements(event)
             case UnsignedNodeIgnored(name, meta):
                 self.statements.on_node_ignored(name, meta)
             case MemberJoined():
