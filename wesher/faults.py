@@ -227,7 +227,7 @@ class Fault(Enum):
     PEER_OWN_KEY = "public key is this node's own", _NEW_KEY
     PEER_WEAK_KEY = "public key is weak", "wesher never generates such a key, so check what is running on that node"
     PEER_TOO_MANY = "more nodes than --max-peers allows", "choose a higher NUMBER, and [--max-peers NUMBER]"
-    PEER_NOT_SIGNED = "no owner has approved it", "if it is yours, have the owner run `wesher-owner HOST approve` for it"
+    PEER_NOT_SIGNED = "no owner has approved it", "if it is yours, have the owner run: wesher-owner HOST approve"
     PEER_REVOKED = ("an owner has revoked its key",
         "to let it back in, run `sudo wesher status` on that node, which shows how to get a new one")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",

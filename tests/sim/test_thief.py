@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from itertools import count
 
 import pytest
 
+from privhelper.addressing import derive
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
@@ -101,3 +103,27 @@ def test_nobody_asks_a_revoked_contact_for_its_address(world: World, monkeypatch
     monkeypatch.setattr(laptop.node, "start_view_query", lambda to, *rest: asked.add(to) or query(to, *rest))
     world.cluster.run(700)
     assert asked == {hub.node.me.endpoint}
+
+
+@pytest.mark.guards("F-116")
+def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_for_another(world: World) -> None:
+    """A failed node keeps its tunnel for a while, and its address too as long as that tunnel works."""
+    cluster, hub, net = world.cluster, world.hub, world.cluster.overlay_net
+    wanted, token = derive(net, b"db3", 0), Owner(b"t" * 32, net)
+    name = next(name for number in count() if derive(net, (name := f"web-{number}").encode(), 0) == wanted)
+    squatter, rightful = (world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=one) for one in (name, "db3"))
+    squatter.contacts = rightful.contacts = [str(hub.node.me.endpoint.ip)]
+    squatter.install(squatter.get_certificate(token), cluster.owner.grant(token, "web-"))
+    squatter.power_on()
+    cluster.run(10)
+    squatter.agent.core.gossip._perform = lambda _: None
+    cluster.run(20)
+
+    def list_holders() -> list[str]:
+        return [one.name for one in hub.agent.tunnels.peer_sync.active_peers.values() if one.overlay_addr == wanted]
+
+    assert list_holders() == [name]
+    cluster.publish(hub, rightful.get_certificate(cluster.owner))
+    cluster.until(lambda: not list_holders(), within=5, what="the address is free")
+    rightful.power_on()
+    cluster.until(lambda: list_holders() == ["db3"], within=30, what="db3 has its address")

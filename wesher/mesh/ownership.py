@@ -18,8 +18,9 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from privhelper.certificates import is_certified, is_signed
+from privhelper.certificates import get_prefix_length, is_certified, is_signed
 from privhelper.policy import Pinned, is_low_order, needs_certificate
+from privhelper.protocol import Peer
 from wesher.mesh.metadata import is_revoked
 from wesher.mesh.statements import (
     Certificate,
@@ -155,7 +156,12 @@ class Ownership:
         if not needs_certificate(self._pinned, name):
             return True
         found = self.find_certificate(name, meta)
-        return found is not None and (found.token is None or self.statements.claims.isdisjoint(found.claims))
+        return found is not None and (found.token is None or not self.is_displaced(found.as_peer()))
+
+    def is_displaced(self, peer: Peer) -> bool:
+        """Return whether a token has admitted `peer`, and an owner has since signed its name, key or address."""
+        claims = peer.name.lower(), peer.public_key, peer.overlay_addr
+        return get_prefix_length(peer) > 0 and not self.statements.claims.isdisjoint(claims)
 
     def find_certificate(self, name: str, meta: bytes) -> Certificate | None:
         """Return the certificate that a node advertises, if it is valid here."""

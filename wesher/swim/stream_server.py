@@ -234,14 +234,16 @@ class StreamServer:
 
     def _start_address_check(self, request: AddressRequest, served: ActiveStream, now: float) -> None:
         """Ping the requester over a new connection to its source address, unless too many checks are running. An answer
-        to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an envelope, or
-        whoever has forwarded its request could answer in its place."""
+        to a datagram would prove nothing, because NAT and firewalls let replies in. A member is pinged in an envelope,
+        or whoever has forwarded its request could answer in its place."""
         if request.source is None:
             return
         to, checked = Endpoint(request.source, self._identity.port), self._stream_table.list_address_check_targets()
         if len(checked) >= MAX_ADDRESS_CHECKS or checked.count(to) >= MAX_ADDRESS_CHECKS // 8:
             return
-        stream = self._stream_table.dial(StreamPurpose.ADDRESS_CHECK, to, now, key=served.reader.key, report_request=request)
+        stream = self._stream_table.dial(
+            StreamPurpose.ADDRESS_CHECK, to, now, key=served.reader.key, report_request=request
+        )
         if stream is not None:
             check = self._stream_table[stream]
             check.deadline, check.gossip_key = now + ADDRESS_CHECK_TIMEOUT_S, served.gossip_key

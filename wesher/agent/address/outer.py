@@ -314,8 +314,8 @@ class OuterAddress:
         return [at.ip for at in endpoints if self._has_route(at.ip)]
 
     def _drop_revoked(self, addresses: Iterable[Address]) -> list[Address]:
-        """Return the addresses without duplicates, and without those that only a revoked node is known to have. It could
-        forward a request to a member, and both ends would then take the thief for their NAT."""
+        """Return the addresses without duplicates, and without those that only a revoked node is known to have. It
+        could forward a request to a member, and both ends would then take the thief for their NAT."""
         revoked, suspect, honest = self._local_node.ownership.statements.revoked, set[str](), set[str]()
         for node in self._known_nodes.nodes if revoked else ():
             (suspect if is_revoked(node.meta, revoked) else honest).add(node.gossip_addr)

@@ -175,7 +175,9 @@ class StatementExchange:
         if len(new) <= max_news:
             self._node.broadcast_statements(new)
             # A node that joins also gets the certificates of those who were members long before it.
-            members = {one.name for one in self._node.get_live_others() if self._ownership.find_certificate(one.name, one.meta)}
+            members = {
+                one.name for one in self._node.get_live_others() if self._ownership.find_certificate(one.name, one.meta)
+            }
             for name in (one.name for one in decoded if isinstance(one, Certificate) and one.name not in members):
                 self._member_log.report("signed", name)
         if revoked := {one.public_key for one in decoded if isinstance(one, Revocation)}:

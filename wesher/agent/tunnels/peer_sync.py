@@ -177,6 +177,7 @@ class PeerSync:
         """Update which absent members are retained, and return the wanted peers."""
         members, ownership = list(self._node.rank_members()), self._local_node.ownership
         retained = self._retention.update(members, self.active_peers, monotonic())
+        retained = tuple(peer for peer in retained if not ownership.is_displaced(peer))
         self._retained_peers = () if ownership.is_evicted else retained  # nobody answers a revoked node
         return select_peers(
             members,
