@@ -160,7 +160,7 @@ class Tunnels:
         try:
             if key not in self.revoked:
                 self.revoked |= {key}
-                self._unsaved_revocations += key.hex().encode("ascii") + b"\n"
+                self._unsaved_revocations += f"{key.hex()} {signature.hex()}\n".encode("ascii")
                 self.judge_again()
         finally:
             while self._unsaved_revocations:  # a disk that is filling up takes only a part

@@ -93,7 +93,7 @@ def test_an_evicted_node_stays_out_although_its_agent_hides_the_revocation(machi
         assert all(str(peer.overlay_addr) in state.closed for peer in evicted)
         assert not any(map(machine.has_peer, evicted))
     machine.assert_at_rest()
-    assert machine.node.read(REVOKED_KEYS).split() == [key.hex().encode() for key in keys]
+    assert machine.node.read(REVOKED_KEYS).split()[::2] == [key.hex().encode() for key in keys]
     machine.stop()
     machine.ensure_helper(*OWNED)
     with closing(machine.connect(At.ADDRESSED)) as agent:

@@ -84,7 +84,7 @@ class Helper:
             self.link,
             hosts,
             lambda: self._underlay.now,
-            revoked=frozenset(map(bytes.fromhex, revocations.decode().split())),
+            revoked=frozenset(map(bytes.fromhex, revocations.decode().split()[::2])),
             append_revoked=lambda lines: revocations.extend(lines) or len(lines),
             private_gossip_key=private_gossip_key,
         )

@@ -259,7 +259,7 @@ class Machine:
 
     @property
     def revoked_in_helper(self) -> frozenset[bytes]:
-        return frozenset(map(bytes.fromhex, self._revocations.decode().split()))
+        return frozenset(map(bytes.fromhex, self._revocations.decode().split()[::2]))
 
     def copy_disk_from(self, original: Machine) -> None:
         """Get the node key and the state file of another machine, as the clone of a virtual machine does."""

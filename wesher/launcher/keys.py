@@ -4,7 +4,10 @@ The cluster key comes from a file that the operator names. In a mesh with an own
 that lasts, because that is what the owner approves. Its files belong to the helper's user, out of the agent's reach:
 
     INTERFACE.key        the node key: the private WireGuard key in base64, as `wg genkey` writes it
-    INTERFACE.revoked    the public keys that an owner has revoked, in hex, one per line; the helper appends to it
+    INTERFACE.revoked    a revoked key and the owner's signature on each line, in hex; the helper appends to it
+
+A revocation counts only while its signer is an owner, as it does in gossip, so replacing a stolen owner key also undoes
+whatever the thief has revoked.
 
 A key file is never replaced. When a node gets its first owner, the key of its working link becomes the node key, so the
 tunnels stay up.
@@ -25,6 +28,7 @@ from errno import EACCES
 from hashlib import blake2b
 from typing import Final
 
+from privhelper.certificates import is_signed, revocation_statement
 from privhelper.policy import Pinned
 from wesher import messages
 from wesher.host.files import write_file
@@ -34,9 +38,9 @@ from wesher.launcher.spawn import LaunchError
 from wesher.messages import UserError
 from wesher.options import parse_cluster_key
 
-_MAX_REVOKED_BYTES: Final = 8 << 20  # 120,000 keys, more than any owner will revoke
+_MAX_REVOKED_BYTES: Final = 8 << 20  # 43,000 keys, more than any owner will revoke
 
-_REVOKED_KEY: Final = re.compile(rb"[0-9a-f]{64}$", re.MULTILINE)
+_REVOCATION: Final = re.compile(rb"([0-9a-f]{64}) ([0-9a-f]{128})$", re.MULTILINE)
 """A whole line, or the end of one that starts with the remains of a failed write."""
 
 
@@ -100,7 +104,7 @@ def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key
         private_key = read_node_key(path, helper) or _create_node_key(
             path, b"" if os.path.lexists(revoked) else link_key
         )
-        return NodeKeys(private_key, *_open_revoked_keys(revoked), path)
+        return NodeKeys(private_key, *_open_revoked_keys(revoked, pinned), path)
 
 
 def locate_node_key(directory: str, interface: str) -> str:
@@ -158,14 +162,18 @@ def _clamp(key: bytes) -> bytes:
     return bytes([key[0] & 0xF8, *key[1:31], key[31] & 0x7F | 0x40])
 
 
-def _open_revoked_keys(path: str) -> tuple[frozenset[bytes], int]:
-    """Return the keys in the file, and a file descriptor that appends to it. Writes are synchronous, so that a power
-    failure loses no revocation. Raises LaunchError."""
+def _open_revoked_keys(path: str, pinned: Pinned) -> tuple[frozenset[bytes], int]:
+    """Return the keys that the current owners have revoked, and a file descriptor that appends to the file. Writes
+    are synchronous, so that a power failure loses no revocation. Raises LaunchError."""
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_DSYNC | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
     try:
         fd = os.open(path, flags, 0o600)
-        found = _REVOKED_KEY.findall(os.pread(fd, _MAX_REVOKED_BYTES, 0))
+        found = _REVOCATION.findall(os.pread(fd, _MAX_REVOKED_BYTES, 0))
     except OSError as error:
         reason = messages.explain_open_error(error, path)
         raise LaunchError(f"the file of revoked keys {path} cannot be opened: {reason}; fix that") from None
-    return frozenset(bytes.fromhex(key.decode("ascii")) for key in found), fd
+    lines = ((bytes.fromhex(key.decode()), bytes.fromhex(signature.decode())) for key, signature in found)
+    owners, net = pinned.owners, pinned.overlay_net
+    return frozenset(
+        key for key, signature in lines if is_signed(owners, net, revocation_statement(key), signature)
+    ), fd

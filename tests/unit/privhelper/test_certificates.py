@@ -105,7 +105,7 @@ def test_revoking_a_token_removes_all_of_its_peers_at_once_and_after_a_restart()
     assert helper.has([DB1, DB2])
     assert set(helper.hosts.lines) == {line(DB1), line(DB2)}
 
-    helper.restarted().tunnels.revoked = frozenset(map(bytes.fromhex, file.decode().split()))
+    helper.restarted().tunnels.revoked = frozenset(map(bytes.fromhex, file.decode().split()[::2]))
     reply = helper.addressed().send(SetPeers(wanted))
     assert isinstance(reply, Verdicts)
     assert [verdict for verdict, _ in reply.verdicts] == [PeerVerdict.REVOKED] * 2 + [PeerVerdict.ACCEPTED] * 2

@@ -62,7 +62,7 @@ def revoke(of: Peer, owner: Owner = OWNER) -> Revoke:
 
 def listed(of: Peer) -> bytes:
     """Return the line of a peer's key in the file of revoked keys."""
-    return of.public_key.hex().encode() + b"\n"
+    return f"{of.public_key.hex()} {OWNER.revoke(of.public_key).signature.hex()}\n".encode()
 
 
 class Disk:

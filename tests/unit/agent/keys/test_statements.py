@@ -65,7 +65,7 @@ async def test_a_full_disk_delays_no_revocation_and_the_helper_stores_it_later(m
         await wait_until(lambda: node.helper.has([DB.peer]))
         node.helper.tunnels.append_revoked = lambda data: written.extend(data) or len(data)
         await wait_until(lambda: written)
-    assert written.decode().split() == [THIEF.public_key.hex()]
+    assert written.decode().split()[::2] == [THIEF.public_key.hex()]
     assert caplog.text.count("the helper cannot store a revocation") == 1
 
 
