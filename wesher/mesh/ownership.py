@@ -22,6 +22,7 @@ from privhelper.certificates import get_prefix_length, is_certified, is_signed
 from privhelper.policy import Pinned, is_low_order, needs_certificate
 from privhelper.protocol import Peer
 from wesher.mesh.metadata import is_revoked
+from wesher.mesh.saved_state import MAX_NODES
 from wesher.mesh.statements import (
     Certificate,
     Statements,
@@ -202,8 +203,10 @@ class Ownership:
 
     @property
     def saved_statements(self) -> tuple[SignedStatement, ...]:
+        """The statements for the state file, the most important first. The thief of an owner's key can sign any number
+        of them, and must not make the file too large to load."""
         own = (signed for one in self._own for signed in one.chain)
-        return tuple(dict.fromkeys((*own, *self.statements, *self._foreign)))
+        return tuple(dict.fromkeys((*self.chain, *own, *self.statements, *self._foreign)))[:MAX_NODES]
 
     def has_statement(self, signed: SignedStatement) -> bool:
         return signed in self.statements
