@@ -1,0 +1,84 @@
+"""`wesher-owner init`, `add` and `replace`, with a stand-in for ssh that plays db1 and db2."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.lab.terminal import Session, run_on_terminal
+from tests.unit.owner.test_script import SCRIPT
+
+SSH: Final = """#!/bin/sh
+cd "${0%/*}"
+case $* in *'-O exit'*) exit ;; *'id -u'*) exit 10 ;; esac
+while [ "$1" != -- ]; do shift; done
+host=$2
+eval "set -- $3"
+echo "$host $*" >>commands
+touch $host.quirk $host.owner $host.unsigned
+. ./$host.quirk
+case $2 in
+  roster)
+    printf '%s\\n' "node $host" "owners $(cat $host.owner)" "unsigned $(cat $host.unsigned)"
+    printf 'member db%s alive approved 10.0.0.%s\\n' 1 1 2 2 ;;
+  set) for word; do case $word in *=*) echo "${word#*=}" >"$host.${word%%=*}" ;; esac; done ;;
+esac
+"""
+
+
+@dataclass
+class Mesh:
+    directory: Path
+
+    def run(self, words: str, declining: str = "nothing") -> Session:
+        """Agree to every question but one."""
+        variables = f"PATH={self.directory}:{os.environ['PATH']}", f"WESHER_OWNER_KEY={self.directory}/key"
+        answers = {rf"{declining}.*\[y/N\] ": "n", r"\[y/N\] ": "y", r"Enter (same )?passphrase.*: ": ""}
+        return run_on_terminal(["env", "-u", "SSH_AUTH_SOCK", *variables, str(SCRIPT), *words.split()], answers)
+
+    def write(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(text)
+
+    def read(self, name: str) -> str:
+        return (self.directory / name).read_text()
+
+    def claim(self, host: str, line: str) -> None:
+        """Add a line to the host's roster."""
+        self.write(f"{host}.quirk", f"[ $2 != roster ] || echo '{line}'")
+
+    def make_key(self, name: str) -> str:
+        subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.directory / name], check=True, timeout=60)
+        return self.read(f"{name}.pub").split()[1]
+
+    @property
+    def is_unchanged(self) -> bool:
+        return " wesher set " not in self.read("commands")
+
+
+@pytest.fixture
+def mesh(tmp_path: Path) -> Mesh:
+    made = Mesh(tmp_path)
+    made.make_key("key")
+    made.write("ssh", SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    return made
+
+
+@pytest.fixture
+def owned(mesh: Mesh) -> Mesh:
+    for host in ("db1", "db2"):
+        mesh.write(f"{host}.owner", mesh.read("key.pub").split()[1])
+    return mesh
+
+
+@pytest.mark.guards("F-117")
+@pytest.mark.parametrize("name", ["all", "all,all", "go1,db2"])
+def test_the_name_of_a_go_node_admits_no_other_node(mesh: Mesh, name: str) -> None:
+    mesh.claim("db1", f"member {name} alive go")
+    session = mesh.run("init db1 db2")
+    assert (session.status, session.asked, mesh.is_unchanged) == (1, [], True)
