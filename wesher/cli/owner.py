@@ -191,8 +191,7 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
 
 def _list_taken_addresses(mesh: OwnedMesh, statements: Statements, name: str) -> dict[Address, str]:
     """Return the addresses that are approved for other names, with those names."""
-    record = mesh.read_record()
-    revoked = {*record.revoked, *map(encode_key, statements.revoked)}
+    record, revoked = mesh.read_record(), mesh.find_revoked(statements)
     taken = {address: record.names[key] for address, key in record.keys.items() if key not in revoked}
     taken |= {one.address: one.name for one in statements.certificates}
     return {address: holder for address, holder in taken.items() if holder.lower() != name.lower()}
@@ -214,10 +213,8 @@ def _suggest(mesh: OwnedMesh, candidate: Candidate) -> str:
 
 
 def _find_former_keys(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> set[str]:
-    """Return the other keys signed for the candidate's name, unless they are revoked. A revocation in the record may
-    never have reached the mesh, so it doesn't count while the mesh has the certificate."""
-    certified = {encode_key(one.public_key) for one in statements.certificates}
-    revoked = {*(mesh.read_record().revoked - certified), *map(encode_key, statements.revoked)}
+    """Return the other keys signed for the candidate's name, unless they are revoked."""
+    revoked = mesh.find_revoked(statements)
     return mesh.find_keys(candidate.name.raw, statements) - revoked - {encode_key(candidate.public_key)}
 
 
@@ -316,4 +313,4 @@ def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> 
             f"no approved key is known for {Name(word)}; see in `sudo wesher members` whether it is revoked already, "
             "or pass its KEY"
         )
-    return keys - mesh.read_record().revoked or keys  # the user may repeat an interrupted command
+    return keys  # even those that seem revoked: the node that was told may have kept it to itself

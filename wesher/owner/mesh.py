@@ -78,6 +78,12 @@ class OwnedMesh:
         certified = {encode_key(one.public_key) for one in statements.certificates if one.name.lower() == name.lower()}
         return certified | {key for key, signed in self.read_record().names.items() if signed.lower() == name.lower()}
 
+    def find_revoked(self, statements: Statements) -> set[str]:
+        """Return the revoked keys. A revocation in the record may never have reached the mesh, so it doesn't count
+        while the mesh has the approval."""
+        approved = {encode_key(one.public_key) for one in statements.approvals.values()}
+        return {*(self.read_record().revoked - approved), *map(encode_key, statements.revoked)}
+
     def sign_and_send(self, statements: Sequence[bytes]) -> None:
         """Sign the statements, and wait until the daemon has applied them. Raises CommandError."""
         pairs = zip(self.key.sign(self.net, statements), statements, strict=True)

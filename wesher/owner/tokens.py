@@ -85,7 +85,7 @@ def covers(prefix: str, name: str) -> bool:
 def issue_token(mesh: OwnedMesh, prefix: str) -> Grant:
     """Have the owner sign a new key for `prefix`, and tell the mesh. Raises CommandError."""
     statements, record = mesh.read_statements(), mesh.read_record()
-    revoked = {*record.revoked, *map(encode_key, statements.revoked)}
+    revoked = mesh.find_revoked(statements)
     approved = {one.name for one in statements.certificates}
     if mesh.own_name not in approved:  # it would be the token's first contact
         raise CommandError(
@@ -127,8 +127,7 @@ def find_token_keys(statements: Statements, pattern: str) -> set[str]:
 
 def check_not_covered(mesh: OwnedMesh, statements: Statements, name: str) -> None:
     """Raise CommandError if a token admits nodes with this name, so that the owner must not approve it."""
-    record = mesh.read_record()
-    revoked = {*record.revoked, *map(encode_key, statements.revoked)}
+    record, revoked = mesh.read_record(), mesh.find_revoked(statements)
     patterns = record.names | {encode_key(one.public_key): f"{one.prefix}*" for one in statements.tokens}
     for key, pattern in patterns.items():
         if key not in revoked and pattern.endswith("*") and covers(pattern[:-1], name):

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from privhelper.addressing import derive
-from privhelper.certificates import certificate_statement
+from privhelper.certificates import certificate_statement, token_statement
 from privhelper.signatures import is_signed
 from tests.lab.owner import Owner, as_argument
 from tests.unit.cli import status_answers
@@ -57,6 +57,10 @@ class OwnersDaemon:
         }
         self.members.append(member | changes)
         return self.members[-1]
+
+    def add_token(self, prefix: str, public_key: str) -> None:
+        statement = token_statement(base64.b64decode(public_key), prefix)
+        self.statements.append(as_argument(SignedStatement(statement, *self.key.sign(NET, [statement]))))
 
     def take(self, arguments: Mapping[str, Any]) -> str:
         """Note the statements of a request, and check their signatures."""
@@ -294,3 +298,21 @@ def test_a_damaged_line_of_the_record_costs_no_other(daemon: OwnersDaemon, tmp_p
     record = read_record(daemon.key)
     assert (record.names, record.revoked) == ({KEYS[1]: "web1", KEYS[3]: "web3"}, {KEYS[1]})
     assert parse_record("\n \nsigned\nrevoked a b c\nother x y\n") == parse_record("")
+
+
+@pytest.mark.guards("F-118")
+@pytest.mark.parametrize("word", ["db1", "web-*"])
+def test_revoke_skips_no_key_because_the_record_lists_it_as_revoked(run: Run, daemon: OwnersDaemon, word: str) -> None:
+    for node_key, token_key in (KEYS[1:3], KEYS[3:5]):
+        daemon.add("db1", node_key)
+        daemon.add_token("web-", token_key)
+    add_to_record(daemon.key, [f"revoked {key}" for key in KEYS[1:3]])
+    assert run("revoke", word)[0] == 0
+    assert set(get_revocations(daemon)) == set(KEYS[1:5:2] if word == "db1" else KEYS[2:5:2])
+
+
+def test_a_token_covers_its_names_until_the_mesh_has_its_revocation(run: Run, daemon: OwnersDaemon) -> None:
+    daemon.add_token("web", KEYS[1])
+    add_to_record(daemon.key, [f"revoked {KEYS[1]}"])
+    assert "could impersonate web3" in run("approve", "web3", BOTH[2])[2]
+    assert run("revoke", "web*")[0] == run("approve", "web3", BOTH[2])[0] == 0
