@@ -82,3 +82,11 @@ def test_the_name_of_a_go_node_admits_no_other_node(mesh: Mesh, name: str) -> No
     mesh.claim("db1", f"member {name} alive go")
     session = mesh.run("init db1 db2")
     assert (session.status, session.asked, mesh.is_unchanged) == (1, [], True)
+
+
+@pytest.mark.guards("F-119")
+@pytest.mark.parametrize("status", [0, 1, 12, 127, 255])
+def test_add_runs_the_members_installer_only_where_wesher_is_absent(owned: Mesh, status: int) -> None:
+    owned.write("web1.quirk", f"case $2 in -c | --version) exit {status} ;; esac")
+    session = owned.run("add db1 web1")
+    assert ("web1 sh\n" in owned.read("commands"), session.status == 0) == (status == 12, status in (0, 12))
