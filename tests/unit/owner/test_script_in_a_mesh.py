@@ -90,3 +90,11 @@ def test_add_runs_the_members_installer_only_where_wesher_is_absent(owned: Mesh,
     owned.write("web1.quirk", f"case $2 in -c | --version) exit {status} ;; esac")
     session = owned.run("add db1 web1")
     assert ("web1 sh\n" in owned.read("commands"), session.status == 0) == (status == 12, status in (0, 12))
+
+
+@pytest.mark.parametrize("command", ["init", "replace"])
+def test_a_host_cannot_hide_a_member_by_claiming_its_name_too(owned: Mesh, command: str) -> None:
+    owned.claim("db1", "node web9")
+    owned.claim("db2", "member web9 alive unapproved")
+    session = owned.run(f"{command} db1 db2", declining="Replace")
+    assert (session.status, "db1 describes itself as no honest node does" in session.screen) == (1, True)
