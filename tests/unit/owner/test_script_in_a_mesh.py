@@ -98,3 +98,23 @@ def test_a_host_cannot_hide_a_member_by_claiming_its_name_too(owned: Mesh, comma
     owned.claim("db2", "member web9 alive unapproved")
     session = owned.run(f"{command} db1 db2", declining="Replace")
     assert (session.status, "db1 describes itself as no honest node does" in session.screen) == (1, True)
+
+
+def test_init_succeeds_only_once_every_host_runs_closed(owned: Mesh) -> None:
+    """`wesher set` also succeeds if it leaves the restart to the user."""
+    owned.write("db2.unsigned", "all")
+    owned.write("db2.quirk", "[ $2 != set ] || exit 0")
+    session = owned.run("init db1 db2")
+    assert (session.status, "db2 runs with unsigned=all" in session.screen) == (1, True)
+    owned.write("db2.quirk", "")
+    assert owned.run("init db1 db2").status == 0
+
+
+def test_replace_refuses_an_open_host_and_shows_the_names_that_need_no_approval(owned: Mesh) -> None:
+    owned.write("db2.unsigned", "all")
+    assert (owned.run("replace db1 db2").status, owned.is_unchanged) == (1, True)
+    owned.write("db2.unsigned", "go1,$x")
+    owned.write("db2.quirk", "[ $2 != set ] || echo all >db2.unsigned")
+    session = owned.run("replace db1 db2")
+    assert session.screen.startswith("db2 accepts these names without approval: go1,$x\n")
+    assert (session.status, "db2 runs with unsigned=all" in session.screen) == (1, True)
