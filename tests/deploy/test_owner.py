@@ -37,6 +37,7 @@ PASSWORD_PROMPT: Final = r"sudo password on .*: "
 ANSWERS: Final = {
     SIGN: "y",
     r"Replace the owner\? \[y/N\] ": "y",
+    r"access to it\? \[y/N\] ": "y",
     r"Enter (same )?passphrase.*: ": "open sesame",
     PASSWORD_PROMPT: PASSWORD,
 }

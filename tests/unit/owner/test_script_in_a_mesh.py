@@ -118,3 +118,10 @@ def test_replace_refuses_an_open_host_and_shows_the_names_that_need_no_approval(
     session = owned.run("replace db1 db2")
     assert session.screen.startswith("db2 accepts these names without approval: go1,$x\n")
     assert (session.status, "db2 runs with unsigned=all" in session.screen) == (1, True)
+
+
+def test_replace_asks_before_it_uses_a_key_that_it_finds(owned: Mesh) -> None:
+    found = owned.make_key("key.new")
+    session = owned.run("replace db1 db2", declining="Did you create it")
+    assert (session.status, "SHA256:" in session.screen, owned.is_unchanged) == (1, True, True)
+    assert (owned.run("replace db1 db2").status, owned.read("db2.owner")) == (0, f"{found}\n")
