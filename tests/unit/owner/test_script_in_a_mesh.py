@@ -125,3 +125,12 @@ def test_replace_asks_before_it_uses_a_key_that_it_finds(owned: Mesh) -> None:
     session = owned.run("replace db1 db2", declining="Did you create it")
     assert (session.status, "SHA256:" in session.screen, owned.is_unchanged) == (1, True, True)
     assert (owned.run("replace db1 db2").status, owned.read("db2.owner")) == (0, f"{found}\n")
+
+
+@pytest.mark.parametrize("words", ["init db1 db2", "add db2 web1"])
+def test_another_owner_needs_a_yes(owned: Mesh, words: str) -> None:
+    other = owned.make_key("other")
+    owned.write("db2.owner", f"{owned.read('db2.owner')},{other}")
+    session = owned.run(words, declining="Let all of them")
+    assert (session.status, f"besides you: {other} \n" in session.screen) == (1, True)
+    assert owned.run(words).status == 0
