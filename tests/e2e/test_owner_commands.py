@@ -119,7 +119,8 @@ def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_p
         session = run_on_terminal([*script, node.name, "approve"], {SIGN: "y"})
         assert (session.status, f", key {read_keys(node)}\n" in session.screen) == (0, True)
     await_mesh(nodes)
-    assert f"member {second.name} alive approved\n" in first.wesher("roster").stdout
+    address = managed_names(first)[second.name]
+    assert f"member {second.name} alive approved {address}\n" in first.wesher("roster").stdout
 
     session = run_on_terminal([*script, first.name, "revoke", second.name], {SIGN: "y"})
     assert (session.status, f"  revoke {second.name}, key {public_key(second)}\n" in session.screen) == (0, True)

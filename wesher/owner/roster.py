@@ -1,10 +1,10 @@
 """What dist/wesher-owner needs to know about a node and its mesh, in lines that awk can read:
 
     node NAME
-    owners KEY,...             empty without an owner
-    unsigned NAME,...          or all, or empty
-    member NAME STATE KIND     for each node, including this one
-    statement BASE64           for each of the owners' statements
+    owners KEY,...                    empty without an owner
+    unsigned NAME,...                 or all, or empty
+    member NAME STATE KIND ADDRESS    for each node, including this one
+    statement BASE64                  for each of the owners' statements
 
 KIND is `approved` if the node shows a certificate from the owner that this node lists first, `token` if a token has
 admitted it, `go` for a Go node, and otherwise `unapproved`.
@@ -13,9 +13,10 @@ admitted it, `go` for a Go node, and otherwise `unapproved`.
 from __future__ import annotations
 
 import base64
+import struct
 from collections.abc import Iterator
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from privhelper.certificates import PROOF, Proof
 from wesher.control.answers import ListedMember, MemberList, NodeStatus, StatementSet
 from wesher.control.daemon import Daemon
@@ -36,7 +37,8 @@ def list_roster(daemon: Daemon) -> Iterator[str]:
     yield f"owners {owners}"
     yield f"unsigned {settings.find('unsigned') or ''}"
     for member in daemon.get(MemberList).members:
-        yield f"member {member.name} {member.state} {_classify(member, first_owner, net)}"
+        kind = _classify(member, first_owner, net)
+        yield f"member {member.name} {member.state} {kind} {_spell_out(member.overlay_addr)}"
     for signed in daemon.get(StatementSet).statements if owners else ():
         yield f"statement {base64.b64encode(bytes(signed)).decode('ascii')}"
 
@@ -47,3 +49,10 @@ def _classify(member: ListedMember, owners: tuple[bytes, ...], net: Network) -> 
     if member.signed and Proof.unpack((member.certificate or b"")[: PROOF.size]).prefix_length:
         return "token"
     return "approved" if is_signed_by(owners, net, member) else "unapproved"
+
+
+def _spell_out(address: Address | None) -> str:
+    """Return the address as the script writes it, which is without `::`."""
+    if address is None or address.version == 4:
+        return str(address or "-")
+    return ":".join(f"{group:x}" for group in struct.unpack("!8H", address.packed))

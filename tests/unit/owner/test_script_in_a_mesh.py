@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
 import pytest
 
+from privhelper.certificates import certificate_statement
 from tests.lab.terminal import Session, run_on_terminal
-from tests.unit.owner.test_script import SCRIPT
+from tests.unit.owner.test_script import KEYS, SCRIPT, ask
 
 SSH: Final = """#!/bin/sh
 cd "${0%/*}"
@@ -50,6 +52,9 @@ class Mesh:
     def claim(self, host: str, line: str) -> None:
         """Add a line to the host's roster."""
         self.write(f"{host}.quirk", f"[ $2 != roster ] || echo '{line}'")
+
+    def request(self, host: str, statement: bytes) -> None:
+        self.write(f"{host}.quirk", f"[ $2 != approve ] || {{ printf '{ask(statement)}'; exit 1; }}")
 
     def make_key(self, name: str) -> str:
         subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", self.directory / name], check=True, timeout=60)
@@ -134,3 +139,12 @@ def test_another_owner_needs_a_yes(owned: Mesh, words: str) -> None:
     session = owned.run(words, declining="Let all of them")
     assert (session.status, f"besides you: {other} \n" in session.screen) == (1, True)
     assert owned.run(words).status == 0
+
+
+@pytest.mark.parametrize("is_honest", [True, False])
+def test_a_host_cannot_quietly_take_the_address_of_another(mesh: Mesh, is_honest: bool) -> None:
+    for host, key, number in (("db1", KEYS[0], 1 if is_honest else 2), ("db2", KEYS[1], 2 if is_honest else 3)):
+        mesh.request(host, certificate_statement(host, key, KEYS[2], ip_address(f"10.0.0.{number}")))
+    lines = mesh.run("init db1 db2", declining="Sign").screen.splitlines()
+    expected = ["this moves it from 10.0.0.1", "this address is in use by db2", "this moves it from 10.0.0.2"]
+    assert [line.partition("WARNING: ")[2] for line in lines if "WARNING" in line] == ([] if is_honest else expected)
