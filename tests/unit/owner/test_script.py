@@ -159,3 +159,14 @@ def test_each_host_gets_only_the_password_that_was_typed_for_it(server: Server) 
     session = server.run("", {"on db1: ": "first", r"on web1 \(.*\): ": "second"}, "add db1 web1")
     assert server.read("heard").split() == ["first", "second", "first"]
     assert not re.search("first|second", session.screen + server.read("commands"))
+
+
+@pytest.mark.parametrize(("listed", "expected"), [("", "no"), ("db10,db2", "no"), ("db2,db1", "yes")])
+def test_only_a_listed_host_may_write_its_own_login_prompts(
+    server: Server, monkeypatch: pytest.MonkeyPatch, listed: str, expected: str
+) -> None:
+    monkeypatch.setenv("WESHER_OWNER_PROMPTS", listed)
+    server.run("", {}, "db1 status")
+    options = server.read("commands").partition(" -- ")[0].split()
+    settings = subprocess.check_output(["ssh", "-GF", "/dev/null", *options, "db1"], text=True, timeout=60).splitlines()
+    assert {f"kbdinteractiveauthentication {expected}", "passwordauthentication yes"} <= set(settings)
