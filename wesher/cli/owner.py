@@ -24,7 +24,7 @@ from wesher.diagnosis.remedies import describe_given_address, join_keys, make_ap
 from wesher.faults import Fault
 from wesher.mesh.metadata import GOSSIP_KEY_SIZE
 from wesher.mesh.statements import Statements
-from wesher.messages import CommandError
+from wesher.messages import CommandError, warn
 from wesher.options import parse_node_name
 from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
 from wesher.owner.record import add_to_record
@@ -213,9 +213,13 @@ def _suggest(mesh: OwnedMesh, candidate: Candidate) -> str:
 
 
 def _find_former_keys(mesh: OwnedMesh, statements: Statements, candidate: Candidate) -> set[str]:
-    """Return the other keys signed for the candidate's name, unless they are revoked."""
-    revoked = mesh.find_revoked(statements)
-    return mesh.find_keys(candidate.name.raw, statements) - revoked - {encode_key(candidate.public_key)}
+    """Return the other keys that this owner has signed for the candidate's name, unless they are revoked. Those of
+    other owners only get a warning, or the thief of such a key could sign the name with a victim's key."""
+    name, ignored = candidate.name.raw, {*mesh.find_revoked(statements), encode_key(candidate.public_key)}
+    own = mesh.find_keys(name, Statements(filter(mesh.has_signed, statements))) - ignored
+    for key in sorted(mesh.find_keys(name, statements) - ignored - own):
+        warn(f"another owner has approved the key {key} for {candidate.name}, and it stays valid")
+    return own
 
 
 def _show_approval_candidates(mesh: OwnedMesh, statements: Statements) -> list[Candidate]:

@@ -316,3 +316,10 @@ def test_a_token_covers_its_names_until_the_mesh_has_its_revocation(run: Run, da
     add_to_record(daemon.key, [f"revoked {KEYS[1]}"])
     assert "could impersonate web3" in run("approve", "web3", BOTH[2])[2]
     assert run("revoke", "web*")[0] == run("approve", "web3", BOTH[2])[0] == 0
+
+
+def test_another_owner_cannot_make_this_one_revoke_a_key(run: Run, daemon: OwnersDaemon) -> None:
+    """The thief of the other key has signed the new node's name with the key of a victim."""
+    daemon.statements.append(as_argument(OTHER_OWNER.approve("web3", base64.b64decode(KEYS[1]), GOSSIP_KEY)))
+    code, _, err = run("approve", "web3", BOTH[2], "--yes")
+    assert (code, get_revocations(daemon), f"another owner has approved the key {KEYS[1]}" in err) == (0, [], True)
