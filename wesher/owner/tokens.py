@@ -78,8 +78,10 @@ def parse_pattern(text: str) -> str:
 
 
 def covers(prefix: str, name: str) -> bool:
-    """Return whether a token for `prefix` could take `name`. The hosts file ignores case, so this does too."""
-    return name.lower().startswith(prefix.lower())
+    """Return whether a token for `prefix` could take `name`. The hosts file ignores case, so this does too. It also
+    lists `db1` as `db1.SUFFIX`, and any node may have any suffix, now or later."""
+    prefix, name = prefix.lower(), name.lower()
+    return name.startswith(prefix) or prefix.partition(".")[0] == name
 
 
 def issue_token(mesh: OwnedMesh, prefix: str) -> Grant:

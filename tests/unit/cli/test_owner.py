@@ -323,3 +323,13 @@ def test_another_owner_cannot_make_this_one_revoke_a_key(run: Run, daemon: Owner
     daemon.statements.append(as_argument(OTHER_OWNER.approve("web3", base64.b64decode(KEYS[1]), GOSSIP_KEY)))
     code, _, err = run("approve", "web3", BOTH[2], "--yes")
     assert (code, get_revocations(daemon), f"another owner has approved the key {KEYS[1]}" in err) == (0, [], True)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "is_covered"), [("db1.", True), ("DB1.me", True), ("db10.", False), ("db1-", False)]
+)
+def test_a_token_covers_a_name_with_any_hosts_suffix(
+    run: Run, daemon: OwnersDaemon, prefix: str, is_covered: bool
+) -> None:
+    daemon.add_token(prefix, KEYS[1])
+    assert ("could impersonate db1" in run("approve", "db1", BOTH[2])[2]) == is_covered
