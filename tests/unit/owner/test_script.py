@@ -26,6 +26,7 @@ SCRIPT: Final = Path(__file__).parents[3] / "dist/wesher-owner"
 NET: Final = ip_network("10.0.0.0/8")
 KEYS: Final = [Random(seed).randbytes(32) for seed in range(4)]
 DB1: Final = certificate_statement("db1", KEYS[0], KEYS[1], ip_address("10.0.0.1"))
+INVITE: Final = "db1 invite --for web-*"
 
 SSH: Final = """#!/bin/sh
 cd "${0%/*}"
@@ -46,7 +47,7 @@ class Server:
     directory: Path
     shell: str
 
-    def run(self, says: str, answers: Mapping[str, str], words: str = "db1 revoke web1") -> Session:
+    def run(self, says: str, answers: Mapping[str, str], words: str = "db1 approve") -> Session:
         (self.directory / "says").write_text(says, encoding="latin-1")
         (self.directory / "heard").write_text("")
         variables = f"PATH={self.directory}:{os.environ['PATH']}", f"WESHER_OWNER_KEY={self.directory}/key"
@@ -79,37 +80,52 @@ def test_what_is_shown_is_what_is_signed_and_recorded(server: Server) -> None:
     statements = [
         DB1,
         certificate_statement(name, KEYS[2], KEYS[3], address),
-        token_statement(KEYS[3], "web-"),
         revocation_statement(KEYS[1]),
     ]
     session = server.run(ask(*statements), {SIGN: "y"})
     first, second, third, fourth = map(encode_key, KEYS)
-    assert session.screen.splitlines()[:6] == [
+    assert session.screen.splitlines()[:5] == [
         "db1 asks you to sign, for the mesh 10.0.0.0/8:",
         f"  approve db1 at 10.0.0.1, key {first}{second}",
         f"  approve {name} at {address}, key {third}{fourth}",
-        f"  let whoever has this token join as any web-*, key {fourth}",
         f"  revoke a key that is not in your record, key {second}",
-        "Sign these 4 statements? [y/N] y",
+        "Sign these 3 statements? [y/N] y",
     ]
     owner = find_owner_key(f"{server.directory}/key").public_key
     assert all(is_signed((owner,), NET, *pair) for pair in zip(statements, server.signatures, strict=True))
+    session = server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE)
+    assert f"  let whoever has this token join as any web-*, key {fourth}\nSign" in session.screen
     record = parse_record(server.read("key.signed"))
     assert (record.names, record.revoked) == ({first: "db1", third: name, fourth: "web-*"}, {second})
     assert record.keys == {ip_address("10.0.0.1"): first, address: third}
 
 
 def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> None:
-    """The user has asked to revoke web1, and the server tries something else."""
-    server.run(ask(DB1, token_statement(KEYS[3], "web-")), {SIGN: "y"})
+    server.run(ask(DB1), {SIGN: "y"})
+    server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE)
     for statement, line in {
         revocation_statement(KEYS[0]): "  revoke db1, key",
         revocation_statement(KEYS[3]): "  revoke web-*, key",
         certificate_statement("web1", KEYS[0], KEYS[1], ip_address("10.0.0.2")): "approved this key for db1\n",
         certificate_statement("DB1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "approved another key for this name\n",
         certificate_statement("web1", KEYS[2], KEYS[1], ip_address("10.0.0.1")): "approved this address for db1\n",
+        certificate_statement("Web-1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "token for web-* could impersonate",
     }.items():
         assert line in server.run(ask(statement), {SIGN: "n"}).screen
+    for prefix, warnings in {
+        "D": ["this token could impersonate db1"],
+        "db1.": ["this token could impersonate db1"],
+        "db2": [],
+    }.items():
+        screen = server.run(ask(token_statement(KEYS[2], prefix)), {SIGN: "n"}, INVITE).screen
+        assert re.findall("WARNING: (.*)", screen) == warnings
+
+
+def test_a_command_gets_only_the_kinds_of_statements_that_it_needs(server: Server) -> None:
+    token, revocation = token_statement(KEYS[3], "web-"), revocation_statement(KEYS[0])
+    for words, refused in {"db1 approve": [token], "db1 revoke web1": [DB1, token], INVITE: [DB1, revocation]}.items():
+        for statement in refused:
+            assert "no honest node needs" in server.run(ask(statement), {SIGN: "y"}, words).screen
 
 
 @pytest.mark.parametrize("answer", ["n", "", "\x04"])
@@ -133,7 +149,7 @@ def test_a_request_that_cannot_be_shown_in_full_is_refused(server: Server) -> No
         ask(DB1).replace(str(NET), "$(id)/8"),
         f"sign {NET}\n",
     ):
-        session = server.run(request, {SIGN: "y"})
+        session = server.run(request, {SIGN: "y"}, INVITE if request.startswith(f"sign {NET} 04") else "db1 approve")
         assert (session.status, session.asked, server.signatures) == (1, [], []), request
         assert "no honest node needs" in session.screen
 

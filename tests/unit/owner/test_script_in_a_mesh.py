@@ -11,7 +11,7 @@ from typing import Final
 
 import pytest
 
-from privhelper.certificates import certificate_statement
+from privhelper.certificates import certificate_statement, token_statement
 from tests.lab.terminal import Session, run_on_terminal
 from tests.unit.owner.test_script import KEYS, SCRIPT, ask
 
@@ -148,3 +148,9 @@ def test_a_host_cannot_quietly_take_the_address_of_another(mesh: Mesh, is_honest
     lines = mesh.run("init db1 db2", declining="Sign").screen.splitlines()
     expected = ["this moves it from 10.0.0.1", "this address is in use by db2", "this moves it from 10.0.0.2"]
     assert [line.partition("WARNING: ")[2] for line in lines if "WARNING" in line] == ([] if is_honest else expected)
+
+
+@pytest.mark.parametrize("words", ["init db1 db2", "add db1 db2", "replace db1 db2"])
+def test_no_token_slips_in_among_the_approvals(owned: Mesh, words: str) -> None:
+    owned.request("db2", token_statement(KEYS[0], "web-"))
+    assert "db2 asks for a signature that no honest node needs" in owned.run(words).screen
