@@ -293,7 +293,7 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
     mesh = open_mesh(owner_key, daemon)
     statements = mesh.read_statements()
     targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, statements, word)}
-    check_not_own_token(mesh, targets)
+    check_not_own_token(mesh, statements, targets)
     mesh.sign_and_send([*map(_make_unsigned_revocation, targets)])
     add_to_record(mesh.key, [f"revoked {key}" for key in targets])
     for key, word in targets.items():

@@ -155,11 +155,13 @@ def check_not_token_node(mesh: OwnedMesh, name: str) -> None:
             )
 
 
-def check_not_own_token(mesh: OwnedMesh, keys: Collection[str]) -> None:
-    """Raise CommandError if one of `keys` has admitted this node, which would be cut off before it had told anyone."""
-    own = (_read_token_key(member) for member in mesh.read_members() if member.name.raw == mesh.own_name)
-    if any(encode_key(key) in keys for key in own):
-        raise CommandError("this token has admitted this node; revoke it from another one")
+def check_not_own_token(mesh: OwnedMesh, statements: Statements, keys: Collection[str]) -> None:
+    """Raise CommandError if one of `keys` may have admitted this node, which would be cut off before it had told
+    anyone. The member list would know for sure, but the token's holder can inflate that until it is unreadable."""
+    if any(encode_key(one.public_key) == mesh.own_key for one in statements.certificates):
+        return
+    if any(encode_key(one.public_key) in keys and mesh.own_name.startswith(one.prefix) for one in statements.tokens):
+        raise CommandError("this token may have admitted this node; revoke it from another one")
 
 
 def _read_token_key(member: ListedMember) -> bytes:

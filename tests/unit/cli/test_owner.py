@@ -333,3 +333,17 @@ def test_a_token_covers_a_name_with_any_hosts_suffix(
 ) -> None:
     daemon.add_token(prefix, KEYS[1])
     assert ("could impersonate db1" in run("approve", "db1", BOTH[2])[2]) == is_covered
+
+
+@pytest.mark.usefixtures("with_helper")
+def test_a_revocation_does_not_depend_on_the_member_list(run: Run, daemon: OwnersDaemon) -> None:
+    """The holder of a token can inflate it until the command refuses to read it."""
+    daemon.add("web1", KEYS[2])
+    daemon.add_token("web-", KEYS[3])
+    daemon.add_token("db", KEYS[4])
+    daemon.members.append({"name": "unreadable"})
+    assert run("revoke", "web1", "web-*")[0] == 0
+    assert "this token may have admitted this node" in run("revoke", "db*")[2]
+    daemon.add("db1", KEYS[1])
+    assert run("revoke", "db*")[0] == 0
+    assert get_revocations(daemon) == KEYS[2:5]
