@@ -5,6 +5,7 @@ Both sign statements with the owner's private key and hand them to the local dae
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Container, Sequence
 from contextlib import suppress
@@ -34,6 +35,7 @@ from wesher.owner.tokens import check_not_covered, check_not_own_token, check_no
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")
+_KEY_OR_TOKEN: Final = re.compile(r".{43}=|.*\*")
 
 
 owner_key_option: Final = click.option(
@@ -172,6 +174,10 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
     with two names would survive the revocation of one, and two nodes with one address could take each other's traffic.
     """
     record, key, name = mesh.read_record(), encode_key(candidate.public_key), candidate.name.raw
+    if _KEY_OR_TOKEN.fullmatch(name):
+        raise CommandError(
+            f"`wesher revoke` would mistake the name {candidate.name} for a key or a token; rename the node"
+        )
     if candidate.public_key in statements.revoked or key in record.revoked:
         raise CommandError(
             f"the key of {candidate.name} was revoked, which is final; run `sudo wesher status` on that node to see "

@@ -139,6 +139,8 @@ def test_a_given_address_is_signed_too(run: Run, daemon: OwnersDaemon) -> None:
     [
         (["web3", "AAAA"], "'AAAA' is not a node's KEY"),
         (["we b3", BOTH[2]], "'we b3' is not a valid node name"),
+        ([KEYS[1], BOTH[2]], "for a key or a token; rename the node"),
+        (["web-*", BOTH[2]], "for a key or a token; rename the node"),
         (["web3", BOTH[2], "11.1.1.1"], "11.1.1.1 is outside the overlay net 10.0.0.0/8"),
         (["web3", BOTH[2], "here"], "'here' does not appear to be an IPv4 or IPv6 address"),
         (["web3"], "pass the NAME and KEY of a node, or --all"),

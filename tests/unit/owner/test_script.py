@@ -140,6 +140,8 @@ def test_a_request_that_cannot_be_shown_in_full_is_refused(server: Server) -> No
         ask(DB1[:-1]),
         ask(DB1.replace(b"db1", b"d\x1b1")),
         ask(DB1.replace(b"db1", b"d 1")),
+        ask(DB1.replace(b"db1", b"db*")),
+        ask(certificate_statement(encode_key(KEYS[2]), KEYS[0], KEYS[1], ip_address("10.0.0.1"))),
         ask(b"\x01\x00" + DB1[5:]),
         ask(revocation_statement(KEYS[0]) + b"x"),
         ask(token_statement(KEYS[0], "")),
