@@ -234,7 +234,6 @@ def test_a_node_that_missed_init_is_added_later_and_one_that_a_thief_revoked_com
     assert "the key of db2 was revoked" in site.type("wesher-owner replace db1 db2").screen
     lock_out = "wesher-owner $host set --force owner=$(cut -d ' ' -f 2 .ssh/wesher.new.pub)"
     assert site.type(f"for host in db1 db2; do {lock_out}; done").status == 0
-    db2.run_ok("sh", "-ec", RENEW_KEY)
     assert site.type("wesher-owner replace db1 db2").status == 0
     site.await_mesh("db1", "db2")
 

@@ -290,8 +290,8 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
     """Every online node immediately closes its tunnel to the revoked node and frees its name. Offline nodes do so when
     they return. You can revoke several nodes at once.
 
-    The mesh must have an owner. A revoked public key is never accepted again; to readmit the host, give it a new key
-    and approve that.
+    The mesh must have an owner. A revocation can't be undone; to readmit the host, give it a new key and approve that.
+    It counts for as long as its signer is an owner, so repeat another owner's revocations before you remove that owner.
 
     A NAME such as 'web-*' stands for every token from `wesher invite --for 'web-*'`, and all nodes that they have
     admitted. To revoke only one of those tokens, pass the KEY that `wesher invite --list` shows.

@@ -154,3 +154,9 @@ def test_a_host_cannot_quietly_take_the_address_of_another(mesh: Mesh, is_honest
 def test_no_token_slips_in_among_the_approvals(owned: Mesh, words: str) -> None:
     owned.request("db2", token_statement(KEYS[0], "web-"))
     assert "db2 asks for a signature that no honest node needs" in owned.run(words).screen
+
+
+def test_a_revocation_during_an_unfinished_replace_gets_a_warning(owned: Mesh) -> None:
+    assert "warning" not in owned.run("db1 revoke web1").screen
+    owned.make_key("key.new")
+    assert "this revocation ends with the old key" in owned.run("db1 revoke web1").screen
