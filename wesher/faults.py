@@ -118,8 +118,8 @@ class Fault(Enum):
     TOKEN_REVOKED_HERE = ("an owner has revoked the token that admitted this node",
         "to let it back in, get a new token from the owner, and run: sudo wesher join")
     UNSIGNED_IGNORED = ("this node ignores {names}, because none of its owners has approved them",
-        "if they are yours, `sudo wesher status` there shows the command for the owner; --owner, --unsigned and "
-        "--overlay-net must be the same on both sides")
+        "--owner, --unsigned and --overlay-net must be the same on both sides; if they are, and the nodes are yours, "
+        "have the owner run: wesher-owner HOST approve")
     OWNER_MISSING = "the other nodes have an owner, but this node has none", _COPY_OWNER
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
         "pass the right --owner-key, or add its public key to the LIST in --owner, and on each node [--owner LIST]")

@@ -67,7 +67,7 @@ def format_metrics(
     status                  the result of `build_status` at `unix_time`
     active_names            the members that have a tunnel
     gossip_errors           the counts of dropped messages and other errors, by reason
-    ignored_nodes           how many nodes are trying to join without approval
+    ignored_nodes           how many nodes this one ignores because its owners haven't approved them
     """
     cluster = status["cluster"]
     names = [peer for peer in status["peers"] if is_valid_peer_name(peer["name"])]
@@ -121,7 +121,7 @@ def format_metrics(
             ("wesher_signed", "gauge", "1 if an owner has approved this node.", [({}, int(status["node"]["signed"]))]),
             ("wesher_unsigned_members", "gauge", "Other live nodes without an owner's approval, such as Go nodes.",
                 [({}, len(unsigned))]),
-            ("wesher_ignored_nodes", "gauge", "Nodes trying to join without an owner's approval (at most 3).",
+            ("wesher_ignored_nodes", "gauge", "Nodes ignored for lack of an owner's approval (at most 3).",
                 [({}, ignored_nodes)]),
         )
     if status["networks"]:

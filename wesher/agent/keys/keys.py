@@ -14,7 +14,6 @@ from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.swim.event import (
     Event,
     KeyRecordReceived,
-    MemberJoined,
     PushPullFinished,
     StatementsReceived,
     TurnedAway,
@@ -55,8 +54,6 @@ class Keys:
                 self.doors.on_statements(event)
             case UnsignedNodeIgnored(name, meta):
                 self.statements.on_node_ignored(name, meta)
-            case MemberJoined():
-                self.statements.on_member_joined()
             case PushPullFinished(failure=TurnedAway() as reason) | ViewQueryFinished(failure=TurnedAway() as reason):
                 self.statements.on_turned_away(event.endpoint, reason)
             case PushPullFinished() if not event.failure:

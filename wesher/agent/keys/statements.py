@@ -19,7 +19,7 @@ from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names, read_fault
 from wesher.host.clock import monotonic
-from wesher.mesh.metadata import check_room_for_token, decode_or_none, is_revoked, read_public_key
+from wesher.mesh.metadata import check_room_for_token, decode_or_none, is_revoked, is_transient, read_public_key
 from wesher.mesh.statements import Certificate, Revocation, read_statement
 from wesher.swim.event import TurnedAway
 from wesher.swim.io import Endpoint
@@ -57,8 +57,7 @@ class StatementExchange:
         self._helper_error = 0  # the errno of the last revocation that the helper could not store
         self._logged_problem = ""
         self._ignored: dict[str, tuple[float, bytes]] = {}  # the time and the metadata, by name
-        self._turned_away = ""  # the encoded fault, since a member last joined
-        self._turned_away_at = 0.0
+        self._turned_away: dict[str, float] = {}  # when each node last disagreed about the owner, by name or address
         self._revoking = asyncio.Lock()  # a command and the task may be sending the same revocations
         self._changed = asyncio.Event()
 
@@ -67,13 +66,12 @@ class StatementExchange:
     @property
     def problems(self) -> list[str]:
         """The encoded faults that concern ownership."""
-        others = self._node.get_live_others()
-        is_over = others or self._ownership.is_evicted or monotonic() - self._turned_away_at >= IGNORED_EXPIRY_S
-        turned_away = "" if is_over else self._turned_away
         if not self._ownership.has_owner:
-            is_owned = any((meta := decode_or_none(member.meta)) and meta.is_signed for member in others)
-            return [Fault.OWNER_MISSING.encode()] if is_owned or turned_away else []
-        ignored = Fault.UNSIGNED_IGNORED.encode(encode_names(names)) if (names := self.ignored_names) else turned_away
+            is_owned = any(
+                (meta := decode_or_none(one.meta)) and meta.is_signed for one in self._node.get_live_others()
+            )
+            return [Fault.OWNER_MISSING.encode()] if is_owned or self.ignored_names else []
+        ignored = Fault.UNSIGNED_IGNORED.encode(encode_names(names)) if (names := self.ignored_names) else ""
         return [problem for problem in (self._own_problem, ignored) if problem]
 
     @property
@@ -86,7 +84,7 @@ class StatementExchange:
 
     @property
     def ignored_names(self) -> list[str]:
-        """Up to MAX_IGNORED_NAMES nodes that gossip mentions, but that this node's owners haven't approved.
+        """Up to MAX_IGNORED_NAMES nodes that this node's owners haven't approved, and that it has dialled or heard of.
 
         Empty if this node is revoked, which is reason enough for it to ignore everyone.
         """
@@ -95,7 +93,11 @@ class StatementExchange:
         statements, now = self._ownership.statements, monotonic()
         recent = [(name, meta) for name, (at, meta) in self._ignored.items() if now - at < IGNORED_EXPIRY_S]
         others = {one.name for one in self._node.members()} | {one.name for one in statements.certificates}
-        return [name for name, meta in recent if name not in others and not is_revoked(meta, statements.revoked)]
+        heard = [name for name, meta in recent if name not in others and not is_revoked(meta, statements.revoked)]
+        live = {member.name for member in self._node.get_live_others()}
+        dialled = [name for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S and name not in live]
+        dialled = [name for name in dialled if not live or self._known_nodes.get(name)]
+        return [*dict.fromkeys((*heard, *dialled))][:MAX_IGNORED_NAMES]
 
     def explain_absence(self, name: str) -> str:
         """Return an encoded fault if the node `name` is unapproved or revoked, else an empty string."""
@@ -117,17 +119,16 @@ class StatementExchange:
             self._ignored[name] = now, meta
 
     def on_turned_away(self, endpoint: Endpoint, reason: TurnedAway) -> None:
-        """Record that the node at `endpoint` disagrees about the owner. That is a problem only for a lone node,
-        and not if the other has just been revoked."""
-        there = (node for node in self._known_nodes.nodes if node.gossip_addr == str(endpoint.ip))
-        if any(is_revoked(node.meta, self._ownership.statements.revoked) for node in there):
+        """Record that the node at `endpoint` disagrees about the owner. That explains why a remembered node is missing,
+        or why this one is alone. Any other host is a stranger, and a revoked node is expected to disagree."""
+        ip, revoked, now = str(endpoint.ip), self._ownership.statements.revoked, monotonic()
+        there = [node for node in self._known_nodes.nodes if ip in (node.gossip_addr, node.proven_addr)]
+        if reason is TurnedAway.NOT_ACCEPTED or any(is_revoked(node.meta, revoked) for node in there):
             return
-        if reason is not TurnedAway.NOT_ACCEPTED and not self._node.get_live_others():
-            self._turned_away_at = monotonic()
-            self._turned_away = Fault.UNSIGNED_IGNORED.encode(encode_names([str(endpoint.ip)]))
-
-    def on_member_joined(self) -> None:
-        self._turned_away = ""
+        live = {member.name for member in self._node.get_live_others()}
+        missing = [node.name for node in there if node.meta and node.name not in live and not is_transient(node.meta)]
+        self._turned_away = {name: at for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S}
+        self._turned_away |= dict.fromkeys(missing or ([] if live else [ip]), now)
 
     # --- statements
 
@@ -184,6 +185,7 @@ class StatementExchange:
             for name, meta in self._known_nodes.get_metadata(self._node.members()).items():
                 if is_revoked(meta, revoked):
                     self._member_log.report("evicted", name)
+                    self._turned_away.pop(name, None)
         self._node.evict_refused(monotonic())
         self._changed.set()
 

@@ -163,6 +163,19 @@ async def test_a_contact_with_another_owner_is_a_problem_only_for_a_lone_node() 
 
 
 @in_event_loop
+async def test_a_remembered_node_that_has_another_owner_now_is_named_although_others_are_alive() -> None:
+    """It was left out when the owner was replaced, and would otherwise look like a problem of the network."""
+    node = OwnedNode(approve_me())
+    node.meet(DB, THIEF)
+    await node.local_node.save()
+    node.node._members.remove("thief")
+    node.keys.on_event(PushPullFinished(THIEF.endpoint, join=True, failure=TurnedAway.NOT_APPROVED))
+    assert node.keys.statements.problems == ["UNSIGNED_IGNORED thief"]
+    node.meet(THIEF)
+    assert node.keys.statements.problems == []
+
+
+@in_event_loop
 async def test_being_turned_away_is_no_lasting_problem_and_none_at_all_by_a_revoked_node(monkeypatch) -> None:
     """Revoking a token can leave this node alone, with an exchange still in flight."""
     node = OwnedNode(approve_me())
