@@ -30,7 +30,7 @@ def test_wesher_and_gos_gob_encode_the_same_metadata(peers: GoPeers, loopback: L
 
 @pytest.mark.parametrize("shape", FORMS)
 @pytest.mark.parametrize("overlay", ["10.221.153.165", "fd00::1:2"])
-@pytest.mark.parametrize("certificate", [None, b"", b"x" * 64], ids=["no owner", "not signed", "signed"])
+@pytest.mark.parametrize("certificate", [None, b"g" * 32, b"x" * 96], ids=["no owner", "not signed", "signed"])
 def test_each_version_of_the_go_wesher_reads_only_its_own_form_of_the_metadata(
     shape: str, overlay: str, certificate: bytes | None
 ) -> None:
