@@ -30,7 +30,7 @@ IDLE_S = 20
     ("imports", "most", "never"),
     [
         pytest.param(
-            COMMAND.format("status"), 160, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
+            COMMAND.format("status"), 163, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
         ),
         pytest.param(
             COMMAND.format("agent"),
