@@ -229,7 +229,8 @@ def test_a_node_that_missed_init_is_added_later_and_one_that_a_thief_revoked_com
     db2.run_ok("systemctl", "start", "wesher")
     assert site.type("wesher-owner add db1 db2").status == 0
 
-    assert site.type("wesher-owner db1 revoke db2").status == 0
+    steal = "mkdir thief; cp .ssh/wesher* thief"
+    assert site.type(f"{steal}; WESHER_OWNER_KEY=thief/wesher wesher-owner db1 revoke db2").status == 0
     until(lambda: "has revoked this node" in db2.run("wesher", "status").out, 60, "db2 knows it")
     assert "the key of db2 was revoked" in site.type("wesher-owner replace db1 db2").screen
     lock_out = "wesher-owner $host set --force owner=$(cut -d ' ' -f 2 .ssh/wesher.new.pub)"

@@ -14,6 +14,8 @@ import pytest
 from privhelper.certificates import certificate_statement, token_statement
 from tests.lab.terminal import Session, run_on_terminal
 from tests.unit.owner.test_script import KEYS, SCRIPT, ask
+from wesher.owner.mesh import encode_key
+from wesher.owner.record import parse_record
 
 SSH: Final = """#!/bin/sh
 cd "${0%/*}"
@@ -160,3 +162,16 @@ def test_a_revocation_during_an_unfinished_replace_gets_a_warning(owned: Mesh) -
     assert "warning" not in owned.run("db1 revoke web1").screen
     owned.make_key("key.new")
     assert "this revocation ends with the old key" in owned.run("db1 revoke web1").screen
+
+
+def test_the_new_owner_remembers_what_the_old_one_has_revoked(owned: Mesh) -> None:
+    stolen, former, current = map(encode_key, KEYS[:3])
+    decisions = f"signed web1 10.0.0.3 {stolen}", f"signed web2 10.0.0.4 {former}", f"signed web2 10.0.0.4 {current}"
+    owned.write("key.signed", "\n".join((*decisions, f"revoked {stolen}", f"revoked {former}", "")))
+    owned.claim("db1", "member web1 failed unapproved")
+    owned.claim("db2", "member web2 failed approved")
+    assert "shut out until you approve them again: web2\n" in owned.run("replace db1 db2").screen
+    record = parse_record(owned.read("key.signed"))
+    assert (record.names, record.revoked) == ({stolen: "web1", former: "web2"}, {stolen, former})
+    owned.request("web1", certificate_statement("web1", KEYS[0], KEYS[3], ip_address("10.0.0.3")))
+    assert "WARNING: you have revoked this key" in owned.run("add db1 web1", declining="Sign").screen
