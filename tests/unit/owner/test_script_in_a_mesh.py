@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -175,3 +176,30 @@ def test_the_new_owner_remembers_what_the_old_one_has_revoked(owned: Mesh) -> No
     assert (record.names, record.revoked) == ({stolen: "web1", former: "web2"}, {stolen, former})
     owned.request("web1", certificate_statement("web1", KEYS[0], KEYS[3], ip_address("10.0.0.3")))
     assert "WARNING: you have revoked this key" in owned.run("add db1 web1", declining="Sign").screen
+
+
+def test_replace_says_to_leave_a_revoked_host_out(owned: Mesh) -> None:
+    owned.write("db2.quirk", "[ $2 != approve ] || { echo 'the key of db2 was revoked, which is final' >&2; exit 1; }")
+    assert "may still be an owner. Run it again without db2, " in owned.run("replace db1 db2").screen
+    owned.write("db2.quirk", "[ $2 != approve ] || exit 1")
+    assert "may still be an owner. Run the same command again." in owned.run("replace db1 db2").screen
+
+
+def test_replace_shows_the_names_of_the_nodes_and_warns_if_they_are_not_one_mesh(owned: Mesh) -> None:
+    assert "WARNING" not in owned.run("replace db1 db2", declining="Replace").screen
+    owned.write("app.owner", owned.read("db1.owner"))
+    owned.write("app.quirk", "[ $2 != roster ] || { printf '%s\\n' 'node web-a' 'owners x' unsigned; exit; }")
+    screen = owned.run("replace db1 app", declining="Replace").screen
+    assert re.search(r"WARNING: \w+ does not see .*\n.* only owner of: db1 web-a \(at app\)\n", screen)
+
+
+def test_init_asks_before_it_uses_the_key_of_another_mesh(mesh: Mesh) -> None:
+    mesh.write("key.signed", f"signed web1 10.0.0.3 {encode_key(KEYS[0])}\n")
+    assert (mesh.run("init db1 db2", declining="Use it").status, mesh.is_unchanged) == (1, True)
+    assert mesh.run("init db1 db2").status == 0
+    assert mesh.run("init db1 db2").asked == []
+
+
+def test_init_points_to_replace_before_it_asks_for_more_hosts(mesh: Mesh) -> None:
+    mesh.write("db1.owner", mesh.make_key("other"))
+    assert "use: wesher-owner replace" in mesh.run("init db1").screen
