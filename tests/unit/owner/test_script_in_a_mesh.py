@@ -15,6 +15,7 @@ import pytest
 from privhelper.certificates import certificate_statement, token_statement
 from tests.lab.terminal import Session, run_on_terminal
 from tests.unit.owner.test_script import KEYS, SCRIPT, ask
+from wesher.faults import Fault
 from wesher.owner.mesh import encode_key
 from wesher.owner.record import parse_record
 
@@ -203,3 +204,34 @@ def test_init_asks_before_it_uses_the_key_of_another_mesh(mesh: Mesh) -> None:
 def test_init_points_to_replace_before_it_asks_for_more_hosts(mesh: Mesh) -> None:
     mesh.write("db1.owner", mesh.make_key("other"))
     assert "use: wesher-owner replace" in mesh.run("init db1").screen
+
+
+def test_a_missing_key_is_explained(mesh: Mesh) -> None:
+    (mesh.directory / "key.pub").unlink()
+    assert "use `wesher-owner init`" in mesh.run("add db1 web1").screen
+    mesh.make_key("key.new")
+    assert f"your key is still {mesh.directory}/key.new" in mesh.run("db1 revoke web1").screen
+
+
+@pytest.mark.parametrize(
+    ("fault", "status", "suggests_an_address"),
+    [
+        (Fault.NO_PRIVATE_CONTACT_ANSWERS, 1, True),
+        (Fault.NO_ROUTE_TO_CONTACTS, 1, True),
+        (Fault.EVICTED_WITH_KEY, 1, False),
+        (Fault.TOKEN_REVOKED_HERE, 0, False),
+    ],
+)
+def test_add_acts_on_the_reason_why_a_join_has_failed(
+    owned: Mesh, fault: Fault, status: int, suggests_an_address: bool
+) -> None:
+    owned.write("reason", f"{fault.cause}\nno node answers through its tunnel yet\n")
+    owned.write("web1.quirk", "[ $2 != join ] || { cat reason >&2; exit 1; }")
+    session = owned.run("add db1 web1")
+    assert (session.status, "--at" in session.screen) == (status, suggests_an_address)
+    assert ("web1 wesher approve" in owned.read("commands")) == (status == 0)
+
+
+def test_a_missing_or_misplaced_host_gets_a_hint(owned: Mesh) -> None:
+    assert "wesher-owner HOST revoke web1\n" in owned.run("revoke web1").screen
+    assert "name a node of your mesh first" in owned.run("add web1 db1").screen
