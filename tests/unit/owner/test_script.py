@@ -105,7 +105,7 @@ def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> 
     server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE)
     for statement, line in {
         revocation_statement(KEYS[0]): "  revoke db1, key",
-        revocation_statement(KEYS[3]): "  revoke web-*, key",
+        revocation_statement(KEYS[3]): "  revoke one token for web-* and its nodes, key",
         certificate_statement("web1", KEYS[0], KEYS[1], ip_address("10.0.0.2")): "approved this key for db1\n",
         certificate_statement("DB1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "approved another key for this name\n",
         certificate_statement("web1", KEYS[2], KEYS[1], ip_address("10.0.0.1")): "approved this address for db1\n",
@@ -116,6 +116,7 @@ def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> 
         "D": ["this token could impersonate db1"],
         "db1.": ["this token could impersonate db1"],
         "db2": [],
+        "web-": [],
     }.items():
         screen = server.run(ask(token_statement(KEYS[2], prefix)), {SIGN: "n"}, INVITE).screen
         assert re.findall("WARNING: (.*)", screen) == warnings
