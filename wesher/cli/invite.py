@@ -135,16 +135,17 @@ def _get_release() -> str:
 
 
 def _print_token(invitation: Invitation) -> None:
-    hint = "On the new host, install wesher, run `sudo wesher join`, and paste this line:\n"
-    click.echo(qualify_commands(hint), err=True)
+    """The advice comes last, and doesn't say where the token is, because ssh may reorder the two streams."""
     click.echo(encode_token(invitation))
+    hint = "\nOn the new host, install wesher, run `sudo wesher join`, and paste the token."
+    click.echo(qualify_commands(hint), err=True)
     risk = "can join the mesh and impersonate any node"
     if invitation.grant is not None:
         key = encode_key(invitation.grant.public_key)
         risk = f"can join as any node named {invitation.grant.prefix}*, until you revoke its key {key}"
     elif invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
-    click.echo(f"\nAnyone who has this line {risk}. Treat it like a password.", err=True)
+    click.echo(f"Anyone who has it {risk}. Treat it like a password.", err=True)
 
 
 def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
