@@ -237,7 +237,10 @@ class Fault(Enum):
     IN_ACCEPTED_NETWORK = ("overlay address lies in a subnet of --accept-routes",
         "on that node, [--accept-routes LIST], using the same LIST as here, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay's own link", "remove that route"
-    COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; a node that was renamed needs a new key too"
+    COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; likewise if it was renamed, and then revoke {{name}}"
+    COPIED_KEY_HERE = ("{name} has this key too, so this host is a clone of it or was renamed",
+        "on this host, run `sudo rm {file}`, then [restart], and approve it again; if it was renamed, finish with: "
+        "wesher-owner HOST revoke {name.argument}")
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
     NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running there"
     BAD_METADATA = "metadata cannot be used ({word})", "check that wesher is running there, and which version"

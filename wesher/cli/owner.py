@@ -6,6 +6,7 @@ Both sign statements with the owner's private key and hand them to the local dae
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections.abc import Container, Sequence
 from contextlib import suppress
@@ -187,6 +188,8 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
     holders = {record.names.get(key, name)}
     holders |= {one.name for one in statements.certificates if one.public_key == candidate.public_key}
     if other := min(holders - {name}, default=None):
+        if key == mesh.own_key and (file := mesh.daemon.settings.find("key-file")):
+            raise CommandError(str(Fault.COPIED_KEY_HERE(name=Name(other), file=shlex.quote(file))))
         raise CommandError(str(Fault.COPIED_KEY(name=Name(other))))
     taken = _list_taken_addresses(mesh, statements, name)
     if candidate.address in taken:

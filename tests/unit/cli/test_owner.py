@@ -94,7 +94,7 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ask_daemon: Run) -> 
 @pytest.fixture
 def with_helper(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a helper publish other keys and another name than the daemon reports."""
-    settings = {"node-name": "db1", "public-key": KEYS[1], "gossip-key": BOTH[1][44:]}
+    settings = {"node-name": "db1", "public-key": KEYS[1], "gossip-key": BOTH[1][44:], "key-file": "/keys/node.key"}
     monkeypatch.setattr(running_helper, "find_helper", lambda _: running_helper.RunningHelper(1, settings))
 
 
@@ -207,6 +207,13 @@ def test_a_key_is_not_signed_under_a_second_name(run: Run, daemon: OwnersDaemon)
     code, _, err = run("approve", "web3", BOTH[1])
     assert (code, daemon.received) == (1, [])
     assert "web1 has this key too; if one host is a clone of the other, delete the clone's node key" in err
+
+
+@pytest.mark.usefixtures("with_helper")
+def test_a_renamed_node_is_told_its_key_file_and_to_revoke_its_old_name(run: Run, daemon: OwnersDaemon) -> None:
+    daemon.add("app2", KEYS[1])
+    code, _, err = run("approve")
+    assert (code, "`sudo rm /keys/node.key`" in err, err.endswith(" revoke app2\n")) == (1, True, True)
 
 
 @pytest.mark.parametrize("source", ["daemon", "record"])
