@@ -111,7 +111,7 @@ def approve(
         if replaced:
             click.echo(f"{candidates[0].name} was approved with key {' and '.join(replaced)}; that key will be revoked")
             _confirm("Continue?", yes=yes)
-        elif name is None and _is_done(mesh, candidates[0]):
+        elif name is None and _is_done(mesh, candidates[0].certificate):
             click.echo(f"{candidates[0].name} is already approved")
             return
     mesh.sign_and_send([*map(_make_unsigned_revocation, sorted(replaced)), *(one.certificate for one in candidates)])
@@ -152,10 +152,10 @@ def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
     return candidate._replace(address=free or candidate.address)
 
 
-def _is_done(mesh: OwnedMesh, candidate: Candidate) -> bool:
-    """Return whether the daemon already has this owner's signature of the candidate."""
+def _is_done(mesh: OwnedMesh, statement: bytes) -> bool:
+    """Return whether the daemon already has this owner's signature of the statement."""
     held = mesh.daemon.get(StatementSet).statements
-    return any(one.statement == candidate.certificate and mesh.has_signed(one) for one in held)
+    return any(one.statement == statement and mesh.has_signed(one) for one in held)
 
 
 def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> Candidate:
@@ -303,11 +303,14 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
     statements = mesh.read_statements()
     targets = {key: word for word in node for key in _find_keys_to_revoke(mesh, statements, word)}
     check_not_own_token(mesh, statements, targets)
-    mesh.sign_and_send([*map(_make_unsigned_revocation, targets)])
+    missing = [key for key in targets if not _is_done(mesh, _make_unsigned_revocation(key))]
+    if missing:
+        mesh.sign_and_send([*map(_make_unsigned_revocation, missing)])
     add_to_record(mesh.key, [f"revoked {key}" for key in targets])
     for key, word in targets.items():
-        what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else Name(word)
-        click.echo(f"revoked key {key}" if word == key else f"revoked {what} (key {key})")
+        what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else str(Name(word))
+        what = f"key {key}" if word == key else f"{what} (key {key})"
+        click.echo(f"revoked {what}" if key in missing else f"this node already has your revocation of {what}")
 
 
 def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:

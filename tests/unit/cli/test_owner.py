@@ -270,10 +270,13 @@ def test_a_daemon_that_lies_cannot_have_another_node_evicted(run: Run, daemon: O
     assert get_revocations(daemon) == [KEYS[3]]
 
 
-def test_an_eviction_can_be_repeated(run: Run, daemon: OwnersDaemon) -> None:
-    """The user may have interrupted the first one."""
+def test_a_revocation_is_signed_again_only_for_a_node_that_lacks_it(run: Run, daemon: OwnersDaemon) -> None:
+    """That of another owner doesn't count, because it ends with that owner."""
     assert run("approve", "web3", BOTH[3])[0] == 0
-    assert run("revoke", "web3")[0] == run("revoke", "web3")[0] == 0
+    assert run("revoke", "web3")[0] == 0
+    assert run("revoke", "web3") == (0, f"this node already has your revocation of web3 (key {KEYS[3]})\n", "")
+    daemon.statements[-1] = as_argument(OTHER_OWNER.revoke(base64.b64decode(KEYS[3])))
+    assert run("revoke", "web3")[0] == 0
     assert get_revocations(daemon) == [KEYS[3]] * 2
 
 
