@@ -32,7 +32,7 @@ from wesher.host.programs import make_start_command
 from wesher.host.systemd import read_variables
 from wesher.joining.containers import write_container_files
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
-from wesher.joining.self_signing import SelfSigning
+from wesher.joining.self_signing import SelfSigning, settle_owners
 from wesher.joining.service import Finding, InstalledService, ManualService, find_service
 from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
 from wesher.joining.token import Invitation, decode_token, is_token
@@ -64,7 +64,7 @@ _NO_CONTACT: Final = (Fault.NO_ANSWER, Fault.OTHER_KEY)
     shell_complete=complete_service,
 )
 @click.option("--files", metavar="DIR", help="Only write the settings for containers to this directory.")
-@click.option("--owner", metavar="KEY,...", default="", help="Refuse a token unless it has exactly these owners.")
+@click.option("--owner", metavar="KEY,...", default="", help="Refuse a token unless it comes from these owners.")
 def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
     """Prompts for the token that `wesher invite` prints on an existing node. If you pass HOST, the name or address of
     such a node, it prompts for the cluster key instead. The input is hidden, and can also be piped in. A token works as
@@ -75,7 +75,8 @@ def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
 
     If the mesh has an owner, they must approve each new node. The command then prints the line for the owner to run,
     and exits with status 0 without waiting. A token from `wesher invite --for` needs no approval: the command signs
-    this node with it, and stores nothing that could sign another.
+    this node with it, and stores nothing that could sign another. The node then obeys only the owner who signed the
+    token, or those in --owner, one of whom must have signed it.
 
     On a host that can't run the systemd units, it writes the settings and the key, and prints the command to run.
 
@@ -117,13 +118,14 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
         contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:
-        invitation = _read_invitation(token)
+        invitation = settle_owners(_read_invitation(token), parse_owners(owner) if owner else ())
         contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
-        if owner and {*parse_owners(owner)} != {*invitation.owners}:
-            raise CommandError("the token does not have the owners in --owner; nothing was changed")
         signing = SelfSigning.prepare(service, invitation, name)
     saved, former = service.load_state(), read_text(service.settings_file)
+    if not host:
+        binding = strip_join_settings(former) if saved.cluster_key is None else former  # leaving releases the owner
+        check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
     if not host and service.find_setting("WESHER_JOIN", strip_join_settings(former)):
         variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
 
@@ -142,9 +144,6 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
     ):
         return
 
-    if not host:
-        binding = strip_join_settings(former) if saved.cluster_key is None else former  # leaving releases the owner
-        check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
     is_connected = status is not None and status.cluster.size != 1 and not is_split and status.node.name.raw == name

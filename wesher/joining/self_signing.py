@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from typing import Final
 
@@ -33,6 +33,25 @@ _CERTIFICATES_PER_REQUEST: Final = 8  # the agent reads 4 KiB
 _POLL_INTERVAL_S: Final = 0.2
 
 
+def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitation:
+    """Return `invitation` with the owners that this host is to obey. Raises CommandError unless it comes from the
+    `pinned` ones, if there are any.
+
+    The node that printed the token could have added itself to the list, so of a signed token's owners, only the signer
+    counts.
+    """
+    grant, net = invitation.grant, ip_network(invitation.overlay_net)
+    if grant is None:
+        if pinned and {*pinned} != {*invitation.owners}:
+            raise CommandError("the token does not have the owners in --owner; nothing was changed")
+        return invitation
+    owners = pinned or invitation.owners
+    signers = tuple(owner for owner in owners if is_signed((owner,), net, grant.signed.statement, grant.signature))
+    if not signers:
+        raise CommandError("the token is not signed by its owner; get a new one")
+    return replace(invitation, owners=pinned or signers[:1])
+
+
 @dataclass(frozen=True, slots=True)
 class SelfSigning:
     """The `grant` of a token for the mesh with these `owners` and this `net`, and the `service` that it is to admit."""
@@ -52,8 +71,6 @@ class SelfSigning:
         return signing
 
     def _check_host(self, name: str) -> None:
-        if not self._is_granted_by(self.owners):
-            raise CommandError("the token is not signed by its owner; get a new one")
         if not name.startswith(self.grant.prefix):
             raise CommandError(
                 f"the token only admits nodes named {self.grant.prefix}*, but this one is {Name(name)}; choose such a "
