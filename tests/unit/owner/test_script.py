@@ -189,3 +189,35 @@ def test_only_a_listed_host_may_write_its_own_login_prompts(
     options = server.read("commands").partition(" -- ")[0].split()
     settings = subprocess.check_output(["ssh", "-GF", "/dev/null", *options, "db1"], text=True, timeout=60).splitlines()
     assert {f"kbdinteractiveauthentication {expected}", "passwordauthentication yes"} <= set(settings)
+
+
+@pytest.mark.guards("F-120")
+@pytest.mark.parametrize("words", ["db1 status", "db1 approve"])
+def test_a_server_cannot_leave_a_prompt_on_the_screen(server: Server, words: str) -> None:
+    screen = server.run(f"{ask(DB1)}Enter passphrase: ", {SIGN: "y"}, words).screen
+    assert screen.count("Enter passphrase: \n") == screen.count("Enter passphrase: ") == 2
+
+
+@pytest.mark.guards("F-120")
+def test_what_was_typed_before_a_question_does_not_answer_it(server: Server) -> None:
+    """The stand-in waits for a first line, so the second is pending by the time of the question."""
+    trap = "'id -u'*) printf 'fake? ' >/dev/tty; read -r _ </dev/tty;"
+    (server.directory / "ssh").write_text(SSH.replace("'id -u'*)", trap))
+    session = server.run(ask(DB1), {r"fake\? ": "\ny", SIGN: "n"})
+    assert (session.status, server.signatures) == (1, [])
+    (server.directory / "login").write_text("1")
+    server.run("", {r"fake\? ": "\npassphrase", "on db1: ": "password"}, "db1 status")
+    assert server.read("heard").split() == ["password", "password"]
+
+
+def test_two_names_for_one_address_share_no_connection(server: Server) -> None:
+    (server.directory / "login").write_text("1")
+    server.run("", {"sudo password .*: ": "secret"}, "add db1 web1")
+    sockets = set(re.findall(r"ControlPath=(\S+) .* -- (\w+)", server.read("commands")))
+    assert len(sockets) == len(dict(sockets)) == 2
+
+
+@pytest.mark.guards("F-121")
+def test_the_last_word_on_a_token_is_how_to_pin_its_owner(server: Server) -> None:
+    screen = server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE).screen
+    assert screen.endswith(f"wesher join --owner {server.read('key.pub').split()[1]}\n")

@@ -119,14 +119,20 @@ def test_init_succeeds_only_once_every_host_runs_closed(owned: Mesh) -> None:
     assert owned.run("init db1 db2").status == 0
 
 
-def test_replace_refuses_an_open_host_and_shows_the_names_that_need_no_approval(owned: Mesh) -> None:
+def test_replace_refuses_an_open_host(owned: Mesh) -> None:
     owned.write("db2.unsigned", "all")
     assert (owned.run("replace db1 db2").status, owned.is_unchanged) == (1, True)
-    owned.write("db2.unsigned", "go1,$x")
+    owned.write("db2.unsigned", "")
     owned.write("db2.quirk", "[ $2 != set ] || echo all >db2.unsigned")
     session = owned.run("replace db1 db2")
-    assert session.screen.startswith("db2 accepts these names without approval: go1,$x\n")
     assert (session.status, "db2 runs with unsigned=all" in session.screen) == (1, True)
+
+
+@pytest.mark.guards("F-120")
+def test_replace_shows_the_names_that_need_no_approval_after_its_last_question(owned: Mesh) -> None:
+    owned.write("db2.unsigned", "go1,$x")
+    before, _, after = owned.run("replace db1 db2").screen.rpartition("[y/N]")
+    assert ("go1" in before, "db2 accepts these names without approval: go1,$x\n" in after) == (False, True)
 
 
 def test_replace_asks_before_it_uses_a_key_that_it_finds(owned: Mesh) -> None:
@@ -235,3 +241,46 @@ def test_add_acts_on_the_reason_why_a_join_has_failed(
 def test_a_missing_or_misplaced_host_gets_a_hint(owned: Mesh) -> None:
     assert "wesher-owner HOST revoke web1\n" in owned.run("revoke web1").screen
     assert "name a node of your mesh first" in owned.run("add web1 db1").screen
+
+
+@pytest.mark.parametrize(
+    ("witness", "warning"),
+    [
+        ("member web1 failed approved 10.0.0.9", "this address is in use by web1"),
+        ("member web1 absent approved 10.0.0.9", "this address is in use by web1"),
+        ("member db1 alive approved 10.0.0.1", "this moves it from 10.0.0.1"),
+        ("", "you have approved this address for web1"),
+    ],
+)
+def test_replace_warns_if_a_host_asks_for_the_address_of_an_offline_node(
+    owned: Mesh, witness: str, warning: str
+) -> None:
+    owned.request("db1", certificate_statement("db1", KEYS[0], KEYS[2], ip_address("10.0.0.9")))
+    lie = "[ $2 != roster ] || { printf '%s\\n' 'node db1' 'owners x' unsigned; exit; }"
+    owned.write("db1.quirk", f"{owned.read('db1.quirk')}\n{lie}")
+    owned.claim("db2", witness)
+    owned.write("key.signed", "" if witness else f"signed web1 10.0.0.9 {encode_key(KEYS[1])}\n")
+    assert f"WARNING: {warning}\n" in owned.run("replace db1 db2", declining="Sign").screen
+
+
+@pytest.mark.parametrize("quirk", ["[ $2 != roster ] || exit 0", "[ $2 != approve ] || exit 1"])
+def test_a_failed_replace_says_how_to_lock_the_thief_out(owned: Mesh, quirk: str) -> None:
+    owned.write("db2.quirk", quirk)
+    session = owned.run("replace db1 db2")
+    assert session.status == 1
+    assert session.screen.endswith(f"wesher-owner HOST set --force owner={owned.read('key.new.pub').split()[1]}\n")
+
+
+@pytest.mark.parametrize(("setting", "error"), [("unsigned", "runs with unsigned=all"), ("owner", "also obeys")])
+def test_add_reports_no_success_for_a_host_that_trusts_more_than_the_mesh(
+    owned: Mesh, setting: str, error: str
+) -> None:
+    owned.write(f"web1.{setting}", "all" if setting == "unsigned" else f"{owned.read('db1.owner')},other")
+    session = owned.run("add db1 web1")
+    assert (session.status, error in session.screen, "is in the mesh" in session.screen) == (1, True, False)
+
+
+def test_a_go_node_cannot_have_the_name_of_a_host_in_another_case(mesh: Mesh) -> None:
+    mesh.claim("db2", "member DB1 alive go")
+    session = mesh.run("init db1 db2")
+    assert (session.status, session.asked, mesh.is_unchanged) == (1, [], True)
