@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from ipaddress import IPv4Network
 from itertools import count
 
 import pytest
@@ -13,6 +14,7 @@ from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.internet import Kind
+from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
 from tests.sim.world.thief import Proxy, Tactics, Thief, expect_revocation, restart, steal
 from wesher.mesh.known_doors import KnownDoors
@@ -127,3 +129,25 @@ def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_f
     cluster.until(lambda: not list_holders(), within=5, what="the address is free")
     rightful.power_on()
     cluster.until(lambda: list_holders() == ["db3"], within=30, what="db3 has its address")
+
+
+@pytest.mark.guards("F-122")
+def test_a_tokens_node_gets_no_route_for_the_address_at_which_a_member_is_reached() -> None:
+    """The overlay net covers the underlay here, as the default 10.0.0.0/8 covers many clouds."""
+    with virtual_system():
+        cluster = Cluster("squat")
+        cluster.overlay_net = IPv4Network("44.0.0.0/20")
+        world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
+        victim = world.add_computer(world.add_site(Kind.PUBLIC, (4,)))
+        world.set_up()
+        cluster.run(70)
+        cluster.forged, door = True, world.hub.host.addresses[4]
+        name = next(name for n in count() if derive(cluster.overlay_net, (name := f"web-{n}").encode(), 0) == door)
+        thief = world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=name)
+        thief.install(thief.get_certificate(world.token), world.owner.grant(world.token, "web-"))
+        thief.contacts = [str(victim.host.addresses[4])]
+        thief.power_on()
+        cluster.until(lambda: name in {one.name for one in victim.node.members()}, within=30, what="he is a member")
+        cluster.run(30)
+        cluster.publish(world.hub, world.owner.revoke(world.token.public_key))
+        cluster.until(lambda: world.token.public_key in victim.revoked_in_helper, within=30, what="it is revoked")

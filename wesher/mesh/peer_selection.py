@@ -22,11 +22,11 @@ its address, since only gossip says that it has failed."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from privhelper.addressing import Address
-from privhelper.certificates import PROOF
+from privhelper.certificates import PROOF, get_prefix_length
 from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Policy
 from privhelper.protocol import LEARNED, MAX_NAME, Peer
 from wesher.faults import Fault
@@ -71,15 +71,25 @@ def select_peers(
     retained: Iterable[Peer] = (),
     keys_with_recent_handshake: Collection[bytes] = (),
     refused_by_helper: Collection[str] = (),
+    underlay: Container[str] = (),
 ) -> PeerSelection:
     """Return the wanted peers among `members` and `retained`. Retained peers that are left out are not reported.
 
     active_peers                     the peers that the helper accepted last, by name
     keys_with_recent_handshake       the public keys of the peers whose tunnels work
     refused_by_helper                the names that the helper refused last, except those above `--max-peers`
+    underlay                         the addresses at which this node reaches the nodes that stay
     """
+
+    def would_capture(peer: Peer) -> bool:
+        """A token's holder can search for a name with any address, and its route would cut this node off from there."""
+        return get_prefix_length(peer) > 0 and str(peer.overlay_addr) in underlay
+
     live = [member for member in members if member.is_live and member.name != policy.pinned.node_name]
     found = {member.name: make_peer(member, policy) for member in live}
+    for name in [name for name, one in found.items() if isinstance(one, tuple) and would_capture(one[0])]:
+        found[name] = make_refusal(name, PeerVerdict.LOCAL_NETWORK)
+    retained = [peer for peer in retained if not would_capture(peer)]
     candidates = {name: claimed for name, claimed in found.items() if isinstance(claimed, tuple)}
     refused = [refusal for refusal in found.values() if isinstance(refusal, Refusal)]
     live_names = {policy.pinned.node_name, *(member.name for member in live)}

@@ -26,6 +26,7 @@ from wesher.faults import Fault, read_fault
 from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import is_transient
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
@@ -73,6 +74,7 @@ class PeerSync:
         self._helper = helper
         self._node = node
         self._local_node = local_node
+        self._known_nodes = known_nodes
         self._retention = retention
         self._retained_peers: tuple[Peer, ...] = ()
         self._last_applied: tuple[Peer, ...] | None = None
@@ -186,7 +188,17 @@ class PeerSync:
             self._retained_peers,
             self._keys_with_handshake,
             self._rejected_names,
+            self._list_underlay_addresses(members) if ownership.has_owner else (),
         )
+
+    def _list_underlay_addresses(self, members: Sequence[Member]) -> set[str]:
+        """Return the known doors, and the addresses of all nodes that no token has admitted."""
+        known = [node for node in self._known_nodes.nodes if not is_transient(node.meta)]
+        return {
+            *(str(door.endpoint.ip) for door in self._local_node.doors.doors),
+            *(str(member.endpoint.ip) for member in members if not is_transient(member.meta)),
+            *(address for node in known for address in (node.gossip_addr, node.proven_addr)),
+        }
 
     async def _apply(self, peers: Sequence[Peer]) -> None:
         """Send the whole set to the helper, have it write the hosts file, and process its verdicts or `failures`."""

@@ -72,7 +72,7 @@ def make_peer_sync(
             identity=identity,
             set_addresses=lambda _: None,
         ),
-        SimpleNamespace(revoked=frozenset(), is_evicted=False, is_displaced=lambda _: False),
+        SimpleNamespace(revoked=frozenset(), has_owner=False, is_evicted=False, is_displaced=lambda _: False),
     )
     local_node = SimpleNamespace(session=session, ownership=ownership)
     gossip = SimpleNamespace(relay=relay, set_tunnels=lambda *_: None, process_output=lambda: None)
