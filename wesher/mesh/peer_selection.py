@@ -5,7 +5,7 @@ protocol violation, so the peers chosen here have printable names and unique key
 then trick an honest agent into a violation.
 
 Each overlay address, key and name (ignoring case) belongs to one peer, and a member that loses any of the three gets no
-tunnel. Conflicts are settled as follows:
+tunnel. A token's node loses against any other. Otherwise conflicts are settled as follows:
 
     key, name    A member with an active tunnel keeps it for as long as it claims it. Otherwise it goes to the member
                  that has changed least since its last tunnel, and then to the lower name, which is arbitrary but the
@@ -208,9 +208,8 @@ def _resolve_conflicts(
         is_active = active_peers.get(peer.name) is not None and _get_key_and_address(
             active_peers[peer.name]
         ) == _get_key_and_address(peer)
-        return Claimant(
-            peer.name, candidates[peer.name][1], is_active and peer.public_key in keys_with_handshake
-        ).rank()
+        claimant = Claimant(peer.name, candidates[peer.name][1], is_active and peer.public_key in keys_with_handshake)
+        return get_prefix_length(peer) > 0, *claimant.rank()
 
     winners = {peer.overlay_addr: peer for peer in sorted(unique, key=rank_claim, reverse=True)}
     first = {peer.name for peer in winners.values()}
@@ -232,9 +231,10 @@ def _sort_by_precedence(peers: Sequence[Peer], active_peers: Mapping[str, Peer])
         for claim in _get_key_and_name(peer).keys() & _get_key_and_name(active_peers[peer.name]).keys()
     }
 
-    def get_precedence(peer: Peer) -> tuple[bool, int, str]:
+    def get_precedence(peer: Peer) -> tuple[bool, bool, int, str]:
         own = [holders.get(claim) for claim in _get_key_and_name(peer)]
-        return any(name not in (None, peer.name) for name in own), -own.count(peer.name), peer.name
+        is_intruder = any(name not in (None, peer.name) for name in own)
+        return get_prefix_length(peer) > 0, is_intruder, -own.count(peer.name), peer.name
 
     return sorted(peers, key=get_precedence)
 
