@@ -39,6 +39,7 @@ from wesher.mesh.metadata import (
 )
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.ownership import Ownership
+from wesher.mesh.peer_selection import is_valid_peer_name
 from wesher.mesh.saved_state import SavedLocalNode, SavedState
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint
@@ -202,7 +203,7 @@ class LocalNode:
             local_node=own,
             meta_format=self._meta_format.requested_format,
             keys=keys,
-            ended_incarnations=tuple(self._node.get_ended_incarnations()),
+            ended_incarnations=tuple(one for one in self._node.get_ended_incarnations() if is_valid_peer_name(one[0])),
             statements=self.ownership.saved_statements,
             doors=tuple(door for door in self.doors.doors if door.public_key not in self.ownership.statements.revoked),
         )
