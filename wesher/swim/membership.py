@@ -305,7 +305,7 @@ class Membership:
             self._events.append(ClockSkewDetected(message.node))
             return
         is_self = message.node == self._identity.name
-        ended = self._ended_incarnations.get_last_incarnation(message.node)
+        ended = self._get_ended_incarnation(message.node, now)
         is_certified = (
             self._requires_certificates and known is not None and self._is_same_node(known.meta, message.meta)
         )
@@ -354,6 +354,11 @@ class Membership:
             case _:
                 pass
 
+    def _get_ended_incarnation(self, name: str, now: float) -> int:
+        """Disregard one that is ahead of the clock. It was accepted before the clock was set, and can't be refuted."""
+        ended = self._ended_incarnations.get_last_incarnation(name)
+        return 0 if is_ahead_of_clock(ended, self._seconds_since_2020(now)) else ended
+
     def _has_moved(self, known: Member, message: Alive) -> bool:
         """Return whether a message with a conflicting address is a newer one from the same live node."""
         is_newer = known.is_live and message.incarnation > known.incarnation
@@ -365,7 +370,7 @@ class Membership:
         If that is its old address, accept its new one. A probe would never find the old one silent, because a server
         keeps its private address when it learns its public one. If it is no longer in the table, make it refute its
         death at `source`, because the address that it advertises may be out of reach."""
-        known, ended = self._members.get(message.node), self._ended_incarnations.get_last_incarnation(message.node)
+        known, ended = self._members.get(message.node), self._get_ended_incarnation(message.node, now)
         if known is None and ended >= message.incarnation:
             to = self._outbox.address(Member.from_alive(message, now))._replace(endpoint=source)
             self._outbox.send_exactly(to, Suspect(ended, message.node, self._identity.name))

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from security.fuzz.targets import door as attack
-from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Keys, Machine, Network, make_keys
+from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, TODAY, Keys, Machine, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.diagnosis.probes import _encode_padded_ping
 from wesher.swim.event import PushPullFinished, ReportRequested, StatementsReceived, TurnedAway, ViewQueryFinished
@@ -21,10 +21,17 @@ from wesher.swim.view_query import make_view_query, read_address_report
 from wesher.wire.codec import decode_stream_message, encode
 from wesher.wire.envelope import Envelope, measure_overhead
 from wesher.wire.errors import WireError
-from wesher.wire.extensions import AddressReport, AddressRequest, SignedStatement, UnknownExtension, encode_extensions
+from wesher.wire.extensions import (
+    AddressReport,
+    AddressRequest,
+    ForgetMessage,
+    SignedStatement,
+    UnknownExtension,
+    encode_extensions,
+)
 from wesher.wire.knock import MAX_SHORT_MESSAGE_BYTES, DoorAnswer, encode_knock, read_knock
 from wesher.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_NAME_BYTES, MAX_SENT_META_BYTES, UDP_BUFFER_SIZE
-from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, MessageType, Nack, Ping, PushPull
+from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, MessageType, Nack, Ping, PushPull, UserMessage
 from wesher.wire.packet import decode_packet, join_parts
 
 A, B, C, THIEF = map(make_keys, ("alpha", "bravo", "charlie", "thief"))
@@ -407,3 +414,14 @@ def test_the_longest_change_of_address_fits_one_packet():
     messages = Dead(2**32 - 1, name, name), Alive(2**32 - 1, name, bytes(16), 65535, bytes(MAX_SENT_META_BYTES))
     size = len(join_parts([*map(encode, messages)])) + measure_overhead(chain) + ENCRYPTION_OVERHEAD_BYTES
     assert size <= UDP_BUFFER_SIZE
+
+
+@pytest.mark.guards("F-123")
+def test_a_member_cannot_ban_another_for_good_while_the_clock_is_unset(network):
+    alpha = network.start(A)
+    alpha.node.set_wall_clock(0, network.now)
+    network.send(alpha, THIEF.seal(encode(UserMessage(encode_extensions([ForgetMessage("bravo", 1 << 31)]))), A))
+    assert ("bravo", 1 << 31) in alpha.node.get_ended_incarnations()
+    alpha.node.set_wall_clock(TODAY, network.now)
+    network.join(network.start(B), A.at)
+    assert alpha.others == {"bravo"}
