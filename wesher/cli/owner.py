@@ -191,6 +191,10 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
         if key == mesh.own_key and (file := mesh.daemon.settings.find("key-file")):
             raise CommandError(str(Fault.COPIED_KEY_HERE(name=Name(other), file=shlex.quote(file))))
         raise CommandError(str(Fault.COPIED_KEY(name=Name(other))))
+    # One key follows from the other. A second gossip key would let its holder gossip in this node's name.
+    mesh_own = (one for one in statements.certificates if mesh.has_signed(one.chain[0]))
+    if any(one.public_key == candidate.public_key and one.gossip_key != candidate.gossip_key for one in mesh_own):
+        raise CommandError(f"the second half of this KEY is not that of {candidate.name}; take it from the node itself")
     taken = _list_taken_addresses(mesh, statements, name)
     if candidate.address in taken:
         free = _find_free_address(mesh.net, name, taken)
@@ -240,6 +244,8 @@ def _show_approval_candidates(mesh: OwnedMesh, statements: Statements) -> list[C
             _check_candidate(mesh, statements, one)
             if any(other.public_key == one.public_key or other.address == one.address for other in chosen):
                 raise CommandError("another unapproved node has the same key or address")
+            if encode_key(one.public_key) in mesh.read_record().names:  # the agent can hide the certificate
+                raise CommandError("you have approved its key before; to do so again, run: wesher-owner HOST approve")
             if mesh.find_keys(one.name.raw, statements) - {encode_key(one.public_key)}:
                 command = _suggest(mesh, one)
                 raise CommandError(f"it was approved with a different key; if its key has changed, run: {command}")

@@ -183,6 +183,21 @@ def test_all_members_are_signed_but_none_with_the_name_of_another(run: Run, daem
     assert f"web2  {BOTH[6]}\nweb3  {BOTH[7]}  10.1.1.1\n" in out
 
 
+@pytest.mark.guards("F-124")
+@pytest.mark.parametrize("is_hidden", [False, True])
+def test_an_approved_key_gets_no_second_gossip_key(run: Run, daemon: OwnersDaemon, *, is_hidden: bool) -> None:
+    """A compromised agent lists db1 as unapproved, with a gossip key of its own."""
+    daemon.add("db1", KEYS[1], signed=False)
+    if is_hidden:
+        add_to_record(daemon.key, [f"signed db1 {KEYS[1]}"])
+    else:
+        daemon.add("db1", KEYS[1])
+        daemon.members.pop()
+        daemon.members[-1]["certificate"] = base64.b64encode(b"e" * 32).decode()
+    code, out, _ = run("approve", "--all", "--yes")
+    assert (code, daemon.received, "skipped db1" in out) == (0, [], True)
+
+
 def test_many_statements_take_several_requests(run: Run, daemon: OwnersDaemon) -> None:
     """The agent reads only 4 KiB of each one."""
     for number in range(25):
