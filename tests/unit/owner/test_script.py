@@ -107,6 +107,7 @@ def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> 
         revocation_statement(KEYS[0]): "  revoke db1, key",
         revocation_statement(KEYS[3]): "  revoke one token for web-* and its nodes, key",
         certificate_statement("web1", KEYS[0], KEYS[1], ip_address("10.0.0.2")): "approved this key for db1\n",
+        certificate_statement("db2", KEYS[0], KEYS[2], ip_address("10.0.0.1")): "is its second half right?\n",
         certificate_statement("DB1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "approved another key for this name\n",
         certificate_statement("web1", KEYS[2], KEYS[1], ip_address("10.0.0.1")): "approved this address for db1\n",
         certificate_statement("Web-1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "token for web-* could impersonate",
