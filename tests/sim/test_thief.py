@@ -151,3 +151,11 @@ def test_a_tokens_node_gets_no_route_for_the_address_at_which_a_member_is_reache
         cluster.run(30)
         cluster.publish(world.hub, world.owner.revoke(world.token.public_key))
         cluster.until(lambda: world.token.public_key in victim.revoked_in_helper, within=30, what="it is revoked")
+
+
+def test_a_revoked_nodes_last_address_locks_no_instance_out(world: World) -> None:
+    hub, stolen, *_ = world.computers
+    world.cluster.publish(hub, world.cluster.owner.revoke(stolen.node_key))
+    world.cluster.run(20)
+    protected = hub.agent.tunnels.peer_sync._list_underlay_addresses(hub.node.members())
+    assert hub.agent.core.known_nodes.get(stolen.name).gossip_addr not in protected

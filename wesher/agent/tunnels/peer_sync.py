@@ -26,7 +26,7 @@ from wesher.faults import Fault, read_fault
 from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import is_transient
+from wesher.mesh.metadata import is_revoked, is_transient
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
@@ -192,12 +192,16 @@ class PeerSync:
         )
 
     def _list_underlay_addresses(self, members: Sequence[Member]) -> set[str]:
-        """Return the known doors, and the addresses of all nodes that no token has admitted."""
-        known = [node for node in self._known_nodes.nodes if not is_transient(node.meta)]
+        """Return the known doors, and the addresses of the nodes that no token has admitted. That of an absent node
+        counts only if it has answered there, or a member's lie would lock an instance out for days."""
+        revoked = self._local_node.ownership.statements.revoked
+        known = [
+            one for one in self._known_nodes.nodes if not is_transient(one.meta) and not is_revoked(one.meta, revoked)
+        ]
         return {
             *(str(door.endpoint.ip) for door in self._local_node.doors.doors),
             *(str(member.endpoint.ip) for member in members if not is_transient(member.meta)),
-            *(address for node in known for address in (node.gossip_addr, node.proven_addr)),
+            *(node.proven_addr for node in known),
         }
 
     async def _apply(self, peers: Sequence[Peer]) -> None:
