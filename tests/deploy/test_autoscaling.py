@@ -168,7 +168,8 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
 ) -> None:
     db1 = cloud.boot("db1", 10)
     start_owned_mesh(db1)
-    user_data = find_commands(PAGE, "#cloud-config").replace("TOKEN", create_token(db1))
+    owner = db1.run_ok("cat", "/root/.ssh/wesher.pub").split()[1]
+    user_data = find_commands(PAGE, "#cloud-config").replace("KEY", owner).replace(" TOKEN ", f" {create_token(db1)} ")
 
     names = [f"web-{number}" for number in range(1, INSTANCES + 1)]
     group = dict(zip(names, pool.map(cloud.boot, names, range(101, 250), [user_data] * INSTANCES), strict=True))
