@@ -20,6 +20,23 @@ ip link set docker0 up
 """
 
 
+class Port:
+    """The port of a machine, as routers and clouds use it. Others reach the machine at `address`."""
+
+    def __init__(self, lab: Lab, machine: Machine, name: str, number: int) -> None:
+        self.number, self.port, self.address, self.inside = number, f"port{number}", "", self
+        self._machine = machine
+        lab.lan.ip(
+            f"link add name {self.port} type veth peer name eth0 netns {machine.pid}", f"link set {self.port} up"
+        )
+        machine.run_ok("sh", "-ec", f"hostname {name}; ip link set lo up; ip link set eth0 up")
+
+    def ip(self, *commands: str) -> None:
+        """Run commands of `ip` in the machine."""
+        for command in commands:
+            self._machine.run_ok("ip", *command.split())
+
+
 def plug_in(machine: Machine, lan: Lab, port: str) -> None:
     """Connect the machine to the network, and give it an address."""
     lan.lan.ip(f"link add name {port} type veth peer name host0 netns {machine.pid}", f"link set {port} master lan up")

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import status
 from tests.deploy.quick_start import join, pings
@@ -24,23 +25,6 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 SETTINGS = "/etc/default/wesher"
 NET = "10.88.0.0/16"
-
-
-class Port:
-    """The port of a machine, as routers and clouds use it. Others reach the machine at `address`."""
-
-    def __init__(self, lab: Lab, machine: Machine, name: str, number: int) -> None:
-        self.number, self.port, self.address, self.inside = number, f"port{number}", "", self
-        self._machine = machine
-        lab.lan.ip(
-            f"link add name {self.port} type veth peer name eth0 netns {machine.pid}", f"link set {self.port} up"
-        )
-        machine.run_ok("sh", "-ec", f"hostname {name}; ip link set lo up; ip link set eth0 up")
-
-    def ip(self, *commands: str) -> None:
-        """Run commands of `ip` in the machine."""
-        for command in commands:
-            self._machine.run_ok("ip", *command.split())
 
 
 def invite(machine: Machine, *words: str) -> tuple[str, list[str]]:

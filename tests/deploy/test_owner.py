@@ -11,18 +11,19 @@ from functools import partial
 from ipaddress import ip_network
 from itertools import permutations
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
 from privhelper.addressing import derive
 from tests.deploy.busybox import make_busybox_system
+from tests.deploy.lan import Port
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import count_lost_packets, status
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
 from tests.deploy.releases import ARCHITECTURE, NOW, RUN, Layers, Way
 from tests.interop.go import GoPeer, WesherMeta
-from tests.lab import Lab, until
+from tests.lab import Cloud, Lab, Router, until
 from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
 from tests.matrix.pages import find_commands
 
@@ -73,6 +74,19 @@ class Site:
 
     def type(self, commands: str, answers: dict[str, str] = ANSWERS) -> Session:
         return run_on_terminal(self.laptop.command("sh", "-ec", f"trap : INT; cd\n{commands}"), answers, 60)
+
+    def open_laptop(self) -> None:
+        self.laptop.write("/usr/local/bin/sudo", SUDO, "755")
+        self.laptop.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
+        self.laptop.write("/root/.ssh/config", "StrictHostKeyChecking accept-new\nForwardAgent yes\n")
+
+    def add_server(self, name: str, server: Machine, route: str) -> None:
+        """Give the laptop a login there. `route` is the line of ssh's configuration that says how to reach it."""
+        self.servers[name] = server
+        user, setup = LOGINS.get(name, OTHER_LOGIN)
+        server.write("/root/.ssh/authorized_keys", self.laptop.run_ok("cat", "/root/.ssh/id_ed25519.pub"))
+        server.run_ok("sh", "-ec", f"{setup}\nsystemctl start ssh", "sh", PASSWORD)
+        self.laptop.run_ok("tee", "-a", "/root/.ssh/config", stdin=f"Host {name}\n{route}\nUser {user}\n")
 
     def follow(self, start: str) -> Session:
         """Type the guide's commands that begin with `start`, which must succeed."""
@@ -128,21 +142,39 @@ def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
             return machine
 
         def make(installed: Sequence[str], bare: Sequence[str]) -> Site:
-            site, config = Site(lan, start("laptop", 10, ())), "StrictHostKeyChecking accept-new\nForwardAgent yes\n"
-            site.laptop.write("/usr/local/bin/sudo", SUDO, "755")
-            site.laptop.run_ok("sh", "-ec", "mkdir -p ~/.ssh; ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519")
+            site = Site(lan, start("laptop", 10, ()))
+            site.open_laptop()
             for number, name in enumerate((*installed, *bare), start=11):
-                server = site.servers[name] = start(name, number, layers(RUN) if name in installed else ())
-                user, setup = LOGINS.get(name, OTHER_LOGIN)
-                server.write("/root/.ssh/authorized_keys", site.laptop.run_ok("cat", "/root/.ssh/id_ed25519.pub"))
-                server.run_ok("sh", "-ec", f"{setup}\nsystemctl start ssh", "sh", PASSWORD)
-                config += f"Host {name}\nHostname 192.168.77.{number}\nUser {user}\n"
-            site.laptop.write("/root/.ssh/config", config)
+                server = start(name, number, layers(RUN) if name in installed else ())
+                site.add_server(name, server, f"Hostname 192.168.77.{number}")
             site.servers[installed[0]].run_ok("wesher", "set", f"overlay-net={NET}")
             site.follow("scp ")
             return site
 
         yield make
+
+
+@pytest.fixture
+def scattered(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[tuple[Site, str]]:
+    """Return a site and db1's public address, which db1 doesn't know because it is in a cloud.
+
+    The laptop and `nas` share a home router. `office` is behind another, so ssh reaches it only through the mesh.
+    """
+    with Lab(0) as lab, ExitStack() as stack:
+        disks = {"laptop": (), "nas": (), "db1": layers(RUN), "office": layers(RUN)}
+        machines = {name: stack.enter_context(factory.machine(releases, disk)) for name, disk in disks.items()}
+        ports: dict[str, Any] = {name: Port(lab, one, name, at) for at, (name, one) in enumerate(machines.items(), 1)}
+        Cloud(lab, [ports["db1"]]).router.nft("add rule ip cloud group tcp dport 22 accept")
+        Router(lab, [ports["laptop"], ports["nas"]])
+        Router(lab, [ports["office"]])
+        site, public = Site(lab, machines["laptop"]), ports["db1"].address
+        site.open_laptop()
+        site.add_server("db1", machines["db1"], f"Hostname {public}")
+        site.add_server("nas", machines["nas"], "Hostname 192.168.1.11")
+        site.add_server("office", machines["office"], "ProxyJump db1")
+        machines["db1"].run_ok("wesher", "set", f"overlay-net={NET}")
+        site.follow("scp ")
+        yield site, public
 
 
 def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
@@ -237,6 +269,37 @@ def test_a_node_that_missed_init_is_added_later_and_one_that_a_thief_revoked_com
     assert site.type(f"for host in db1 db2; do {lock_out}; done").status == 0
     assert site.type("wesher-owner replace db1 db2").status == 0
     site.await_mesh("db1", "db2")
+
+
+def test_add_asks_for_the_public_address_of_a_server_in_a_cloud(scattered: tuple[Site, str]) -> None:
+    site, public = scattered
+    assert site.type("wesher-owner init db1").status == 0
+    refused = site.type("wesher-owner add db1 nas")
+    assert (refused.status, "try --at with db1's public address" in refused.screen) == (1, True)
+    assert site.type(f"wesher-owner add --at {public} db1 nas").status == 0
+    site.await_mesh("db1", "nas")
+    site.await_no_complaint("db1", "nas")
+
+
+def test_an_owner_manages_a_node_behind_nat_over_the_tunnel_to_it(scattered: tuple[Site, str]) -> None:
+    site, public = scattered
+    db1, office = site.servers["db1"], site.servers["office"]
+    db1.run_ok("systemctl", "enable", "--now", "wesher")
+    assert join(office, db1.run_ok("wesher", "invite", "--at", public).strip()).status == 0
+    site.await_mesh("db1", "office")
+    with site.losing_no_packet("db1", "office"):
+        assert site.type("wesher-owner init db1 office").status == 0
+
+    assert site.type("wesher-owner add office nas").status == 0
+    names = "db1", "office", "nas"
+    site.await_mesh(*names)
+    assert site.type("wesher-owner replace db1 office nas").status == 0
+    site.await_mesh(*names)
+    site.await_no_complaint(*names)
+
+    assert site.type("wesher-owner office revoke nas").status == 0
+    for name in ("db1", "office"):
+        until(partial(cannot_reach, site.servers["nas"], name), 30, f"nas has lost {name}")
 
 
 def test_init_keeps_a_go_node_by_its_name(make_site: MakeSite) -> None:
