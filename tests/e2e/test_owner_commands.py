@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable, Sequence
 from ipaddress import ip_network
+from itertools import count
 from pathlib import Path
 
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import await_mesh, managed_names, public_key, start, status
+from tests.e2e.mesh import await_mesh, managed_names, public_key, rename, start, status
 from tests.e2e.owned_mesh import find
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
@@ -101,6 +103,62 @@ def test_a_node_whose_address_is_taken_moves_to_the_one_that_approve_suggests(ma
     assert sign(first, *err.partition("run: sudo wesher ")[2].split())[0] == 0
     await_mesh(nodes)
     assert managed_names(first) == {second.name: free}
+
+
+@pytest.mark.cures("SIGNED_ADDRESS_TAKEN")
+def test_two_owners_approve_one_address_and_another_approval_parts_the_nodes(make_lab: Callable[[int], Lab]) -> None:
+    """Each owner signs while the two nodes know nothing of each other."""
+    first, second = nodes = make_lab(2).nodes
+    net = ip_network("10.70.0.0/24")
+    address = derive(net, first.name.encode(), 0)
+    twin = next(name for number in count() if derive(net, (name := f"twin{number}").encode(), 0) == address)
+    rename(second, twin)
+    options = "--owner", f"{make_key(first)},{make_key(second)}", "--overlay-net", str(net)
+    start(first, *options)
+    alone = start(second, *options)
+    for node in nodes:
+        until(lambda n=node: status(n), 10, f"{node.name} is up")
+        assert sign(node, "approve")[0] == 0
+    alone.kill()
+    start(second, *options, "--join", first.address)
+
+    def find_loser() -> list[Node]:
+        return [node for node in nodes if "was approved both" in node.wesher("status", check=False).stdout]
+
+    until(find_loser, 20, "a node reports the conflict")
+    assert sign(find_loser()[0], "approve")[0] == 0
+    until(lambda: first.ping(twin) and second.ping(first.name), 20, "each has an address of its own")
+    for node in nodes:
+        until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
+
+
+@pytest.mark.cures("COPIED_KEY_HERE")
+def test_a_renamed_node_gets_back_in_as_approve_says(make_lab: Callable[[int], Lab]) -> None:
+    first, second = nodes = make_lab(2).nodes
+    _, daemon = start_unsigned(*nodes)
+    for path in (KEY, f"{KEY}.pub"):
+        second.write(path, first.read(path), mode=0o600)
+    assert [sign(node, "approve")[0] for node in nodes] == [0, 0]
+    await_mesh(nodes)
+    owner = first.read(f"{KEY}.pub").decode().split()[1]
+
+    def restart(running: Daemon) -> Daemon:
+        running.kill()
+        restarted = start(second, "--owner", owner, "--join", first.address)
+        until(lambda: status(second), 10, "it is up again")
+        return restarted
+
+    rename(second, "renamed")
+    daemon = restart(daemon)
+    code, _, err = sign(second, "approve")
+    assert code == 1
+    ((key_file, old_name),) = re.findall(r"`sudo rm (\S+)`.* HOST revoke (\S+)$", err)
+    second.run("rm", key_file)
+    restart(daemon)
+    assert sign(second, "approve")[0] == sign(first, "revoke", old_name)[0] == 0
+    until(lambda: first.ping("renamed") and set(managed_names(first)) == {"renamed"}, 20, "only the new name is left")
+    for node in nodes:
+        until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
 
 
 def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:

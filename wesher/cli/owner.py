@@ -147,9 +147,16 @@ def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
         return candidate
     if is_derived(mesh.net, name.encode(), current := mesh.daemon.get(NodeStatus).node.overlay_addr):
         candidate = candidate._replace(address=current)
-    taken = _list_taken_addresses(mesh, statements, name)
+    taken = {*_list_taken_addresses(mesh, statements, name), *_list_addresses_in_use(mesh)}
     free = _find_free_address(mesh.net, name, taken) if candidate.address in taken else None
     return candidate._replace(address=free or candidate.address)
+
+
+def _list_addresses_in_use(mesh: OwnedMesh) -> list[Address]:
+    """Return the addresses of the other live nodes that any owner has approved. This node couldn't use one of them,
+    whoever signed it. A token's node doesn't count, because it gives way."""
+    others = (one for one in mesh.read_members() if one.name.raw != mesh.own_name and one.state in _LIVE_STATES)
+    return [one.overlay_addr for one in others if one.overlay_addr and one.token is None and mesh.is_signed(one)]
 
 
 def _is_done(mesh: OwnedMesh, statement: bytes) -> bool:

@@ -269,6 +269,22 @@ def test_another_owner_cannot_keep_this_one_from_approving_a_member(run: Run, da
     assert [one.address for one in daemon.received if isinstance(one, Certificate)] == [address]
 
 
+@pytest.mark.usefixtures("with_helper")
+@pytest.mark.parametrize(("state", "attempt"), [("alive", 1), ("failed", 0)])
+def test_an_approved_node_moves_only_for_another_owners_node_that_is_alive(
+    run: Run, daemon: OwnersDaemon, state: str, attempt: int
+) -> None:
+    for name, key in (("db1", KEYS[1]), ("twin", KEYS[3])):
+        address = str(derive(NET, b"db1", 0))
+        signed = OTHER_OWNER.approve(name, base64.b64decode(key), GOSSIP_KEY, address)
+        daemon.statements.append(as_argument(signed))
+        proof = base64.b64encode(GOSSIP_KEY + signed.signature).decode()
+        twin = daemon.add(name, key, signed=False, certificate=proof, overlay_addr=address)
+    twin["state"] = state
+    assert run("approve")[0] == 0
+    assert [one.address for one in daemon.received if isinstance(one, Certificate)] == [derive(NET, b"db1", attempt)]
+
+
 @pytest.mark.guards("T-64")
 def test_a_daemon_that_lies_cannot_have_another_node_evicted(run: Run, daemon: OwnersDaemon) -> None:
     """It reports that web3 has the key of db1, with the certificate of db1. The owner's record has the right key."""
