@@ -138,7 +138,8 @@ def as_owner(db1: Machine, command: str) -> str:
 
 
 def create_token(db1: Machine) -> str:
-    (token,) = re.findall(r"wesher1_\S+", as_owner(db1, find_commands(PAGE, "wesher-owner db1 invite --for")))
+    command = find_commands(PAGE, "wesher-owner db1 invite --for").replace("db1.example.com", "192.168.77.10")
+    (token,) = re.findall(r"wesher1_\S+", as_owner(db1, command))
     return str(token)
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from tests.matrix.computer import Computer
 from tests.matrix.pages import find_commands
-from tests.matrix.sites import Cafe, CloudRegion, DataCenter, Home, HomeWithServer, Office
+from tests.matrix.sites import Cafe, CloudRegion, CloudWithDns, DataCenter, Home, HomeWithServer, Office
 from tests.matrix.world import Layout, World
 
 README: Final = "README.md"
@@ -126,7 +126,7 @@ GUIDES: Final = {
     ),
     "autoscaling": Guide(
         follow_autoscaling_page,
-        {("db1", "web-a"): CloudRegion, ("web-b",): Office},
+        {("db1", "web-a"): CloudWithDns, ("web-b",): Office},
         {"replacement": ["web-a", "web-b"], "token-revocation": ["db1"]},
     ),
     "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}),

@@ -90,6 +90,26 @@ class CloudRegion:
         self._cloud.move(self._instances[computer.name], step)
 
 
+class CloudWithDns(CloudRegion):
+    """A cloud that keeps a DNS name up to date for each server, such as db1.example.com."""
+
+    def __init__(self, lab: Lab, resolver: Resolver) -> None:
+        super().__init__(lab, resolver)
+        self._resolver = resolver
+
+    def connect(self, name: str, number: int) -> Uplink:
+        uplink = super().connect(name, number)
+        self._publish(name)
+        return uplink
+
+    def move(self, computer: Computer, step: int = 1) -> None:
+        super().move(computer, step)
+        self._publish(computer.name)
+
+    def _publish(self, name: str) -> None:
+        self._resolver.records[f"{name}.example.com"] = self.get_contact(name)
+
+
 class Home:
     """Machines behind a NAT router. When one moves, it gets a new lease, and the router a new public address."""
 
