@@ -38,6 +38,24 @@ def test_halves_that_were_approved_apart_find_each_other():
         cluster.end()
 
 
+def test_a_server_that_was_down_for_an_approval_fetches_it_as_soon_as_it_is_back():
+    """It is the newcomer's only contact, and the others are behind NAT, so it answers push/pulls but starts none."""
+    with virtual_system():
+        cluster = Cluster("approved meanwhile")
+        world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
+        world.add_computer(world.add_site(Kind.HOME, (4,)))
+        world.set_up()
+        world.hub.power_off()
+        newcomer = world.add_computer(world.add_site(Kind.HOME, (4,)))
+        world.join(newcomer)
+        cluster.run(20)
+        world.sign(newcomer.get_certificate(world.owner))
+        cluster.run(20)
+        world.hub.power_on()
+        world.expect_healing()
+        cluster.end()
+
+
 def test_a_server_and_its_clone_both_report_that_they_share_a_name():
     """Each refutes the other's address, until the clone is gone."""
     with virtual_system():

@@ -256,6 +256,10 @@ class Ownership:
         theirs = [one.chain[0] for one in self.statements.certificates if one.public_key == public_key]
         return [*theirs, *reversed(self.statements.revocations)][:MAX_SENT_STATEMENTS]
 
+    @property
+    def digest(self) -> bytes:
+        return self.statements.digest
+
     def list_for_push_pull(self, their_digest: bytes | None) -> list[ExtensionMessage]:
         """Return the revocations and the digest of the approvals. The answer to a request with another digest also has
         the approvals themselves."""

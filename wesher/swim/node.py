@@ -46,7 +46,7 @@ from wesher.swim.outbox import Outbox
 from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
 from wesher.swim.prober import Prober
 from wesher.swim.push_pull import make_gossip_message
-from wesher.swim.stream_server import StrangerAnswered, StreamServer
+from wesher.swim.stream_server import ApprovalsDiffer, StrangerAnswered, StreamServer
 from wesher.swim.stream_table import StreamTable
 from wesher.swim.streams import NO_ANSWER, StreamResult, Streams
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
@@ -95,7 +95,7 @@ MAX_PINGS_PER_PACKET: Final = 4
 """Further pings in a packet are ignored, because each answer costs a packet. Honest nodes send only one."""
 
 HASTE: Final = 1 / 16
-"""The fraction of the usual push/pull interval that a hidden node waits if it may have missed gossip. Each later wait
+"""The fraction of the usual push/pull interval that a node waits if it may have missed gossip. Each later wait
 doubles, which keeps the load on public members low even if a relay with hundreds of users fails."""
 
 NAME_RETRY_INTERVAL_S: Final = 3.0
@@ -567,7 +567,7 @@ class Node:
             if isinstance(step, StreamPing):
                 self._streams.start_ping(step, now)
             else:
-                if isinstance(step, ProbeFailed):
+                if isinstance(step, ProbeFailed) and self.identity.is_hidden:
                     self._hasten_push_pull(now)
                 self._membership.on_probe_step(step, now)
             if isinstance(step, ProbeSucceeded) and self.missed_pings[step.probe.name] == 1:
@@ -583,11 +583,18 @@ class Node:
                 self._merge(answer := result, now)
             elif isinstance(result, StrangerAnswered):
                 self._maybe_knock_back(result.source, now)
+            elif isinstance(result, ApprovalsDiffer):  # this node may have been down while an owner signed
+                self._hasten_push_pull(now)
             else:
                 if isinstance(result, PushPullFinished) and answer is not None:
                     self._revive_responder(answer, result.endpoint, now)
                     self._reannounce_if_unlisted(answer)
-                if isinstance(result, PushPullFinished) and result.join and not result.failure:
+                if (
+                    isinstance(result, PushPullFinished)
+                    and result.join
+                    and not result.failure
+                    and self.identity.is_hidden
+                ):
                     self._hasten_push_pull(now)
                 if isinstance(result, PushPullFinished) and result.name_owner and self._is_transient:
                     self._push_pull_at = min(self._push_pull_at, now + NAME_RETRY_INTERVAL_S)
@@ -671,11 +678,10 @@ class Node:
         return push_pull_interval(self.config.push_pull_interval, len(self._members))
 
     def _hasten_push_pull(self, now: float) -> None:
-        """If this node is hidden, bring the next push/pull forward. Gossip reaches it only through its tunnels, so it
-        misses joins and new keys while they open, or after its relay has restarted with a new key."""
-        if self.identity.is_hidden:
-            self._haste = HASTE
-            self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
+        """Bring the next push/pulls forward. A hidden node often needs that: gossip reaches it only through its
+        tunnels, so it misses joins and new keys while they open, or after its relay has restarted with a new key."""
+        self._haste = HASTE
+        self._push_pull_at = min(self._push_pull_at, now + HASTE * self._compute_push_pull_interval())
 
     def _start_push_pull(self, now: float) -> None:
         """Start a push/pull with a random member. A hidden node needs a public one, which it can reach without a
