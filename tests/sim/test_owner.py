@@ -56,6 +56,26 @@ def test_a_server_that_was_down_for_an_approval_fetches_it_as_soon_as_it_is_back
         cluster.end()
 
 
+def test_two_homes_whose_relay_was_revoked_use_the_server_once_it_is_back():
+    """The revocation leaves their tunnel without an endpoint, so it sends nothing that could go unanswered."""
+    with virtual_system():
+        cluster = Cluster("revoked relay")
+        world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
+        for _ in range(2):
+            world.add_computer(world.add_site(Kind.HOME, (4,)))
+        relay = world.add_computer(world.add_site(Kind.PUBLIC, (4,)))
+        world.set_up()
+        world.stop(world.hub)
+        world.hub.power_off()
+        cluster.run(10)
+        world.remove(relay)
+        world.sign(world.owner.revoke(relay.node_key))
+        cluster.run(40)
+        world.hub.power_on()
+        world.expect_healing()
+        cluster.end()
+
+
 def test_a_server_and_its_clone_both_report_that_they_share_a_name():
     """Each refutes the other's address, until the clone is gone."""
     with virtual_system():
