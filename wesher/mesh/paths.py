@@ -199,7 +199,7 @@ class Paths:
                 # The helper has dropped its relay. WireGuard now sends nothing, so no reply would ever be missed.
                 tunnel.silence.restart(BRIEF_PATIENCE_S)
                 tunnel.silence.start(now)
-            if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, now):
+            if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now):
                 tested.append(key)
             if tunnel.silence.verdict is Verdict.WORKS:
                 tunnel.on_working()

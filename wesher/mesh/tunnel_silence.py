@@ -25,7 +25,8 @@ KEEPALIVE_PATIENCE_S: Final = 11.0  # WireGuard answers data after 10 s at the l
 MIN_TEST_INTERVAL_S: Final = 10.0
 
 _KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
-_INITIATIONS_BYTES: Final = (148, 2 * 148, 3 * 148)  # data never adds up to these, because it is padded to 16 bytes
+_INITIATIONS_BYTES: Final = (148, 2 * 148, 3 * 148)
+"""Data is padded to 16 bytes, so it only adds up to one of these together with a response, which ends a handshake."""
 
 
 class Verdict(Enum):
@@ -42,6 +43,7 @@ class Silence:
         self.verdict = Verdict.UNKNOWN
         self._delay_s = delay_s
         self._counters = 0, 0
+        self._last_handshake = 0
         self._patience_s: float | None = None
         self._deadline = inf
         self._verdict_at_deadline = Verdict.SILENT
@@ -76,11 +78,12 @@ class Silence:
         """Have `observe` ask for a test packet, at most once per MIN_TEST_INTERVAL_S."""
         self._is_doubted = True
 
-    def observe(self, rx_bytes: int, tx_bytes: int, now: float) -> bool:
+    def observe(self, rx_bytes: int, tx_bytes: int, last_handshake: int, now: float) -> bool:
         """Update the verdict. Return whether the caller must send a test packet."""
         received_bytes, sent_bytes = rx_bytes - self._counters[0], tx_bytes - self._counters[1]
-        self._counters = rx_bytes, tx_bytes
-        if rx_bytes and received_bytes not in (0, *_INITIATIONS_BYTES):
+        has_shaken_hands = last_handshake not in (0, self._last_handshake)
+        self._counters, self._last_handshake = (rx_bytes, tx_bytes), last_handshake
+        if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
             self.verdict, self._deadline = Verdict.WORKS, inf
         elif now >= self._deadline:
             self.verdict, self._deadline = self._verdict_at_deadline, inf

@@ -248,6 +248,15 @@ def test_handshakes_that_keep_crossing_do_not_pass_for_a_working_tunnel() -> Non
     assert node.resets == [VIA_R1]
 
 
+def test_a_tunnel_works_if_its_response_and_data_happen_to_be_as_long_as_three_initiations() -> None:
+    """That is what `wesher join` leaves behind: a response of 92 bytes, and 352 of keepalives and test packets."""
+    node = Node(ANSWERING)
+    node.working.remove(PUBLIC)  # nothing more arrives
+    node.device["peer"] = replace(node.device["peer"], rx_bytes=3 * 148, last_handshake=1)
+    node.run(PATIENCE_S + 1, sent_bytes=0)
+    assert node.resets == []
+
+
 def test_a_relay_that_needs_a_relay_itself_carries_no_tunnel() -> None:
     node = Node(HIDDEN, is_hidden=True)
     node.run(OPENING_DELAY_S)
