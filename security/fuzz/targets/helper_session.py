@@ -326,7 +326,8 @@ class Life:
             self.sound, self.judged = False, None
             return True
         assert set(found) <= FOUND
-        self.sound |= self.link.address is not None  # without an address, the helper leaves peers of others alone
+        # Until the first set, a peer that it finds may be the previous helper's. The server limits how long that lasts.
+        self.sound |= self.link.address is not None and not self.tunnels.has_inherited_peers
         self.judged = (self.link.around, self.link.refused) if self.link.address is not None else None
         return True
 
