@@ -130,6 +130,7 @@ class Machine:
             is_admitted=ownership.is_admitted,
             is_hidden=metadata.is_hidden,
             is_same_node=metadata.is_same_node,
+            is_transient=metadata.is_transient,
             door=Door(ownership, keys.gossip, lambda: rng.randbytes(12)) if ownership.has_owner else None,
         )
 

@@ -6,18 +6,19 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Keys, Machine, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.mesh import metadata
 from wesher.mesh.known_doors import MAX_DOORS, MAX_MISSED_VISITS, VISIT_INTERVAL_S, KnownDoor, KnownDoors, find_door
+from wesher.swim.address_book import AddressBook
 from wesher.swim.event import PushPullFinished
-from wesher.swim.io import Endpoint
+from wesher.swim.io import Connect, Endpoint
 from wesher.swim.stream_table import MAX_STREAMS
 from wesher.wire.codec import encode
-from wesher.wire.messages import Dead
+from wesher.wire.messages import Dead, NodeState, PushNodeState
 
 LAPTOP, SERVER, THIEF = map(make_keys, ("laptop", "server", "thief"))
 
@@ -60,6 +61,14 @@ def test_a_hidden_member_has_no_door():
     start_server(network, OUTSIDE).node.change_address(SERVER.address.packed, network.now, is_hidden=True)
     network.run(10)
     assert learn_door(network, OUTSIDE) is None
+
+
+@pytest.mark.parametrize("change", [None, {"name": "thief"}, {"meta": b"junk"}, {"port": 0}], ids=str)
+def test_an_answer_makes_a_door_only_with_a_usable_entry_about_its_sender(change):
+    own = PushNodeState("server", SERVER.at.ip.packed, PORT, SERVER.meta, 1, NodeState.ALIVE)
+    event = PushPullFinished(SERVER.at, join=False, chain=SERVER.chain, first_entry=own)
+    assert find_door(event) == (SERVER.public_key, SERVER.at)
+    assert find_door(replace(event, first_entry=change and replace(own, **change))) is None
 
 
 def test_a_node_that_a_token_has_admitted_has_no_door():
@@ -111,6 +120,39 @@ def test_a_former_address_is_dropped_only_if_it_stays_silent_while_the_new_one_a
     assert doors.doors == ((new,) if is_silent and is_online else (former, new))
 
 
+@given(st.lists(st.sampled_from(["visit", "knock", "knock elsewhere", "answer", "answer elsewhere"]), max_size=40))
+@example(["visit", "answer elsewhere", "answer elsewhere", "answer elsewhere"])
+@example(["answer elsewhere", *["visit", "knock elsewhere", "answer elsewhere"] * 3])
+@example([*["visit", "answer elsewhere"] * 2, "answer", "visit", "answer elsewhere"])
+@example(["visit", "knock", "answer elsewhere", *["visit", "answer elsewhere"] * 3])
+def test_an_address_is_given_up_after_three_visits_at_which_only_the_other_one_answers(steps):
+    former, new = make_door(1), make_door(1, 99)
+    doors, missed, is_waiting = KnownDoors([former]), 0, False
+    doors.record_knock(make_door(2))  # not a known member
+    for step in steps:
+        door = new if step.endswith("elsewhere") else former
+        if step == "visit":
+            doors.take_next()
+        else:
+            (doors.record_knock if step.startswith("knock") else doors.record_answer)(door)
+        if step in ("knock", "answer"):
+            missed, is_waiting = 0, False
+        elif step != "knock elsewhere":
+            missed, is_waiting = missed + (is_waiting and step != "visit"), step == "visit"
+        assert (former in doors.doors) is (missed < 3)
+        if missed == 3:
+            break
+
+
+def test_sixteen_doors_are_kept_and_two_are_visited_every_fifteen_seconds():
+    doors = KnownDoors(map(make_door, range(20)))
+    assert (len(doors.doors), len(doors.take_next()), VISIT_INTERVAL_S) == (16, 2, 15)
+
+
+def test_a_member_that_pushes_another_out_is_not_worth_saving_at_once():
+    assert not KnownDoors(map(make_door, range(MAX_DOORS))).record_answer(make_door(99))
+
+
 def test_the_member_that_has_not_answered_for_longest_makes_room():
     doors = KnownDoors(map(make_door, range(MAX_DOORS)))
     doors.record_answer(make_door(0))
@@ -155,3 +197,33 @@ def test_a_visit_exchanges_members_only_where_no_live_member_is(is_member):
     laptop.node.visit(SERVER.at, network.now)
     network.settle()
     assert server.others == (set() if is_member else {"laptop"})
+
+
+def test_a_visit_is_a_join_at_the_very_address(monkeypatch):
+    """The thief may have told this node to reach the member somewhere else."""
+    monkeypatch.setattr(AddressBook, "locate", lambda *_: OUTSIDE)
+    network = Network()
+    laptop, _ = network.start(LAPTOP), network.start(SERVER)
+    laptop.node.visit(SERVER.at, network.now)
+    network.settle()
+    assert [(one.join, one.failure) for one in laptop.events if isinstance(one, PushPullFinished)] == [(True, "")]
+    laptop.node.visit(SERVER.at, network.now)  # now a live member, so only a knock
+    assert [action.to for action in laptop.node.drain_actions() if isinstance(action, Connect)] == [SERVER.at]
+
+
+def test_a_visit_that_joins_knocks_only_once():
+    network = Network()
+    laptop = network.start(LAPTOP)
+    laptop.node.visit(OUTSIDE, network.now)
+    assert len(laptop.node.drain_actions()) == 1
+
+
+@pytest.mark.parametrize("unsigned", [(), ("",)])
+def test_a_visit_to_a_live_member_is_a_knock_even_where_unsigned_nodes_are_accepted(unsigned):
+    network = Network()
+    laptop = network.start(LAPTOP, unsigned=unsigned)
+    network.start(SERVER, OWNER.revoke(THIEF.public_key), unsigned=unsigned)
+    network.send(laptop, SERVER.seal(encode(SERVER.alive()), LAPTOP), SERVER.at)
+    laptop.node.visit(SERVER.at, network.now)
+    network.settle()
+    assert laptop.ownership.revoked == {THIEF.public_key}

@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 from privhelper import signatures
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
-from wesher.mesh.ownership import MAX_WRONG_SIGNATURES, Ownership
-from wesher.mesh.statements import read_statement
+from wesher.mesh import ownership as module
+from wesher.mesh.ownership import MAX_WRONG_SIGNATURES, Ownership, has_token_certificate
+from wesher.mesh.statements import read_advertised_certificate, read_chain, read_statement
 from wesher.wire.extensions import SignedStatement
 
 SECOND, STRANGER, TOKEN = Owner(b"\2" * 32), Owner(b"\3" * 32), Owner(b"\4" * 32)
@@ -24,6 +25,8 @@ FIXED = "10.9.9.9"  # an address that does not follow from a name
 
 BROKEN = (
     b"\3" + A.public_key,  # of a later version
+    b"\3" + A.public_key + b"web-",
+    b"\3" + A.chain[0].statement[1:],
     b"\0" + A.public_key,
     b"\2" + A.public_key[:-1],
     b"\2" + A.public_key + b"\0",
@@ -159,6 +162,7 @@ def test_a_run_with_a_wrong_owner_loses_nothing(owners, keys):
 def test_a_node_takes_its_certificate_from_the_statements():
     node = start(*B.chain, keys=WAITING)
     assert (node.certificate, node.chain, node.needs_approval) == (A.gossip.public_key, (), True)
+    assert node.is_refused
     assert node.merge(A.chain)
     assert (node.certificate, node.chain) == (A.gossip.public_key + A.chain[0].signature, A.chain)
     assert not node.is_refused
@@ -201,6 +205,7 @@ def test_a_revoked_node_shows_no_certificate_and_admits_nobody(keys, revoked, un
     node = start(keys=keys, unsigned=unsigned)
     assert is_admitted(node, B)
     node.merge([OWNER.revoke(revoked)])
+    assert node.is_refused
     for one in (node, restart(node, keys)):
         assert (one.is_evicted, one.chain, is_admitted(one, B)) == (True, (), False)
 
@@ -286,3 +291,161 @@ def test_without_an_owner_all_nodes_are_admitted_and_no_statement_counts():
     assert not ownership.merge([*A.chain, OWNER.revoke(B.public_key)])
     assert (ownership.certificate, ownership.needs_approval, ownership.saved_statements) == (None, False, ())
     assert ownership.is_admitted("b", b"")
+
+
+def test_a_revoked_node_is_evicted_even_if_it_was_never_approved():
+    assert not start(keys=WAITING).is_evicted
+    assert start(OWNER.revoke(WAITING.public_key), keys=WAITING).is_evicted
+
+
+def test_a_certificate_can_name_an_ipv6_address():
+    assert start(approve(OWNER, A, "fd00::1"), keys=WAITING).signed_addresses == {ip_address("fd00::1")}
+
+
+def test_a_certificate_with_a_weak_gossip_key_authenticates_nobody():
+    """Anybody could compute the secret that such a key shares with another."""
+    assert start().authenticate((OWNER.approve(A.name, A.public_key, bytes(32)),)) is None
+
+
+# --- a node that a token has admitted
+
+NEXT_TOKEN = Owner(b"\5" * 32)
+NEXT_WEB = make_keys("web-1", NEXT_TOKEN, "web-")
+
+
+@pytest.mark.parametrize(
+    ("keys", "received", "has_token"),
+    [(WEB, (), True), (WEB, (OWNER.revoke(TOKEN.public_key),), False), (A, (), False), (WAITING, (), False)],
+    ids=["a token's node", "after the token's revocation", "an owner's node", "a waiting node"],
+)
+def test_a_node_and_its_state_file_agree_on_whether_it_has_a_token(keys, received, has_token):
+    node = start(*B.chain, *received, keys=keys)
+    assert node.has_token is has_token
+    assert has_token_certificate(node.saved_statements, NET) is has_token
+
+
+@pytest.mark.parametrize("name", ["web-1", "Web-1"])
+def test_a_tokens_prefix_may_be_the_whole_name(name):
+    keys = make_keys(name, TOKEN, name)
+    assert is_admitted(start(), keys)
+    assert not is_admitted(start(*make_keys("WEB-1").chain), keys)
+
+
+def test_only_a_tokens_node_is_ever_displaced():
+    short = make_keys("web-1", TOKEN, "w")
+    node = start(*A.chain, approve(OWNER, B, str(short.address)))
+    assert [node.is_displaced(read_chain(keys.chain).as_peer()) for keys in (A, short)] == [False, True]
+
+
+@pytest.mark.parametrize(("keys", "holder"), [(WEB, "b"), (A, None), (WAITING, None)])
+def test_a_tokens_node_finds_out_for_whom_an_owner_has_signed_its_address(keys, holder):
+    node = start(*C.chain, keys=keys)
+    assert node.find_address_holder() is None
+    node.merge([approve(OWNER, B, str(keys.address))])
+    assert node.find_address_holder() == holder
+
+
+def test_a_node_prefers_an_owners_certificate_to_a_tokens():
+    assert start(approve(SECOND, WEB), keys=WEB).chain == (approve(SECOND, WEB),)
+
+
+def test_a_node_shows_the_token_of_the_owner_that_is_listed_first():
+    second = WEB.chain[0], SECOND.grant(TOKEN, "web-")
+    node = start(keys=replace(WEB, chain=second))
+    node.merge_local(WEB.chain)
+    assert node.chain == WEB.chain
+
+
+def test_a_new_token_replaces_the_last_one_but_not_an_owners_certificate():
+    node = start(approve(OWNER, WEB, FIXED), keys=WEB)
+    assert node.merge_local(NEXT_WEB.chain)
+    assert (node.chain, node.signed_addresses) == (NEXT_WEB.chain, {WEB.address, ip_address(FIXED)})
+    assert WEB.chain[0] not in node.saved_statements
+
+
+def test_neither_a_revoked_token_nor_an_owners_certificate_replaces_a_token():
+    node = start(OWNER.revoke(NEXT_TOKEN.public_key), keys=WEB)
+    node.merge_local(NEXT_WEB.chain)
+    node.merge_local([approve(OWNER, WEB, FIXED)])
+    assert node.chain == WEB.chain
+
+
+def test_a_new_token_replaces_the_last_one_even_if_it_comes_behind_an_owners_certificate():
+    node = start(keys=WEB)
+    node.merge_local([approve(OWNER, WEB, FIXED), *NEXT_WEB.chain])
+    assert WEB.chain[0] not in node.saved_statements
+
+
+def test_a_node_that_waits_for_approval_advertises_no_certificate():
+    assert read_advertised_certificate(WAITING.name, WAITING.encode_meta(WAITING.gossip.public_key)) is None
+
+
+def test_a_tokens_certificate_may_arrive_after_the_token():
+    node = start(WEB.chain[1], keys=replace(WEB, chain=()))
+    assert node.merge_local(WEB.chain[:1])
+    assert node.chain == WEB.chain
+
+
+@pytest.mark.parametrize(
+    ("batch", "is_valid", "includes_token"),
+    [
+        (WEB.chain, True, True),
+        ((*WEB.chain, approve(OWNER, WEB)), True, True),
+        ((approve(OWNER, WEB), *B.chain), True, False),
+        ((*B.chain, approve(STRANGER, A)), False, False),
+        ((WEB.chain[0], STRANGER.grant(TOKEN, "web-")), False, False),
+        (make_keys("web-2", TOKEN, "web-").chain, False, False),
+    ],
+)
+def test_a_command_may_bring_what_an_owner_has_signed_and_this_nodes_own_certificates(batch, is_valid, includes_token):
+    node = start(keys=replace(WEB, chain=()))
+    assert (node.is_valid_batch(batch), node.includes_token_certificate(batch)) == (is_valid, includes_token)
+
+
+def test_a_command_reports_whether_it_has_brought_anything_new():
+    node = start()
+    assert [node.merge_local(A.chain), node.merge_local(A.chain)] == [True, False]
+
+
+def test_a_state_file_forgets_a_saved_certificate_once_it_is_revoked_or_replaced():
+    node = restart(start(*B.chain, keys=WEB), WEB)
+    node.merge([OWNER.revoke(B.public_key)])
+    node.merge_local(NEXT_WEB.chain)
+    assert {B.chain[0], WEB.chain[0]}.isdisjoint(node.saved_statements)
+
+
+# --- what is checked, sent and saved, and how much of it
+
+
+def test_a_chain_needs_no_signature_check_if_it_is_invalid_revoked_or_known():
+    node = start(*A.chain, OWNER.revoke(B.public_key))
+    assert [node.is_verified(chain) for chain in ((), A.chain, B.chain, WEB.chain)] == [True, True, True, False]
+
+
+def test_only_the_latest_checked_certificates_are_remembered(monkeypatch):
+    monkeypatch.setattr(module, "MAX_VERIFIED", 2)
+    node, chains = start(), [make_keys(f"web-{number}", TOKEN, "web-").chain for number in range(3)]
+    assert all(map(node.authenticate, chains))
+    assert list(map(node.is_verified, chains)) == [False, True, True]
+
+
+def list_pushed(node: Ownership, their_digest: bytes | None) -> list[SignedStatement]:
+    _, *lists = node.list_for_push_pull(their_digest)
+    return [signed for one in lists for signed in one.statements]
+
+
+def test_approvals_are_sent_only_in_answer_to_another_digest():
+    revocation = OWNER.revoke(B.public_key)
+    node = start(revocation)
+    assert list_pushed(node, None) == list_pushed(node, node.digest) == [revocation]
+    assert list_pushed(node, start(*A.chain).digest) == [revocation, *C.chain]
+
+
+def test_what_matters_most_is_sent_and_saved_if_there_are_too_many_statements(monkeypatch):
+    monkeypatch.setattr(module, "MAX_SENT_STATEMENTS", 2)
+    monkeypatch.setattr(module, "MAX_NODES", 2)
+    oldest, older, newest = (OWNER.revoke(bytes([number]) * 32) for number in range(3))
+    node = start(*A.chain, oldest, older, newest)
+    assert node.list_for_knock(A.public_key) == [*A.chain, newest]
+    assert list_pushed(node, start().digest) == [newest, older]
+    assert node.saved_statements == (*C.chain, oldest)

@@ -26,12 +26,13 @@ def instance(name: str, number: int = 9) -> Peer:
 @pytest.mark.parametrize(
     ("pattern", "matches"),
     [
-        *((pattern, True) for pattern in ("*", "w*", "WEB-*", "web-admin", "web-*min")),
+        *((pattern, True) for pattern in ("*", "w*", "WEB-*", "WEB-admin", "web-admin", "web-*min")),
         *((pattern, False) for pattern in ("*-admin", "*admin*", "w*n", "web-", "web-x*")),
     ],
 )
 def test_the_part_of_a_name_that_a_node_chooses_satisfies_only_rules_for_its_token(pattern: str, matches: bool) -> None:
-    assert matches_name([pattern], "web-admin", len("web-")) is matches
+    for name in ("web-admin", "WEB-admin"):
+        assert matches_name([pattern], name, len("web-")) is matches
 
 
 def test_a_token_makes_no_gateway_by_the_end_of_a_name() -> None:
@@ -64,3 +65,4 @@ def test_nodes_that_come_and_go_neither_fill_the_routing_table_nor_unblock_an_ap
                 helper.tunnels.transient = BlockedRecord(file.fileno()).transient
     newest = {instance(f"web-{n}").overlay_addr for n in (6, 7, 8)}
     assert set(helper.link.blocked) == {approved.overlay_addr, B.overlay_addr, *newest}
+    assert helper.tunnels.transient == newest

@@ -69,3 +69,10 @@ async def test_a_node_that_is_revoked_or_has_no_owner_visits_nobody() -> None:
         async with running(node.keys.doors.run()):
             await asyncio.sleep(0)  # the first round comes before the first wait
         assert take_dialled(node) == []
+
+
+@in_event_loop
+async def test_a_push_pull_that_has_failed_makes_no_door() -> None:
+    node = OwnedNode(approve_me())
+    node.keys.doors.on_push_pull(PushPullFinished(DB.endpoint, join=False, failure="refused"))
+    assert node.local_node.doors.doors == ()

@@ -1,0 +1,220 @@
+"""What a node in a mesh with an owner learns from members and doors, and what it reports about them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, Machine, Network, make_keys
+from tests.lab.owner import Owner
+from wesher.swim.address_book import AddressBook
+from wesher.swim.config import SwimConfig
+from wesher.swim.door import Door
+from wesher.swim.event import NamesakeRefuted, PushPullFinished, StatementsReceived, TurnedAway
+from wesher.swim.io import CloseStream, StreamAccepted, StreamData
+from wesher.swim.stream_table import BASE_STREAM_BYTES, STREAM_BYTES_PER_MEMBER, StreamPurpose, StreamTable
+from wesher.wire.codec import encode
+from wesher.wire.envelope import Envelope
+from wesher.wire.extensions import CertificateDigest, encode_extensions
+from wesher.wire.knock import DoorAnswer, encode_knock
+from wesher.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_USER_STATE_BYTES
+from wesher.wire.messages import RATE_LIMIT_ERROR_TEXT, ErrorReply, NodeState, Ping, PushNodeState, PushPull
+from wesher.wire.stream import encrypt_stream
+
+A, B, C = map(make_keys, ("alpha", "bravo", "charlie"))
+WEB = make_keys("web-1", Owner(b"t" * 32), "web-")
+PUSH_PULL = encode(PushPull(False, ()))
+ALL = ("",)
+
+
+@pytest.fixture
+def network() -> Network:
+    return Network()
+
+
+@pytest.fixture
+def alpha(network: Network) -> Machine:
+    """A node that knows bravo, which doesn't run."""
+    machine = network.start(A)
+    network.send(machine, B.seal(encode(B.alive()), A), B.at)
+    machine.events.clear()
+    return machine
+
+
+def list_received(machine: Machine) -> list[object]:
+    return [one.statements for one in machine.events if isinstance(one, StatementsReceived)]
+
+
+def list_finished(machine: Machine) -> list[PushPullFinished]:
+    return [one for one in machine.events if isinstance(one, PushPullFinished)]
+
+
+def count_requests(network: Network, machine: Machine) -> int:
+    return sum(one.sender is machine and one.to is not None and not one.is_datagram for one in network.sent)
+
+
+# --- statements
+
+
+@pytest.mark.parametrize("sender", [C, WEB], ids=["an owner's", "a token's"])
+@pytest.mark.parametrize("way", ["datagram", "request", "answer", "door"])
+def test_what_an_owner_has_signed_in_a_senders_chain_is_reported_once(network, alpha, way, sender):
+    if way == "answer":
+        network.send(alpha, B.seal(encode(sender.alive()), A), B.at)
+        network.outsider = lambda request: sender.seal(PUSH_PULL, A, Envelope.from_bytes(request).nonce)
+        network.join(alpha, sender.at)
+    elif way == "door":
+        network.outsider = lambda _: bytes(DoorAnswer(sender.chain))
+        alpha.node.visit(B.at, network.now)
+        network.settle()
+    else:
+        for _ in range(2):
+            (network.send if way == "datagram" else network.ask)(alpha, sender.seal(encode(Ping(1, "alpha")), A))
+    assert list_received(alpha) == [sender.chain[-1:]]
+
+
+@pytest.mark.parametrize(
+    ("join", "digest", "asks_soon"),
+    [(True, "other", True), (True, "same", False), (True, None, False), (False, "other", False)],
+)
+def test_a_node_soon_asks_for_the_approvals_that_a_joining_member_has(network, join, digest, asks_soon):
+    """It may have been down while an owner signed them."""
+    alpha = network.start(A)
+    network.join(network.start(B), A.at)
+    network.run(300)
+    network.sent.clear()
+    while not count_requests(network, alpha):  # after a regular push/pull, the next one is far off
+        network.run(1)
+    digests = {"other": [CertificateDigest(bytes(32))], "same": [CertificateDigest(alpha.ownership.digest)], None: []}
+    network.ask(alpha, B.seal(encode(PushPull(join, (), encode_extensions(digests[digest]))), A))
+    network.run(10)
+    assert (count_requests(network, alpha) > 1) is asks_soon
+
+
+def test_a_stream_has_room_for_the_statements_besides_the_members():
+    table = StreamTable(SwimConfig.lan(), RING, MAX_USER_STATE_BYTES)
+    longest = BASE_STREAM_BYTES + STREAM_BYTES_PER_MEMBER * SwimConfig.lan().max_members + MAX_USER_STATE_BYTES
+    plain = bytes(longest - ENCRYPTION_OVERHEAD_BYTES)
+    reader = table[table.dial(StreamPurpose.JOIN, B.at, 0.0)].reader
+    assert reader.decrypt(encrypt_stream(plain, RING, bytes(12))) == plain
+
+
+# --- answers that are no member's
+
+
+@pytest.mark.parametrize(
+    ("is_member", "text", "is_ownerless", "is_unreadable"),
+    [(False, "unknown type", True, True), (False, RATE_LIMIT_ERROR_TEXT, False, False), (True, "no", False, True)],
+)
+def test_only_an_error_about_a_knock_shows_a_node_without_an_owner(
+    network, alpha, is_member, text, is_ownerless, is_unreadable
+):
+    network.outsider = lambda _: encode(ErrorReply(text))
+    network.join(alpha, B.at if is_member else OUTSIDE)
+    (event,) = list_finished(alpha)
+    assert (event.failure == TurnedAway.NOT_APPROVED, event.is_unreadable) == (is_ownerless, is_unreadable)
+
+
+def test_a_member_that_turns_this_node_away_is_not_asked_again_and_has_the_same_cluster_key(network, alpha):
+    network.outsider = lambda _: bytes(DoorAnswer(B.chain))
+    network.join(alpha, B.at)
+    (event,) = list_finished(alpha)
+    assert (count_requests(network, alpha), event.failure, event.is_unreadable) == (1, TurnedAway.NOT_ACCEPTED, False)
+
+
+def test_a_request_is_repeated_at_the_address_whose_door_has_answered(network, alpha, monkeypatch):
+    detours = iter([C.at])
+    monkeypatch.setattr(AddressBook, "locate", lambda *_: next(detours, OUTSIDE))
+    network.start(C)
+    network.join(alpha, C.at)
+    assert "charlie" in alpha.others
+
+
+# --- strangers
+
+
+@pytest.mark.parametrize(("plain", "counted"), [(b"junk", 1), (encode_knock(C.public_key), 0)])
+def test_a_strangers_stream_is_closed_and_counted_unless_he_knocks(network, alpha, plain, counted):
+    alpha.node.receive_stream(StreamAccepted(1, OUTSIDE.ip, A.at.ip), network.now)
+    alpha.node.receive_stream(StreamData(1, encrypt_stream(plain, RING, bytes(12))), network.now)
+    assert CloseStream(1) in alpha.node.drain_actions()
+    assert alpha.node.counters["not a member"] == counted
+
+
+def test_an_empty_request_is_a_strangers(alpha):
+    assert Door(alpha.ownership, A.gossip, lambda: bytes(12)).admit_request(b"") is None
+
+
+def test_a_strangers_datagram_is_counted(network, alpha):
+    network.send(alpha, b"junk")
+    assert alpha.node.counters["not a member"] == 1
+
+
+@pytest.mark.parametrize("source", [(OUTSIDE.ip.packed, 0), (b"", 9)], ids=["no port", "no address"])
+def test_a_strangers_ping_with_half_a_source_is_answered_where_it_came_from(network, alpha, source):
+    assert [ack.to for ack in network.send(alpha, encode(Ping(7, "alpha", *source)))] == [OUTSIDE]
+
+
+# --- members and their addresses
+
+
+@pytest.mark.parametrize("incarnation", [1, 5])
+def test_a_node_refutes_a_member_that_announces_its_certificate_at_another_address(network, alpha, incarnation):
+    network.send(alpha, B.seal(encode(A.alive(incarnation, OUTSIDE)), A), B.at)
+    assert NamesakeRefuted() in alpha.events
+    assert (alpha.node.me.incarnation, alpha.node.me.endpoint) == (incarnation + 1, A.at)
+
+
+def test_a_signed_member_is_followed_to_its_new_address_at_once(network, alpha):
+    network.send(alpha, B.seal(encode(B.alive(2, OUTSIDE)), A), OUTSIDE)
+    assert {member.name: member.endpoint for member in alpha.node.get_live_others()}["bravo"] == OUTSIDE
+
+
+def test_a_member_moves_only_after_a_probe_where_unsigned_nodes_could_forge_that(network):
+    alpha = network.start(A, unsigned=ALL)
+    for message in (B.alive(), B.alive(2, OUTSIDE)):
+        network.send(alpha, encode(message))
+    assert OUTSIDE not in {member.endpoint for member in alpha.node.get_live_others()}
+
+
+def test_an_old_announcement_of_this_nodes_certificate_is_not_refuted(network, alpha):
+    network.send(alpha, B.seal(encode(A.alive(0, OUTSIDE)), A), B.at)
+    assert alpha.node.me.incarnation == 1
+
+
+def test_another_signed_key_does_not_take_over_a_live_members_name_at_once(network, alpha):
+    namesake = replace(C, name="bravo", chain=(OWNER.approve("bravo", C.public_key, C.gossip.public_key),))
+    network.send(alpha, C.seal(encode(namesake.alive(2, OUTSIDE)), A), C.at)
+    assert {member.name: member.meta for member in alpha.node.get_live_others()}["bravo"] == B.meta
+
+
+def test_a_node_that_accepts_unsigned_ones_announces_itself_on_the_link_in_their_way(network):
+    network.start(A, unsigned=ALL).node.announce_on_link()
+    network.settle()
+    (call,) = network.sent
+    assert call.plain != encode_knock(A.public_key)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_taken", "asks_soon"), [(WEB, True, True), (WEB, False, False), (C, True, False)], ids=range(3)
+)
+def test_a_tokens_node_whose_name_is_taken_asks_again_after_three_seconds(network, keys, is_taken, asks_soon):
+    """It usually replaces a namesake that has just vanished."""
+    machine = network.start(keys)
+    network.join(machine, network.start(B).at)
+    network.run(300)
+    network.sent.clear()
+    while not count_requests(network, machine):
+        network.run(0.5)
+    namesake = replace(A, name=keys.name, chain=(OWNER.approve(keys.name, A.public_key, A.gossip.public_key),))
+    listed = (PushNodeState(keys.name, A.at.ip.packed, A.at.port, namesake.meta, 1, NodeState.ALIVE),) * is_taken
+    server = network.machines.pop(B.at)
+    network.outsider = lambda request: B.seal(encode(PushPull(True, listed)), keys, Envelope.from_bytes(request).nonce)
+    network.join(machine, B.at)
+    network.machines[B.at] = server
+    network.sent.clear()
+    network.run(2.5)
+    assert count_requests(network, machine) == 0
+    network.run(1)
+    assert count_requests(network, machine) == asks_soon
