@@ -63,7 +63,8 @@ def test_it_is_enough_that_one_end_chooses_its_peers(make_lab: Callable[[int], L
     web, other, database = nodes
     start_groups(nodes, ((), (), ("--peers", "web*")), ("web1", "other1", "db1"))
     until(lambda: web.ping("db1") and other.ping("web1") and database.ping("web1"), 30, "the wanted tunnels work")
-    assert (has_tunnel(database, other), has_tunnel(other, database)) == (False, True)
+    until(lambda: has_tunnel(other, database) and "other1" in states(database), 30, "other1 and db1 know each other")
+    assert not has_tunnel(database, other)
     assert not other.ping("db1")
     for node in nodes:
         until(lambda n=node: is_well(n), 20, f"{node.name} is well")
