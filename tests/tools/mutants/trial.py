@@ -179,6 +179,7 @@ def _run_observed(rules: Rules, items: list[pytest.Item], output: BinaryIO) -> i
     watched = {str(source_file(module)) for module in rules.modules}
     found = []
     for number, item in enumerate(items):
+        _clear_caches(rules)
         observer = _Observer(watched)
         began = _processor_seconds()
         sys.settrace(observer.on_call)
@@ -191,6 +192,14 @@ def _run_observed(rules: Rules, items: list[pytest.Item], output: BinaryIO) -> i
         found.append(Run(observer.lines, observer.calls, _processor_seconds() - began))
     pickle.dump(found, output)
     return 0
+
+
+def _clear_caches(rules: Rules) -> None:
+    """A test that gets an earlier test's cached answer would seem not to depend on the function."""
+    for module in rules.modules:
+        for found in vars(sys.modules[module]).values():
+            if hasattr(found, "cache_clear"):
+                found.cache_clear()
 
 
 class _Observer:
