@@ -39,6 +39,7 @@ from wesher.swim.io import (
 )
 from wesher.swim.member import Identity
 from wesher.swim.node import Node
+from wesher.wire.codec import encode
 from wesher.wire.envelope import NONCE_SIZE, Envelope, GossipKey
 from wesher.wire.extensions import Chain, SignedStatement
 from wesher.wire.keyring import Keyring
@@ -175,6 +176,14 @@ class Network:
     ) -> Machine:
         self.machines[keys.at] = Machine(keys, make_ownership(keys, *saved, owners=owners, unsigned=unsigned), self.now)
         return self.machines[keys.at]
+
+    def introduce(self, machine: Machine, *members: Keys) -> Machine:
+        """Let `members` announce themselves to `machine` without running them, and return it with no events."""
+        for keys in members:
+            self.send(machine, keys.seal(encode(keys.alive()), machine.keys), keys.at)
+        assert machine.others == {keys.name for keys in members}
+        machine.events.clear()
+        return machine
 
     def join(self, machine: Machine, contact: Endpoint) -> None:
         machine.node.join([contact], self.now)

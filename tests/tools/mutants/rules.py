@@ -125,6 +125,10 @@ SETS: Final = {
             "Outbox._send_packet: * -> gossip_key is not None": "only a node with a door has gossip keys",
             "Streams._on_connected: * -> exchange.is_knock": "only a node with a door knocks",
             "Streams._on_unsealed_answer: * -> is_open": "the pattern has matched, so there is a message",
+            "Streams._on_unsealed_answer: * -> not (exchange.gossip_key or *": (
+                "a node that refuses unsigned ones sends no other request without an envelope"
+            ),
+            "Outbox._room: 0 -> 1": "the last byte of a packet may stay unused",
             "Streams._repeat_after_door: * -> is_worth_it and is_repeatable": "a stream with an answer was dialled",
             "Streams._finish: exchange.endpoint is None or * -> exchange.purpose not in *": "dialled streams have one",
             "Node._maybe_knock_back: * -> not self._door.*": "only a node with a door has strangers",

@@ -43,19 +43,9 @@ ALL = ("",)
 
 
 @pytest.fixture
-def network() -> Network:
-    return Network()
-
-
-@pytest.fixture
 def alpha(network: Network) -> Machine:
     """A node that knows bravo and charlie, which don't run, and that the thief is revoked."""
-    machine = network.start(A, REVOCATION)
-    for keys in (B, C):
-        network.send(machine, keys.seal(encode(keys.alive()), A), keys.at)
-    assert machine.others == {"bravo", "charlie"}
-    machine.events.clear()
-    return machine
+    return network.introduce(network.start(A, REVOCATION), B, C)
 
 
 def list_failures(machine: Machine) -> list[str]:
@@ -166,7 +156,8 @@ def test_a_strangers_address_request_is_answered_without_telling_the_agent(netwo
     network.outsider = lambda _: encode(Ack(0))
     request = encode(make_view_query(AddressRequest(IPv6Address("2001:db8::1"), "n" * 64)))
     answer = decode_stream_message(network.ask(alpha, request))
-    assert (answer.nodes, read_address_report(answer)) == ((), AddressReport(OUTSIDE.ip, is_reached=True))
+    assert (answer.join, answer.nodes) == (False, ())
+    assert read_address_report(answer) == AddressReport(OUTSIDE.ip, is_reached=True)
     assert alpha.events == []
     network.ask(alpha, B.seal(request, A))
     assert [type(event) for event in alpha.events] == [ReportRequested]
@@ -423,5 +414,6 @@ def test_a_member_cannot_ban_another_for_good_while_the_clock_is_unset(network):
     network.send(alpha, THIEF.seal(encode(UserMessage(encode_extensions([ForgetMessage("bravo", 1 << 31)]))), A))
     assert ("bravo", 1 << 31) in alpha.node.get_ended_incarnations()
     alpha.node.set_wall_clock(TODAY, network.now)
-    network.join(network.start(B), A.at)
-    assert alpha.others == {"bravo"}
+    for incarnation, others in ((0, set()), (1, {"bravo"})):  # as for a name that it has never seen
+        network.send(alpha, B.seal(encode(B.alive(incarnation)), A), B.at)
+        assert alpha.others == others

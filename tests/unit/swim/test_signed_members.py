@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, Machine, Network, make_keys
+from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, TODAY, Machine, Network, make_keys
 from tests.lab.owner import Owner
 from wesher.swim.address_book import AddressBook
 from wesher.swim.config import SwimConfig
@@ -16,10 +16,21 @@ from wesher.swim.io import CloseStream, StreamAccepted, StreamData
 from wesher.swim.stream_table import BASE_STREAM_BYTES, STREAM_BYTES_PER_MEMBER, StreamPurpose, StreamTable
 from wesher.wire.codec import encode
 from wesher.wire.envelope import Envelope
-from wesher.wire.extensions import CertificateDigest, encode_extensions
+from wesher.wire.extensions import CertificateDigest, ForgetMessage, encode_extensions
 from wesher.wire.knock import DoorAnswer, encode_knock
 from wesher.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_USER_STATE_BYTES
-from wesher.wire.messages import RATE_LIMIT_ERROR_TEXT, ErrorReply, NodeState, Ping, PushNodeState, PushPull
+from wesher.wire.messages import (
+    RATE_LIMIT_ERROR_TEXT,
+    Dead,
+    ErrorReply,
+    NodeState,
+    Ping,
+    PushNodeState,
+    PushPull,
+    Suspect,
+    UserMessage,
+)
+from wesher.wire.packet import decode_packet
 from wesher.wire.stream import encrypt_stream
 
 A, B, C = map(make_keys, ("alpha", "bravo", "charlie"))
@@ -29,17 +40,9 @@ ALL = ("",)
 
 
 @pytest.fixture
-def network() -> Network:
-    return Network()
-
-
-@pytest.fixture
 def alpha(network: Network) -> Machine:
     """A node that knows bravo, which doesn't run."""
-    machine = network.start(A)
-    network.send(machine, B.seal(encode(B.alive()), A), B.at)
-    machine.events.clear()
-    return machine
+    return network.introduce(network.start(A), B)
 
 
 def list_received(machine: Machine) -> list[object]:
@@ -142,6 +145,14 @@ def test_a_strangers_stream_is_closed_and_counted_unless_he_knocks(network, alph
     assert alpha.node.counters["not a member"] == counted
 
 
+def test_a_node_without_a_certificate_does_not_knock_back_at_a_caller_without_an_address(network):
+    waiting = network.start(make_keys("alpha", None))
+    waiting.node.receive_stream(StreamAccepted(1, None, A.at.ip), network.now)
+    waiting.node.receive_stream(StreamData(1, encrypt_stream(b"junk", RING, bytes(12))), network.now)
+    network.settle()
+    assert [one.to for one in network.sent] == [None]
+
+
 def test_an_empty_request_is_a_strangers(alpha):
     assert Door(alpha.ownership, A.gossip, lambda: bytes(12)).admit_request(b"") is None
 
@@ -183,10 +194,21 @@ def test_an_old_announcement_of_this_nodes_certificate_is_not_refuted(network, a
     assert alpha.node.me.incarnation == 1
 
 
-def test_another_signed_key_does_not_take_over_a_live_members_name_at_once(network, alpha):
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_another_signed_key_does_not_take_over_a_members_name_at_once(network, alpha, has_failed):
     namesake = replace(C, name="bravo", chain=(OWNER.approve("bravo", C.public_key, C.gossip.public_key),))
+    if has_failed:
+        network.send(alpha, C.seal(encode(Dead(1, "bravo", "charlie")), A), C.at)
     network.send(alpha, C.seal(encode(namesake.alive(2, OUTSIDE)), A), C.at)
-    assert {member.name: member.meta for member in alpha.node.get_live_others()}["bravo"] == B.meta
+    assert {member.name: member.meta for member in alpha.node.members()}["bravo"] == B.meta
+
+
+def test_a_member_that_was_forgotten_with_a_forged_incarnation_is_told_through_the_others(network, alpha):
+    """Without its tunnel, there may be no path to it from here."""
+    forged = encode_extensions([ForgetMessage("charlie", TODAY)])
+    network.send(alpha, B.seal(encode(UserMessage(forged)), A), B.at)
+    (to_bravo,) = (one for one in network.send(alpha, B.seal(encode(C.alive()), A), B.at) if one.to == B.at)
+    assert decode_packet(B.open(to_bravo.plain, A)).messages == (Suspect(TODAY, "charlie", "alpha"),)
 
 
 def test_a_node_that_accepts_unsigned_ones_announces_itself_on_the_link_in_their_way(network):
