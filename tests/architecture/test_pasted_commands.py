@@ -74,7 +74,7 @@ def test_each_container_command_chooses_a_network() -> None:
 
 def test_a_command_that_reads_the_terminal_is_the_last_of_its_block() -> None:
     """Such blocks are in the documents, and in the first lines of files for containers."""
-    files = [*DOCUMENTS, *(ROOT / "dist").rglob("*.*")]
+    files = [*DOCUMENTS, *(ROOT / "dist" / "container").rglob("*.*")]
     found = [(path.name, block) for path in files if path.is_file() for block in find_blocks(path)]
     assert {"install.md", "containers.md", "compose.yaml"} <= {name for name, _ in found}
     # If a line ends like this, the shell reads the next one, too, before it runs the commands.
