@@ -105,6 +105,11 @@ class SavedNode:
         ip_address(self.gossip_addr)
 
     @property
+    def is_mere_contact(self) -> bool:
+        """Whether the node has only answered `wesher join`. It may not be a member, since a revoked one answers too."""
+        return self.meta is None
+
+    @property
     def proven_ip(self) -> IPv4Address | IPv6Address | None:
         return _read_address(self.proven_addr) if self.proven_addr else None
 

@@ -155,6 +155,8 @@ def build_members(
     in_gossip = {member.name: member for member in members}
     kept = {peer.name: peer for peer in retained}
     remembered = {node.name: node for node in known_nodes}
+    is_alone = not any(member.is_live and member.name != me.name for member in members)
+    missed = [node.name for node in remembered.values() if is_alone or not node.is_mere_contact]
     approved = {} if ownership is None else {one.name: one for one in ownership.statements.certificates}
 
     def build_entry(name: str) -> dict[str, Any]:
@@ -190,7 +192,7 @@ def build_members(
             "in_gossip": member is not None,
         }
 
-    return [build_entry(name) for name in sorted({*in_gossip, *kept, *remembered, *approved})]
+    return [build_entry(name) for name in sorted({*in_gossip, *kept, *missed, *approved})]
 
 
 def _build_meta_fields(meta: NodeMeta | None, peer: Peer | None) -> dict[str, str | None]:

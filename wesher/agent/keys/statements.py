@@ -96,7 +96,8 @@ class StatementExchange:
         heard = [name for name, meta in recent if name not in others and not is_revoked(meta, statements.revoked)]
         live = {member.name for member in self._node.get_live_others()}
         dialled = [name for name, at in self._turned_away.items() if now - at < IGNORED_EXPIRY_S and name not in live]
-        dialled = [name for name in dialled if not live or self._known_nodes.get(name)]
+        remembered = {node.name for node in self._known_nodes.nodes if not node.is_mere_contact}
+        dialled = [name for name in dialled if not live or name in remembered]
         return [*dict.fromkeys((*heard, *dialled))][:MAX_IGNORED_NAMES]
 
     def explain_absence(self, name: str) -> str:
