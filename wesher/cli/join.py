@@ -86,12 +86,13 @@ def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
     if os.geteuid() != 0:
         raise CommandError("only root can start the service; use sudo")
     host, token = (None, target) if target and is_token(target) else (target, None)
-    if owner and (host or files):
-        raise click.UsageError("--owner cannot be used with HOST or --files; leave it out")
     try:
+        owners = parse_owners(owner) if owner else ()  # first, because half of a pasted key looks like a HOST
+        if owners and (host or files):
+            raise click.UsageError("--owner cannot be used with HOST or --files; leave it out")
         if files is None:
             settle_trial(unit, warn)
-            _join(find_service(unit), host, token, owner)
+            _join(find_service(unit), host, token, owners)
         elif host is None:
             write_container_files(files, _read_invitation(token))
             click.echo(f"wrote agent.env, helper.env and cluster-key to {files}")
@@ -109,7 +110,7 @@ def _read_invitation(token: str | None) -> Invitation:
     return decode_token(token)
 
 
-def _join(service: InstalledService, host: str | None, token: str | None, owner: str) -> None:
+def _join(service: InstalledService, host: str | None, token: str | None, owners: tuple[bytes, ...]) -> None:
     """Run the steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
     use_interface(service.interface)
     name, signing = service.get_option("WESHER_NODE_NAME") or os.uname().nodename, None
@@ -118,7 +119,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owner:
         contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:
-        invitation = settle_owners(_read_invitation(token), parse_owners(owner) if owner else ())
+        invitation = settle_owners(_read_invitation(token), owners)
         contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
         signing = SelfSigning.prepare(service, invitation, name)

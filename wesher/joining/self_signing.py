@@ -47,6 +47,11 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
         return invitation
     owners = pinned or invitation.owners
     signers = tuple(owner for owner in owners if is_signed((owner,), net, grant.signed.statement, grant.signature))
+    if not signers and pinned:
+        raise CommandError(
+            "the token is not signed by an owner in --owner; compare that option with the second word of the owner's "
+            "public key file, and if it is right, don't trust the node that created the token"
+        )
     if not signers:
         raise CommandError("the token is not signed by its owner; get a new one")
     return replace(invitation, owners=pinned or signers[:1])

@@ -54,8 +54,15 @@ def test_a_signed_token_brings_no_owner_but_its_signer() -> None:
     assert settle_owners(sign_token(OWNER), ()).owners == (OWNER.public_key,)
     pinned = bytes(range(32)), OWNER.public_key
     assert settle_owners(sign_token(OWNER), pinned).owners == pinned
-    with pytest.raises(CommandError, match="not signed by its owner"):
+    with pytest.raises(CommandError, match="not signed by an owner in --owner"):
         settle_owners(sign_token(SERVER), pinned)
+    with pytest.raises(CommandError, match="not signed by its owner"):
+        settle_owners(sign_token(TOKEN_KEY), ())
+
+
+def test_a_whole_public_key_after_owner_is_explained(ask_daemon: Run) -> None:
+    code, _, err = ask_daemon("join", "--owner", "ssh-ed25519", OWNER.option)
+    assert (code, "use the second word" in err) == (1, True), err
 
 
 @pytest.mark.guards("F-121")
