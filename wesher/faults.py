@@ -81,6 +81,8 @@ class Fault(Enum):
     JOINS_ITSELF = ("not joined: --join points to this node itself, because this host has the address of {names}",
         "use an address that only another node has, or start the other nodes")
     CONTACT_MISSING = "{name} in --join does not answer", "run `sudo wesher why {name}` to see why"
+    CONTACT_UNRESOLVED = ("{name} in --join cannot be resolved",
+        "check its DNS record and this host's resolver, or correct the LIST in that option, then [--join LIST]")
     NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
         "rename this host and [restart]; if that was this node's previous address, wait a minute")
     NAME_SHARED = "another host in the mesh keeps claiming this node's name, {name}", _RENAME_ONE

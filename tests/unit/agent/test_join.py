@@ -248,6 +248,10 @@ def test_each_missing_contact_is_named_unless_a_remembered_member_had_its_addres
     assert list_problems(joining, "10.0.0.2") == ["CONTACT_MISSING 10.0.0.4"]
 
 
+def test_a_contact_whose_name_does_not_resolve_is_not_said_to_be_silent():
+    assert list_problems(join_once("a..b", members=[endpoint(3)])) == ["CONTACT_UNRESOLVED a..b"]
+
+
 def test_the_private_address_of_a_member_in_a_cloud_is_no_missing_contact():
     """A token for containers has it next to the public one, and it may lead nowhere from here."""
     claim, private = AddressClaim(0, 0), IPv4Address("10.0.0.2")

@@ -106,7 +106,8 @@ class MemberDiscovery:
             known |= {str(address) for meta in metas for address in (meta.local_addr, meta.alternate_addr)}
             for host, ends in joining.missing_contacts.items():
                 if known.isdisjoint(str(end.ip) for end in ends):
-                    found.append(Fault.CONTACT_MISSING.encode(escape_name(host)))
+                    fault = Fault.CONTACT_MISSING if ends else Fault.CONTACT_UNRESOLVED
+                    found.append(fault.encode(escape_name(host)))
         return found
 
     def on_event(self, event: Event) -> None:
