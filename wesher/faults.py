@@ -355,6 +355,8 @@ class Fault(Enum):
     NO_HANDSHAKE = "no recent handshake with {names}", "to see why, run: sudo wesher status --check"
     RENAMED = "{name} failed{since}, and {other} has its address now", f"if the host was renamed, {_FORGET}"
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
+    INSTANCE_GONE = ("{name}, which a token has admitted, has been terminated or cut off",
+        "if it is still running, run `sudo wesher status --check` there; otherwise there is nothing to clean up")
     FAILED_TOGETHER = ("{names} failed at the same time{since}",
         "{cure}; if their addresses have changed, look up the new ADDRESS of one, and [--join ADDRESS]")
     HIDDEN_FAILED_TOGETHER = ("{names} failed at the same time{since}",

@@ -198,6 +198,7 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
     replacement.kill()
     until(lambda: list_states(db1)["web-a"] == "failed", 30, "web-a has failed")
     assert (check(db1), status(db1)["peers"]) == ("", [])
+    assert "has been terminated or cut off" in db1.wesher("why", "web-a", check=False).stdout
     until(lambda: list_states(db1) == {"db1": "alive"}, 120, "db1 has forgotten web-a")
     until(lambda: b"web-a" not in db1.read(STATE), 20, "so has its state file")
     assert (peer_keys(db1), managed_names(db1)) == (set(), {})

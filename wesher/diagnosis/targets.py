@@ -50,6 +50,8 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     far = Name(target) if member is None else member.name
     if steps and far != examiner.own_name:
         return far, steps
+    if member is not None and member.token and member.state == "failed" and examiner.find_peer(far) is None:
+        return far, {"member": broken(Fault.INSTANCE_GONE(name=far))}
     steps = examine_pair(examiner, examiner.own_name, far)
     if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
         steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
