@@ -85,6 +85,9 @@ class Fault(Enum):
         "check its DNS record and this host's resolver, or correct the LIST in that option, then [--join LIST]")
     NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
         "rename this host and [restart]; if that was this node's previous address, wait a minute")
+    TOKEN_NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
+        "if this host replaces that one, stop that one; otherwise choose another NAME, run `sudo wesher set --force "
+        "node-name=NAME`, and join with the token again")
     NAME_SHARED = "another host in the mesh keeps claiming this node's name, {name}", _RENAME_ONE
     GIVEN_ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, but --address assigns it to this node",
@@ -114,6 +117,8 @@ class Fault(Enum):
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
         "if the key here starts with the output of `sudo wg show {interface} public-key` on this host, have the owner "
         "run on a node of the mesh: {command}")
+    NEEDS_TOKEN = ("the other nodes ignore this one, because its name is reserved for a token that has not signed it",
+        "run `sudo wesher join` with that token")
     EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new one"
     EVICTED_WITH_KEY = (_REVOKED,
         "to let this node back in, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
@@ -369,6 +374,9 @@ class Fault(Enum):
     OLD_TOKEN = "{host} has a different cluster key now", "run `sudo wesher invite` there, and use the new token"
     NO_CONTACT_ANSWERS = ("no node answers ({failures})",
         "start one and open its TCP port {port}, or run `sudo wesher invite` on another node and use the new token")
+    NO_TOKEN_CONTACT_ANSWERS = ("no node answers ({failures})",
+        "start one and open its TCP port {port}, or have the owner create a token with an ADDRESS that this host can "
+        "reach: wesher-owner HOST invite --for '{prefix}*' --at ADDRESS")
     NO_ROUTE_TO_CONTACTS = ("this host has no {version} route to any node in the token ({failures})",
         "connect it to the network; if it only has the other IP version, create the token on a node that has both")
     NO_PRIVATE_CONTACT_ANSWERS = ("no node answers ({failures})",

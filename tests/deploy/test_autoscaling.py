@@ -163,14 +163,15 @@ def await_health(machines: dict[str, Machine]) -> None:
         until(partial(pings, machines["db1"], name), 15, f"db1 pings {name}")
 
 
-@pytest.mark.cures("TOKEN_REVOKED_HERE")
+@pytest.mark.cures("TOKEN_REVOKED_HERE", "TOKEN_NAME_TAKEN")
 def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     pool: ThreadPoolExecutor, cloud: Cloud
 ) -> None:
     db1 = cloud.boot("db1", 10)
     start_owned_mesh(db1)
     owner = db1.run_ok("cat", "/root/.ssh/wesher.pub").split()[1]
-    user_data = find_commands(PAGE, "#cloud-config").replace("KEY", owner).replace(" TOKEN ", f" {create_token(db1)} ")
+    token = create_token(db1)
+    user_data = find_commands(PAGE, "#cloud-config").replace("KEY", owner).replace(" TOKEN ", f" {token} ")
 
     names = [f"web-{number}" for number in range(1, INSTANCES + 1)]
     group = dict(zip(names, pool.map(cloud.boot, names, range(101, 250), [user_data] * INSTANCES), strict=True))
@@ -186,6 +187,17 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     assert "web-1 is in the mesh" in read_log(group["web-1"]), read_log(group["web-1"])
     group["web-2"] = cloud.boot("web-2", 102, user_data, disk)
     await_health({"db1": db1, **group})
+
+    twin = cloud.boot("web-1", 23, user_data)
+    (taken,) = twin.run("wesher", "status", "--check").out.splitlines()
+    assert "has the same name, web-1" in taken
+    assert taken in read_log(twin)
+    twin.run_ok("sed", "-i", "/^127.*web-1/d", "/etc/hosts")  # cloud-init's line would hide the real web-1
+    twin.run_ok("sh", "-c", re.findall(r"`sudo (.*?)`", taken)[0].replace("NAME", "web-twin"))
+    assert "web-twin is in the mesh" in twin.run_ok("wesher", "join", stdin=token)
+    group["web-twin"] = twin
+    await_health({"db1": db1, **group})
+    twin.run_ok("sh", "-c", find_commands(PAGE, "sudo wesher ping").replace("sudo ", ""))
 
     as_owner(db1, find_commands(PAGE, "wesher-owner db1 revoke"))
     await_health({"db1": db1})

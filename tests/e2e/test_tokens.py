@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import shlex
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from itertools import count
 from subprocess import CompletedProcess
@@ -16,7 +16,7 @@ from privhelper.addressing import derive
 from tests.e2e.mesh import USERS, ask, await_mesh, managed_names, peer_keys, rename, start, status
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from wesher.control.answers import MemberList
-from wesher.joining.token import decode_token
+from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.owner.tokens import Grant
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
@@ -50,8 +50,8 @@ class Mesh:
     def sign(self, *words: str) -> CompletedProcess[str]:
         return self.db1.wesher(*words, "--owner-key", KEY, check=False)
 
-    def invite(self) -> str:
-        done = self.sign("invite", "--for", "web-*")
+    def invite(self, *options: str) -> str:
+        done = self.sign("invite", "--for", "web-*", *options)
         assert done.returncode == 0, done
         return done.stdout.strip()
 
@@ -68,6 +68,15 @@ def join(node: Node, token: str, *words: str) -> CompletedProcess[str]:
     node.run("sh", "-c", f"[ -e {SETTINGS} ] || echo WESHER_USER={USERS} >{SETTINGS}")
     script = 'token=$1; shift; echo "$token" | setsid -w "$@"'
     return node.run("sh", "-c", script, "sh", token, wesher_command(), "join", *words, check=False, timeout=60)
+
+
+def join_by_hand(node: Node, name: str, token: str) -> Daemon:
+    """Let `wesher join` write the files, run the command that it prints, and repeat the join."""
+    rename(node, name)
+    daemon = node.start_program(*shlex.split(join(node, token).stdout.splitlines()[-1])[1:])
+    until(lambda: status(node), 10, f"{name} is up")
+    assert f"{name} is in the mesh" in join(node, token).stdout
+    return daemon
 
 
 def read_grant(token: str) -> Grant:
@@ -95,10 +104,7 @@ def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], 
     db1, web = nodes = make_lab(2).nodes
     mesh = Mesh.found(db1)
     token = mesh.invite()
-    rename(web, "web-a")
-    web.start_program(*shlex.split(join(web, token).stdout.splitlines()[-1])[1:])
-    until(lambda: status(web), 10, "web-a is up")
-    assert "web-a is in the mesh" in join(web, token).stdout
+    join_by_hand(web, "web-a", token)
     await_mesh(nodes)
 
     seed = read_grant(token).seed
@@ -139,6 +145,47 @@ def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab
         web.write(KEY + suffix, db1.read(KEY + suffix))
     assert_refused(Mesh(web, ()).sign("invite", "--for", "app-*"), "on a node that is here to stay")
     assert_refused(Mesh(web, ()).sign("revoke", "web-*"), "revoke it from another one")
+
+
+def test_a_contact_that_was_revoked_but_still_runs_is_no_fault(make_lab: Callable[[int], Lab]) -> None:
+    db1, stolen, web = make_lab(3).nodes
+    mesh = Mesh.found(db1)
+    rename(stolen, "db2")
+    mesh.start(stolen, "--join", db1.address)
+    approval = status(stolen)["node"]
+    assert mesh.sign("approve", "db2", approval["public_key"] + approval["gossip_key"]).returncode == 0
+    await_mesh([db1, stolen])
+    until(lambda: len(decode_token(db1.wesher("invite").stdout.strip()).contacts) == 2, 20, "db2 is a contact")
+    token = mesh.invite()
+    assert mesh.sign("revoke", "db2").returncode == 0
+    until(lambda: "revoked" in check(stolen), 30, "db2 knows that it is revoked")
+
+    join_by_hand(web, "web-a", token)
+    assert stolen.address.encode() in web.read(STATE)
+    until(lambda: check(web) == "", 20, "web-a has no complaint")
+    assert list_states(web) == {"db1": "alive", "web-a": "alive"}
+
+
+@pytest.mark.cures("NO_TOKEN_CONTACT_ANSWERS")
+def test_a_token_without_a_contact_that_answers_is_replaced_by_the_owner(make_lab: Callable[[int], Lab]) -> None:
+    db1, web = make_lab(2).nodes
+    mesh = Mesh.found(db1)
+    stale = replace(decode_token(mesh.invite()), contacts=(TokenContact("db1", web.address),))
+    rename(web, "web-a")
+    assert_refused(join(web, encode_token(stale)), "wesher-owner HOST invite --for 'web-*' --at ADDRESS")
+    join_by_hand(web, "web-a", mesh.invite("--at", db1.address))
+
+
+@pytest.mark.cures("NEEDS_TOKEN")
+def test_a_renamed_node_asks_for_its_token_and_not_for_the_owner(make_lab: Callable[[int], Lab]) -> None:
+    db1, web = make_lab(2).nodes
+    mesh = Mesh.found(db1)
+    token = mesh.invite()
+    mesh.admit(web, "web-a", token).kill()
+    rename(web, "web-b")
+    mesh.start(web)
+    assert check(web).endswith("run `sudo wesher join` with that token\n")
+    assert "web-b is in the mesh" in join(web, token).stdout
 
 
 def test_one_of_two_tokens_is_revoked_by_its_key(make_lab: Callable[[int], Lab]) -> None:

@@ -74,6 +74,7 @@ class ProblemMonitor:
         self.clock_skew = ClockSkewMonitor()
         self._reachability = ReachabilityMonitor()
         self._node = core.node
+        self._ownership = core.local_node.ownership
         self._pinned = core.local_node.session.pinned
         self._last_run = find_last_run(saved) if self._pinned.owners else 0  # without an owner, each run has a new key
         self._log_limit = log_limit
@@ -127,7 +128,8 @@ class ProblemMonitor:
     def _update_name_problem(self, holder: Endpoint | None) -> None:
         """Set and log the problem if `holder` has this node's name. Carry on, as it may be this node's old address."""
         name = escape_name(self._node.identity.name)
-        self.name_problem = "" if holder is None else Fault.NAME_TAKEN.encode(holder.ip, name)
+        fault = Fault.TOKEN_NAME_TAKEN if self._ownership.has_token else Fault.NAME_TAKEN
+        self.name_problem = "" if holder is None else fault.encode(holder.ip, name)
         if self.name_problem and self._take_log_slot(self.name_problem):
             log.error("%s", read_fault(self.name_problem))
 

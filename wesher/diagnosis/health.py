@@ -53,9 +53,12 @@ _ADMISSION_FAULTS: Final = frozenset(
     (
         Fault.NOT_SIGNED_YET,
         Fault.NOT_SIGNED_UNPROVEN,
+        Fault.NEEDS_TOKEN,
         Fault.EVICTED_WITH_KEY,
         Fault.TOKEN_REVOKED_HERE,
         Fault.OWNER_MISSING,
+        Fault.NAME_TAKEN,
+        Fault.TOKEN_NAME_TAKEN,
     )
 )
 
@@ -78,7 +81,7 @@ class StatusFault(NamedTuple):
 
 
 def find_admission_fault(status: NodeStatus) -> Diagnosis | None:
-    """Return why a mesh with an owner ignores this node, if it does. Without tunnels, nothing else matters."""
+    """Return why the other nodes ignore this one, if they do. Without tunnels, nothing else matters."""
     return next((problem for problem in status.problems if problem.fault in _ADMISSION_FAULTS), None)
 
 

@@ -66,7 +66,7 @@ def probe_mesh(
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
-        _refuse_to_join(_diagnose_silence(contacts, view.failures))
+        _refuse_to_join(_diagnose_silence(contacts, view.failures, signing))
     if signing is not None:
         signing.check_revocations(view.revocations)
     if view.namesake is not None:
@@ -79,7 +79,7 @@ def probe_mesh(
     return view
 
 
-def _diagnose_silence(contacts: Sequence[Contact], errors: Sequence[int]) -> Diagnosis:
+def _diagnose_silence(contacts: Sequence[Contact], errors: Sequence[int], signing: SelfSigning | None) -> Diagnosis:
     """Return the most specific reason why no contact answered. `errors` are the failures of a MeshView."""
     hosts = [contact.host for contact in contacts]
     if OTHER_KEY in errors:
@@ -91,6 +91,8 @@ def _diagnose_silence(contacts: Sequence[Contact], errors: Sequence[int]) -> Dia
     versions = {_describe_ip_version(host) for host in hosts}
     if set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(versions) == 1:
         return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
+    if signing is not None:
+        return Fault.NO_TOKEN_CONTACT_ANSWERS(failures=failures, port=contacts[0].port, prefix=signing.grant.prefix)
     fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(_is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
     return fault(failures=failures, port=contacts[0].port)
 

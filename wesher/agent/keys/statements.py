@@ -80,7 +80,10 @@ class StatementExchange:
         if self._ownership.is_evicted:
             is_own_key = self._ownership.public_key in self._ownership.statements.revoked
             return (Fault.EVICTED_HERE if is_own_key else Fault.TOKEN_REVOKED_HERE).encode()
-        return Fault.NOT_SIGNED_HERE.encode() if self._ownership.needs_approval else ""
+        if not self._ownership.needs_approval:
+            return ""
+        is_reserved = any(self._node.identity.name.startswith(one.prefix) for one in self._ownership.statements.tokens)
+        return (Fault.NEEDS_TOKEN if is_reserved else Fault.NOT_SIGNED_HERE).encode()
 
     @property
     def ignored_names(self) -> list[str]:
