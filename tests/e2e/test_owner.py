@@ -40,6 +40,7 @@ def test_a_node_joins_after_its_approval_and_not_before(make_lab: Callable[[int]
     daemon = start(new, "--join", first.address, *OWNED, "--log-level", "debug")
     key = key_of(new)
     until(lambda: "the other nodes ignore this one" in daemon.stderr_text(), 10, "the new node has knocked")
+    until(lambda: first.name in list_members(new), 10, "it has its contact's certificate")
 
     assert list_members(new) == {first.name: "absent", new.name: "alive"}
     assert not any(knows(node, key, new.name) for node in (first, second))
