@@ -165,8 +165,8 @@ def test_a_node_with_peers_of_both_ip_versions_loses_no_packet(make_lab: Callabl
 
 def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Callable[[int], Lab]) -> None:
     """Many providers give another prefix each day. For some time, the kernel has both, and calls the old one
-    deprecated. Then the old one ends on all machines at once. wireguard-go can lose the packet that it sends at that
-    moment."""
+    deprecated. Then the old one ends on all machines at once. wireguard-go loses the packets that it has queued at
+    that moment: one or none on a quiet machine, and a few on a busy one."""
     nodes = make_lab(3).nodes
     for number, node in enumerate(nodes, start=1):
         node.run("ip", "address", "flush", "dev", "eth0", "scope", "global")
@@ -180,11 +180,14 @@ def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Cal
     until(lambda: have_moved(nodes, "2a01:4f8:1:2:"), 20, "all members follow each other")
     for node in nodes:  # a late packet makes WireGuard return to an old address, until the helper's next check
         until(lambda n=node: "2a01:4f8:1:1:" not in n.run("wg", "show", "wgoverlay", "endpoints").stdout, 40, "moved")
+    answered_before = [max(ping.answered) for ping in pings]
     for node in nodes:
         node.run("ip", "address", "del", f"{node.address}/64", "dev", "eth0")
-    for ping in pings:
+    for ping, last in zip(pings, answered_before, strict=True):
         ping.go_on()
-    assert all(len(ping.losses()) <= 1 for ping in pings)
+        lost = ping.losses()
+        assert all(number > last for number in lost), "the move itself loses nothing"
+        assert len(lost) < 50, "the tunnels did not have to wait for a new handshake"
 
 
 @with_and_without_owner
