@@ -266,7 +266,8 @@ class Fault(Enum):
     HOSTS_ADDRESS_LITERAL = "name is an address", _RENAME
     HOSTS_RESERVED = "name is reserved", _RENAME
     HOSTS_OWN_NAME = "name is this host's own", _RENAME_ONE
-    HOSTS_TAKEN = "name is already in the hosts file", f"remove that line, or {_RENAME}"
+    HOSTS_TAKEN = ("name is this host's, or already in the hosts file",
+        f"if the hosts file has a line for it, remove that line; otherwise {_RENAME_ONE}")
     HOSTS_DISABLED = "hosts file is not managed", ""
     HOSTS_UNREADABLE = "hosts file cannot be read", "see the log, and check the file that --hosts-file names"
     HOSTS_OTHER_DOMAIN = ("name lies outside this node's domain",

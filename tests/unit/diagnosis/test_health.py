@@ -117,8 +117,8 @@ def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
         ),
         (
             status(refused=(refusal(hosts_reason="HOSTS_TAKEN"),)),
-            "no hosts line for node-c: name is already in the hosts file; remove that line, or rename that host, "
-            "then restart wesher on it",
+            "no hosts line for node-c: name is this host's, or already in the hosts file; if the hosts file has a "
+            "line for it, remove that line; otherwise rename one of the two hosts, then restart wesher on it",
         ),
         (
             status(health_score=4),
