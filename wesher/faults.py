@@ -86,8 +86,8 @@ class Fault(Enum):
     NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
         "rename this host and [restart]; if that was this node's previous address, wait a minute")
     TOKEN_NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
-        "if this host replaces that one, stop that one; otherwise choose another NAME, run `sudo wesher set --force "
-        "node-name=NAME`, and join with the token again")
+        "if this host replaces that one, stop that one; otherwise rename this host (or change its node-name, if that "
+        "is set), and join with the token again")
     NAME_SHARED = "another host in the mesh keeps claiming this node's name, {name}", _RENAME_ONE
     GIVEN_ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, but --address assigns it to this node",

@@ -192,8 +192,7 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     (taken,) = twin.run("wesher", "status", "--check").out.splitlines()
     assert "has the same name, web-1" in taken
     assert taken in read_log(twin)
-    twin.run_ok("sed", "-i", "/^127.*web-1/d", "/etc/hosts")  # cloud-init's line would hide the real web-1
-    twin.run_ok("sh", "-c", re.findall(r"`sudo (.*?)`", taken)[0].replace("NAME", "web-twin"))
+    twin.run_ok("hostname", "web-twin")
     assert "web-twin is in the mesh" in twin.run_ok("wesher", "join", stdin=token)
     group["web-twin"] = twin
     await_health({"db1": db1, **group})
