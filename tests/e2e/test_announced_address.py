@@ -165,8 +165,8 @@ def test_a_node_with_peers_of_both_ip_versions_loses_no_packet(make_lab: Callabl
 
 def test_the_tunnels_go_on_when_a_network_gets_another_ipv6_prefix(make_lab: Callable[[int], Lab]) -> None:
     """Many providers give another prefix each day. For some time, the kernel has both, and calls the old one
-    deprecated. Then the old one ends on all machines at once. wireguard-go loses the packets that it has queued at
-    that moment: one or none on a quiet machine, and a few on a busy one."""
+    deprecated. Then the old one ends on all machines at once. wireguard-go can lose a few consecutive packets at
+    that moment."""
     nodes = make_lab(3).nodes
     for number, node in enumerate(nodes, start=1):
         node.run("ip", "address", "flush", "dev", "eth0", "scope", "global")
