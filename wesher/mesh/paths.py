@@ -195,10 +195,8 @@ class Paths:
                 tunnel.leaves_at = inf
                 continue
             was_in_doubt = tunnel.is_in_doubt
-            if status.endpoint is None and tunnel.silence.verdict is Verdict.WORKS:
-                # The helper has dropped its relay. WireGuard now sends nothing, so no reply would ever be missed.
-                tunnel.silence.restart(BRIEF_PATIENCE_S)
-                tunnel.silence.start(now)
+            if status.endpoint is None:
+                tunnel.silence.on_no_endpoint(now)
             if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now):
                 tested.append(key)
             if tunnel.silence.verdict is Verdict.WORKS:

@@ -74,8 +74,8 @@ class Node:
         while self.now < end:
             self.now += 0.5
             for name, old in self.device.items():
-                received = sent_bytes * (old.endpoint in self.working)
-                self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent_bytes)
+                sent, received = sent_bytes * (old.endpoint is not None), sent_bytes * (old.endpoint in self.working)
+                self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
             if self.paths.observe(self.device.values(), self.now)[0]:
                 self.choose()
 
@@ -297,3 +297,19 @@ def test_of_two_hidden_nodes_the_lower_key_opens_the_tunnel_through_a_relay() ->
     assert lower.path == VIA_R1
     assert Node(HIDDEN, key=HIGHER, is_hidden=True).path == Path(LOCAL)
     assert Node(HIDDEN._replace(addresses=[]), key=HIGHER, is_hidden=True).path == Path(LEARNED)
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+@pytest.mark.parametrize("key", [LOWER, HIGHER], ids=["lower", "higher"])
+def test_a_peer_that_returns_before_any_relay_gets_one_later(key: bytes, is_hidden: bool) -> None:
+    """Without an endpoint WireGuard sends nothing, so no reply would ever be missed."""
+    node = Node(Reach(), key=key, is_hidden=is_hidden)
+    relays, node.relays = node.relays, []
+    node.now = OPENING_DELAY_S
+    node.choose()
+    node.run(20)
+    node.hear(is_live=True)
+    node.relays = relays
+    node.choose()
+    node.run(PATIENCE_S + HIGHER_KEY_DELAY_S + 1)
+    assert node.path == VIA_R1
