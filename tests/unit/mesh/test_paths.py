@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer, PeerStatus
@@ -26,6 +29,8 @@ PUBLIC, LOCAL, OTHER = map(ip_address, ("44.0.0.2", "192.168.1.20", "44.0.9.9"))
 PEER = Peer(b"\x80" * 32, PUBLIC, ip_address("10.59.0.2"), "peer")
 R1, R2 = (Peer(bytes([n]) * 32, ip_address(f"44.0.{n}.1"), ip_address(f"10.59.{n}.1"), f"r{n}") for n in (3, 4))
 VIA_R1, VIA_R2 = (Path(relay.overlay_addr, 7946) for relay in (R1, R2))
+
+UNUSED = PeerStatus(PEER.public_key, None, 0, 0, 0)
 
 ANSWERING = Reach([PUBLIC], PUBLIC, PUBLIC, {4}, is_live=True)
 HIDDEN = Reach([LOCAL], None, None, {4}, is_live=True)
@@ -313,3 +318,44 @@ def test_a_peer_that_returns_before_any_relay_gets_one_later(key: bytes, is_hidd
     node.choose()
     node.run(PATIENCE_S + HIGHER_KEY_DELAY_S + 1)
     assert node.path == VIA_R1
+
+
+EVENTS: dict[str, Callable[[Node], object]] = {
+    "a moment passes": lambda node: node.run(1),
+    "a handshake times out": lambda node: node.run(PATIENCE_S + HIGHER_KEY_DELAY_S),
+    "the peer fails": lambda node: node.hear(is_live=False, working=None),
+    "the peer returns": lambda node: node.hear(is_live=True),
+    "the peer answers gossip": lambda node: node.hear(working=next(iter(node.reach["peer"].addresses), None)),
+    "gossip doubts the tunnel": lambda node: node.paths.doubt(PEER.public_key),
+    "the tunnel is reset": lambda node: node.paths.reset(PEER.public_key),
+    "the direct path dies": lambda node: node.working.difference_update({PUBLIC, LOCAL}),
+    "a relay drops the peer": lambda node: node.working.discard(R1.overlay_addr),
+    "the relays leave": lambda node: node.relays.clear(),
+    "the peer moves to a relay": lambda node: node.path and node.roam(R1.overlay_addr),
+    "the peer roams": lambda node: node.path and node.roam(OTHER),
+    "the endpoint is dropped": lambda node: node.path and node.device.update(peer=UNUSED),
+}
+
+
+@settings(deadline=None)
+@given(
+    st.sampled_from([ANSWERING, HIDDEN, HIDDEN._replace(addresses=[])]),
+    st.sampled_from([LOWER, HIGHER]),
+    st.booleans(),
+    st.lists(st.sampled_from(list(EVENTS))),
+)
+def test_no_history_leaves_a_tunnel_stuck(reach: Reach, key: bytes, is_hidden: bool, events: list[str]) -> None:
+    node = Node(reach, key=key, is_hidden=is_hidden)
+    relays = list(node.relays)
+    for event in events:
+        EVENTS[event](node)
+        node.choose()
+    node.hear(is_live=True)
+    node.relays = relays
+    for _ in range(2):  # the second call opens a tunnel that had to wait
+        node.choose()
+        node.run(REST_S)
+    for _ in range(10):  # it may be retrying a better path just now
+        if node.device["peer"].endpoint not in node.working:
+            node.run(1)
+    assert node.device["peer"].endpoint in node.working
