@@ -192,9 +192,10 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     (taken,) = twin.run("wesher", "status", "--check").out.splitlines()
     assert "has the same name, web-1" in taken
     assert taken in read_log(twin)
-    twin.run_ok("hostname", "web-twin")
+    twin.run_ok("hostnamectl", "set-hostname", "web-twin")
     assert "web-twin is in the mesh" in twin.run_ok("wesher", "join", stdin=token)
-    group["web-twin"] = twin
+    await_health({"db1": db1, **group, "web-twin": twin})
+    group["web-twin"] = twin = cloud.boot("web-1", 23, user_data, twin.layer())  # the cloud still calls it web-1
     await_health({"db1": db1, **group})
     twin.run_ok("sh", "-c", find_commands(PAGE, "sudo wesher ping").replace("sudo ", ""))
 
