@@ -154,6 +154,8 @@ class Paths:
         self._tunnels: dict[bytes, _Tunnel] = {}
         self._open_at: dict[bytes, float] = {}
         self._relay_paths: set[Path] = set()
+        self._overlay: set[Address] = set()
+        self._former_overlay: set[Address] = set()  # of removed peers, through which WireGuard may still try to relay
 
     @property
     def check_at(self) -> float:
@@ -187,6 +189,7 @@ class Paths:
         """Update each tunnel's verdict and endpoint from WireGuard's `statuses`. Return whether `choose` has work to
         do, and the public keys of the peers that must be sent a test packet."""
         found = {status.public_key: status for status in statuses}
+        self._former_overlay &= {status.endpoint for status in found.values()}
         is_due, tested = False, []
         for key, tunnel in self._tunnels.items():
             status = found.get(key)
@@ -195,10 +198,10 @@ class Paths:
                 tunnel.leaves_at = inf
                 continue
             was_in_doubt = tunnel.is_in_doubt
-            if status.endpoint is None:
-                tunnel.silence.on_no_endpoint(now)
             if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now):
                 tested.append(key)
+            if status.endpoint is None or status.endpoint in self._former_overlay:
+                tunnel.silence.on_no_endpoint(now)
             if tunnel.silence.verdict is Verdict.WORKS:
                 tunnel.on_working()
             is_due |= (
@@ -228,6 +231,7 @@ class Paths:
         self._open_at = {peer.public_key: self._open_at.get(peer.public_key, now + OPENING_DELAY_S) for peer in waiting}
         ready = [peer for peer in peers if self._open_at.get(peer.public_key, now) <= now]
         overlay = {peer.overlay_addr for peer in peers}
+        self._overlay, self._former_overlay = overlay, (self._former_overlay | self._overlay) - overlay
         # Relays are decided first, and only those on a direct path carry others, so no tunnel runs through itself.
         by_key = {peer.public_key: peer for peer in ready}
         usable = [relay for relay in relays if self._is_new_or_direct(relay.public_key, overlay)]

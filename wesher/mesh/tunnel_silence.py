@@ -4,7 +4,7 @@
     a handshake, after a reset                     the caller's patience     SILENT
     data, which at least a keepalive follows       KEEPALIVE_PATIENCE_S      SILENT
     a test packet, because gossip raised doubts    BRIEF_PATIENCE_S          TEST_FAILED
-    nothing, for lack of an endpoint               PATIENCE_S                SILENT
+    nothing, for lack of a usable endpoint         at most PATIENCE_S        SILENT
 
 The test packet goes to a closed port, so the peer's kernel answers even while its agent is down. A firewall inside the
 tunnel may drop it, though. A failed test therefore only justifies a handshake.
@@ -77,11 +77,9 @@ class Silence:
 
     def on_no_endpoint(self, now: float) -> None:
         """Make sure that a deadline is running. With nowhere to send, WireGuard would never miss a reply."""
-        if self.verdict is Verdict.WORKS:  # the helper has just dropped the relay
-            self.restart(BRIEF_PATIENCE_S)
-        elif self.verdict is not Verdict.SILENT and self._deadline == inf:
-            self.restart(PATIENCE_S)
-        self.start(now)
+        deadline = now + (BRIEF_PATIENCE_S if self.verdict is Verdict.WORKS else PATIENCE_S)
+        if self.verdict is not Verdict.SILENT and deadline + self._delay_s < self._deadline:
+            self._expect(deadline, Verdict.SILENT)
 
     def doubt(self) -> None:
         """Have `observe` ask for a test packet, at most once per MIN_TEST_INTERVAL_S."""

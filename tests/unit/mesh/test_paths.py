@@ -41,6 +41,7 @@ class Node:
 
     def __init__(self, reach: Reach, *, key: bytes = LOWER, is_hidden: bool = False) -> None:
         self.paths, self.is_hidden, self.now = Paths(key), is_hidden, 0.0
+        self.peers = [PEER, R1, R2]
         self.reach = {"peer": reach} | {
             r.name: Reach([r.endpoint], r.endpoint, r.endpoint, {4}, True) for r in (R1, R2)
         }
@@ -56,7 +57,7 @@ class Node:
         return self.chosen.get("peer")
 
     def choose(self) -> None:
-        for peer in self.paths.choose([PEER, R1, R2], self.reach, self.relays, self.now, is_hidden=self.is_hidden):
+        for peer in self.paths.choose(self.peers, self.reach, self.relays, self.now, is_hidden=self.is_hidden):
             path = Path(peer.endpoint, peer.relay_port)
             if peer.is_reset or peer.name not in self.device:
                 self.device[peer.name] = PeerStatus(peer.public_key, None, 0, 0, 0)
@@ -76,10 +77,14 @@ class Node:
     def run(self, seconds: float, sent_bytes: int = 100) -> None:
         """Send through all tunnels twice a second."""
         end = self.now + seconds
+        unroutable = {None, *(relay.overlay_addr for relay in (R1, R2) if relay not in self.peers)}
         while self.now < end:
             self.now += 0.5
             for name, old in self.device.items():
-                sent, received = sent_bytes * (old.endpoint is not None), sent_bytes * (old.endpoint in self.working)
+                sent, received = (
+                    sent_bytes * (old.endpoint not in unroutable),
+                    sent_bytes * (old.endpoint in self.working),
+                )
                 self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
             if self.paths.observe(self.device.values(), self.now)[0]:
                 self.choose()
@@ -318,6 +323,24 @@ def test_a_peer_that_returns_before_any_relay_gets_one_later(key: bytes, is_hidd
     node.choose()
     node.run(PATIENCE_S + HIGHER_KEY_DELAY_S + 1)
     assert node.path == VIA_R1
+
+
+def test_a_tunnel_whose_last_relay_is_removed_moves_to_the_next_that_appears() -> None:
+    """The relay leaves a second before its peer is removed. From then on, WireGuard can't send to it."""
+    node = Node(HIDDEN, is_hidden=True)
+    node.now = OPENING_DELAY_S
+    node.choose()
+    node.run(10)
+    relays, node.relays = node.relays, []
+    node.choose()
+    node.run(1)
+    node.peers.remove(R1)
+    node.working.remove(R1.overlay_addr)
+    node.choose()
+    node.run(20)
+    node.relays = relays[1:]
+    node.choose()
+    assert node.path == VIA_R2
 
 
 EVENTS: dict[str, Callable[[Node], object]] = {
