@@ -38,7 +38,7 @@ def test_halves_that_were_approved_apart_find_each_other():
         cluster.end()
 
 
-def test_a_server_that_was_down_for_an_approval_fetches_it_as_soon_as_it_is_back():
+def test_a_server_that_was_down_for_an_approval_gets_it_as_soon_as_it_is_back():
     """It is the newcomer's only contact, and the others are behind NAT, so it answers push/pulls but starts none."""
     with virtual_system():
         cluster = Cluster("approved meanwhile")

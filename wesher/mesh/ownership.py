@@ -31,7 +31,14 @@ from wesher.mesh.statements import (
     read_chain,
     read_statement,
 )
-from wesher.wire.extensions import CertificateDigest, Chain, ExtensionMessage, SignedStatement, make_statement_lists
+from wesher.wire.extensions import (
+    CertificateDigest,
+    Chain,
+    ExtensionMessage,
+    SignedStatement,
+    StatementList,
+    make_statement_lists,
+)
 from wesher.wire.limits import MAX_SENT_STATEMENTS
 
 MAX_WRONG_SIGNATURES: Final = 100
@@ -40,6 +47,9 @@ An honest member sends such statements only if it has different owners."""
 
 MAX_VERIFIED: Final = 8192
 """Certificates that are remembered as checked, besides those in the set. A token's holder can make any number."""
+
+MAX_PUSHED_APPROVALS: Final = 8
+"""Approvals that are sent to a member which lacks them, per push/pull. It gets the rest with its own next one."""
 
 
 def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> bool:
@@ -267,6 +277,13 @@ class Ownership:
         approvals = () if their_digest in (None, statements.digest) else reversed(statements.approvals)
         sent = [*reversed(statements.revocations), *approvals][:MAX_SENT_STATEMENTS]
         return [CertificateDigest(statements.digest), *make_statement_lists(sent)]
+
+    def list_missing(self, answer: Sequence[ExtensionMessage]) -> list[SignedStatement]:
+        """Return the latest MAX_PUSHED_APPROVALS approvals that are missing from the answer to a push/pull."""
+        if all(one.digest == self.statements.digest for one in answer if isinstance(one, CertificateDigest)):
+            return []
+        theirs = {signed for one in answer if isinstance(one, StatementList) for signed in one.statements}
+        return [signed for signed in self.statements.approvals if signed not in theirs][-MAX_PUSHED_APPROVALS:]
 
     def _find_own_certificates(self, statements: Sequence[SignedStatement]) -> Iterable[Certificate]:
         """Yield the correctly signed certificates for this node's name and keys among `statements`, revoked or not."""

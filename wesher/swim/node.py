@@ -46,10 +46,10 @@ from wesher.swim.outbox import Outbox
 from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
 from wesher.swim.prober import Prober
 from wesher.swim.push_pull import make_gossip_message
-from wesher.swim.stream_server import ApprovalsDiffer, StrangerAnswered, StreamServer
+from wesher.swim.stream_server import StrangerAnswered, StreamServer
 from wesher.swim.stream_table import StreamTable
 from wesher.swim.streams import NO_ANSWER, StreamResult, Streams
-from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
+from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest, decode_user_state
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
     AddressReport,
@@ -66,6 +66,7 @@ from wesher.wire.extensions import (
     TunnelRequest,
     UnknownExtension,
     decode_extensions,
+    encode_extensions,
     is_extension_payload,
 )
 from wesher.wire.keyring import Keyring
@@ -583,12 +584,11 @@ class Node:
                 self._merge(answer := result, now)
             elif isinstance(result, StrangerAnswered):
                 self._maybe_knock_back(result.source, now)
-            elif isinstance(result, ApprovalsDiffer):  # this node may have been down while an owner signed
-                self._hasten_push_pull(now)
             else:
                 if isinstance(result, PushPullFinished) and answer is not None:
                     self._revive_responder(answer, result.endpoint, now)
                     self._reannounce_if_unlisted(answer)
+                    self._send_missed_approvals(answer, result.responder)
                 if (
                     isinstance(result, PushPullFinished)
                     and result.join
@@ -613,6 +613,13 @@ class Node:
         current one dead, and cannot say so, because the tunnel is gone."""
         if self.identity.is_hidden and all(entry.name != self.identity.name for entry in answer.nodes):
             self.update_meta(self.me.meta)
+
+    def _send_missed_approvals(self, answer: PushPull, responder: str) -> None:
+        """Send the responder the approvals that its `answer` lacks, because a request carries only their digest. It may
+        have been down while an owner signed, and cannot dial a hidden node to ask."""
+        if self._door is not None and (member := self._members.get(responder)) is not None:
+            for signed in self._door.authority.list_missing(decode_user_state(answer.user_state)):
+                self._outbox.send_only(member, UserMessage(encode_extensions([StatementList((signed,))])))
 
     def _warn_unreachable_member(self, endpoint: Endpoint) -> None:
         """Send a suspicion to a member whose host ignored a connection attempt. Its firewall may now admit only

@@ -67,12 +67,7 @@ class StrangerAnswered:
     source: IPv4Address | IPv6Address | None
 
 
-@dataclass(frozen=True, slots=True)
-class ApprovalsDiffer:
-    """A member has joined with another digest. It gets this node's approvals, but a request doesn't bring its own."""
-
-
-ServerResult = PushPull | ReportRequested | StatementsReceived | StrangerAnswered | ApprovalsDiffer
+ServerResult = PushPull | ReportRequested | StatementsReceived | StrangerAnswered
 
 
 @dataclass(eq=False, repr=False)
@@ -132,8 +127,6 @@ class StreamServer:
             exchange.deferred_request, exchange.deadline = message, now + DEFERRED_REPLY_DELAY_S
         else:
             self._serve(stream, exchange, message)
-        if message.join and self._door is not None and read_digest(message) not in (None, self._door.authority.digest):
-            return [message, ApprovalsDiffer()]
         return [message]
 
     def _on_stranger(

@@ -37,19 +37,17 @@ def make_certificates() -> list[SignedStatement]:
     return [OWNER.approve(f"node-{number:04}", number.to_bytes(32), C.gossip.public_key) for number in range(1000)]
 
 
-def test_certificates_travel_only_in_the_answer_and_only_if_the_digests_differ():
+def test_all_certificates_travel_only_in_the_answer_and_only_if_the_digests_differ():
     network = Network()
     alpha, bravo = network.start(A, *make_certificates()), network.start(B, *C.chain)
 
     def measure_push_pull(caller, called) -> list[int]:
         network.join(caller, called.at)
-        return [len(sent.plain) for sent in network.sent[-2:]]
+        return [len(sent.plain) for sent in network.sent if not sent.is_datagram][-2:]
 
     request, answer = measure_push_pull(bravo, alpha)
     assert request < 1000
     assert 140_000 < answer < 150_000
-    request, answer = measure_push_pull(alpha, bravo)  # alpha lacks charlie's
-    assert request < 1200
     assert set(alpha.ownership.statements) == set(bravo.ownership.statements)
     assert max(measure_push_pull(bravo, alpha)) < 1200
 

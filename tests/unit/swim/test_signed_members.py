@@ -8,6 +8,7 @@ import pytest
 
 from tests.lab.owned_nodes import OUTSIDE, OWNER, RING, TODAY, Machine, Network, make_keys
 from tests.lab.owner import Owner
+from wesher.mesh.ownership import MAX_PUSHED_APPROVALS
 from wesher.swim.address_book import AddressBook
 from wesher.swim.config import SwimConfig
 from wesher.swim.door import Door
@@ -16,7 +17,7 @@ from wesher.swim.io import CloseStream, StreamAccepted, StreamData
 from wesher.swim.stream_table import BASE_STREAM_BYTES, STREAM_BYTES_PER_MEMBER, StreamPurpose, StreamTable
 from wesher.wire.codec import encode
 from wesher.wire.envelope import Envelope
-from wesher.wire.extensions import CertificateDigest, ForgetMessage, encode_extensions
+from wesher.wire.extensions import ForgetMessage, encode_extensions
 from wesher.wire.knock import DoorAnswer, encode_knock
 from wesher.wire.limits import ENCRYPTION_OVERHEAD_BYTES, MAX_USER_STATE_BYTES
 from wesher.wire.messages import (
@@ -77,22 +78,13 @@ def test_what_an_owner_has_signed_in_a_senders_chain_is_reported_once(network, a
     assert list_received(alpha) == [sender.chain[-1:]]
 
 
-@pytest.mark.parametrize(
-    ("join", "digest", "asks_soon"),
-    [(True, "other", True), (True, "same", False), (True, None, False), (False, "other", False)],
-)
-def test_a_node_soon_asks_for_the_approvals_that_a_joining_member_has(network, join, digest, asks_soon):
-    """It may have been down while an owner signed them."""
-    alpha = network.start(A)
-    network.join(network.start(B), A.at)
-    network.run(300)
-    network.sent.clear()
-    while not count_requests(network, alpha):  # after a regular push/pull, the next one is far off
-        network.run(1)
-    digests = {"other": [CertificateDigest(bytes(32))], "same": [CertificateDigest(alpha.ownership.digest)], None: []}
-    network.ask(alpha, B.seal(encode(PushPull(join, (), encode_extensions(digests[digest]))), A))
-    network.run(10)
-    assert (count_requests(network, alpha) > 1) is asks_soon
+@pytest.mark.parametrize("missed", [0, 3, MAX_PUSHED_APPROVALS + 5])
+def test_a_node_sends_a_few_of_the_approvals_that_an_answer_lacks(network, missed):
+    """The other one may have been down while an owner signed them."""
+    approvals = [make_keys(f"node-{number}").chain[0] for number in range(missed)]
+    alpha, bravo = network.start(A, *B.chain), network.start(B, *A.chain, *approvals)
+    network.join(bravo, A.at)
+    assert sum(map(alpha.ownership.has_statement, approvals)) == min(missed, MAX_PUSHED_APPROVALS)
 
 
 def test_a_stream_has_room_for_the_statements_besides_the_members():
