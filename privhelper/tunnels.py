@@ -238,7 +238,7 @@ class Tunnels:
         """Make `accepted` the only peers on the device, and the only ones with a route."""
         self._active = {peer.public_key: peer for peer in accepted}
         allowed = {peer.public_key: self.pinned.allowed_ips(peer) for peer in accepted}
-        if self._needs_reading(allowed):
+        if self._needs_reading(allowed) or any(map(self._has_moved, accepted)):
             self._refresh_from_device()
         on_device = self._on_device or {}
 
@@ -249,6 +249,10 @@ class Tunnels:
         keep_endpoint = set()
         for key, peer in self._active.items():
             has_endpoint = key in kept and not self._needs_endpoint(peer)
+            if key in kept and self._has_moved(peer) and self._readings[key].endpoint == peer.endpoint:
+                # WireGuard has roamed there already, and knows which port the peer's router has chosen.
+                self._retire_endpoint(peer)
+                has_endpoint = True
             if has_endpoint and kept[key] == allowed[key]:
                 continue
             changed.append(peer)
@@ -288,6 +292,11 @@ class Tunnels:
             return True
         given = self._given_endpoints[peer.public_key]
         return given is not None and given != (peer.endpoint, peer.relay_port)
+
+    def _has_moved(self, peer: Peer) -> bool:
+        """Return whether the peer is to be reached directly, at another address than the one it was last given."""
+        given = self._given_endpoints.get(peer.public_key)
+        return given is not None and not peer.relay_port and peer.endpoint not in (given[0], LEARNED)
 
     def _retire_endpoint(self, peer: Peer) -> None:
         """Move the endpoint that the peer was last given to `_former_endpoints`. If setting the new one fails, the peer

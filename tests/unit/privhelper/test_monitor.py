@@ -542,7 +542,7 @@ def test_a_peer_is_set_again_if_its_last_change_failed() -> None:
     """The set wants it unchanged, but the helper does not know what the failed change did."""
     helper = Helper().configured(A)
     moved = replace(A, endpoint=ip_address("198.51.100.1"))
-    helper.kernel.fail_in(0)
+    helper.kernel.fail_in(1)  # the device is read first
     helper.send(SetPeers((moved,)))
     helper.kernel.recover()
     helper.send(SetPeers((A,)))

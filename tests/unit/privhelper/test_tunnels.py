@@ -478,6 +478,16 @@ def test_a_new_endpoint_from_gossip_replaces_a_learned_one() -> None:
     assert helper.device.peers[A.public_key] == C.endpoint
 
 
+def test_an_endpoint_that_wireguard_has_roamed_to_is_not_set_and_so_keeps_its_port() -> None:
+    helper = Helper().configured(A, B)
+    helper.device.peers[A.public_key] = C.endpoint
+    helper.send(SetPeers((replace(A, endpoint=C.endpoint), B)))
+    assert [] == helper.pop_steps()
+    helper.device.peers[A.public_key] = A.endpoint  # a late packet
+    helper.tunnels.check()
+    assert helper.device.peers[A.public_key] == C.endpoint
+
+
 def test_a_peer_gets_its_new_endpoint_again_if_wireguard_returns_to_the_former_one() -> None:
     """While both addresses of the peer work, a late packet from the former one is enough for that. Later, that address
     is gone, and the tunnel would lead nowhere. An endpoint that gossip never announced stays."""
@@ -516,7 +526,7 @@ def test_an_endpoint_is_set_again_if_the_last_change_failed() -> None:
     """The helper does not know which part of that change had an effect."""
     helper = Helper().configured(A, B)
     moved = replace(A, endpoint=C.endpoint)
-    helper.kernel.fail_in(0)
+    helper.kernel.fail_in(1)  # the device is read first
     assert OperationFailure(Op.SET_PEERS, errno.EIO) == helper.send(SetPeers((moved, B)))
     helper.kernel.recover()
     helper.send(SetPeers((moved, B)))
