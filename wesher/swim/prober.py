@@ -255,7 +255,8 @@ class Prober:
             self._admission.record_no_answer(member.name)
 
     def _is_from_member(self, name: str, source: Endpoint) -> bool:
-        """Return whether `source` is the member's address, ignoring the port, which NAT may change."""
+        """Return whether `source` is the address at which the member is pinged, ignoring the port, which NAT may
+        change. Its advertised address says nothing about a detour: an intermediary behind its router has that too."""
         member = self._members.get(name)
         return member is not None and source.ip in (member.endpoint.ip, self._address_book.working.get(name))
 
