@@ -7,6 +7,10 @@ itself proves nothing, because other networks use the same private numbers.
 
     while the member answers    each probe also pings the candidates that are better than the one in use
     after a missed ping         it pings all of them, and the best one that answers takes over
+
+The port may differ too. A home router that forwards the gossip port to a member also lends it to a neighbour that sends
+to this node first, and the member's own packets then come from another port. So a member that misses pings is sent its
+datagrams at the port from which it pings this node.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from typing import Final, TypeAlias
 
 from wesher.swim.admission import AdmissionControl
 from wesher.swim.io import Endpoint
+from wesher.swim.member import Member
 from wesher.swim.members import Members
 
 MAX_MISSED_PINGS: Final = 2
@@ -38,6 +43,7 @@ class AddressBook:
         self._candidates: Mapping[str, Sequence[_Address]] = {}
         self._missed: Counter[str] = Counter()
         self._detours: dict[Endpoint, Endpoint] = {}
+        self._sources: dict[str, Endpoint] = {}
         self._pings: dict[int, tuple[str, _Address]] = {}
 
     def set_candidates(self, candidates: Mapping[str, Sequence[_Address]]) -> list[str]:
@@ -78,6 +84,11 @@ class AddressBook:
             del self._missed[name]
             self._update_detours()
 
+    def on_pinged(self, name: str, source: Endpoint) -> None:
+        """Record the port from which a member has pinged this node, if it doesn't answer at its own."""
+        if self._missed[name] and (member := self._members.get(name)) is not None and source.ip == member.endpoint.ip:
+            self._sources[name] = source
+
     def on_probe_answered(self, name: str) -> None:
         """Record that the member itself has answered at the address in use."""
         if (member := self._members.get(name)) is not None:
@@ -87,6 +98,7 @@ class AddressBook:
     def on_probe_missed(self, name: str) -> None:
         """Count a ping that the member didn't answer directly. After MAX_MISSED_PINGS, drop its working address."""
         if self._members.get(name) is not None:
+            self._sources.pop(name, None)
             self._missed[name] += 1
             if self._missed[name] == MAX_MISSED_PINGS:
                 self.working.pop(name, None)
@@ -96,11 +108,17 @@ class AddressBook:
     def drop(self, name: str) -> None:
         """Forget the member's working address and missed pings, but keep its candidates."""
         self.working.pop(name, None)
+        self._sources.pop(name, None)
         del self._missed[name]
 
     def locate(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint at which this node reaches the member that advertises `endpoint`."""
         return self._detours.get(endpoint, endpoint)
+
+    def locate_for_datagrams(self, member: Member) -> Endpoint:
+        """Like `locate`, but with the port that the member's router has given its datagrams."""
+        located, source = self.locate(member.endpoint), self._sources.get(member.name)
+        return source if source is not None and source.ip == located.ip else located
 
     def _update_detours(self) -> None:
         """Rebuild the map behind `locate`, leaving out members that advertise another member's address."""

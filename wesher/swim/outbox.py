@@ -174,7 +174,8 @@ class Outbox:
             plain = bytes(self._door.seal(plain, gossip_key))
         elif self._door is not None and not self._door.authority.admits_unsigned:
             return  # one of the two nodes has no valid certificate
-        self.send_unsealed(at or self.locate(endpoint), plain)
+        located = self._address_book.locate_for_datagrams(to) if isinstance(to, Member) else self.locate(endpoint)
+        self.send_unsealed(at or located, plain)
 
     def _compute_retransmit_limit(self) -> int:
         return retransmit_limit(self._config.retransmit_mult, len(self._members))

@@ -258,7 +258,7 @@ class Prober:
         """Return whether `source` is the address at which the member is pinged, ignoring the port, which NAT may
         change. Its advertised address says nothing about a detour: an intermediary behind its router has that too."""
         member = self._members.get(name)
-        return member is not None and source.ip in (member.endpoint.ip, self._address_book.working.get(name))
+        return member is not None and source.ip == self._address_book.locate(member.endpoint).ip
 
     # --- pings from other members
 
@@ -268,6 +268,7 @@ class Prober:
             self._counters["ping for another"] += 1
             return
         source = sender.endpoint
+        self._address_book.on_pinged(ping.source_node, source)
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
         send(sender._replace(endpoint=to), Ack(ping.seq_no), *self._take_news_for_hidden(ping, source))
