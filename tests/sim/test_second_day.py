@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -12,10 +13,11 @@ from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
-from tests.sim.world.internet import Kind
-from tests.sim.world.second_day import World
+from tests.sim.world.internet import FORWARDED_PORTS, Kind
+from tests.sim.world.second_day import HEAL_WITHIN_S, World
 from wesher.agent.address.outer import OuterAddress
 from wesher.mesh.paths import Paths
+from wesher.swim.io import Endpoint
 
 IPV4, IPV6, BOTH = (4,), (6,), (4, 6)
 
@@ -122,6 +124,32 @@ def test_a_desktop_next_to_a_home_server_reaches_a_laptop_elsewhere(cluster: Clu
     desktop.power_on()
     world.expect_healing()
     world.expect_calm()
+
+
+@pytest.mark.parametrize("has_owner", [False, True])
+def test_a_home_server_is_reached_although_the_router_lends_its_ports_to_a_desktop(
+    cluster: Cluster, has_owner: bool
+) -> None:
+    """The router forgets its flows with its address, and the desktop is the first to send to the other server."""
+    cluster.owner = Owner(net=cluster.overlay_net) if has_owner else None
+    world = start(cluster, Kind.HOME, Kind.PUBLIC, has_dns_name=True)
+    home, other = world.sites[0], world.computers[1]
+    desktop = world.add_computer(home)
+    world.join(desktop)
+    if cluster.owner is not None:
+        cluster.publish(world.hub, desktop.get_certificate(cluster.owner))
+    world.expect_calm()
+    home.renumber()
+    world.update_dns()
+    for port in FORWARDED_PORTS:
+        desktop.host.send("udp", port, Endpoint(other.host.addresses[4], port), b"")
+    for _ in range(3):
+        cluster.run(HEAL_WITHIN_S)
+        replies: list[None] = []
+        other.host.ping(world.hub.overlay_addr, partial(replies.append, None))
+        cluster.run(1)
+        assert replies
+    assert other.check_status() == []
 
 
 @pytest.mark.parametrize("kind", [Kind.HOME, Kind.PUBLIC])

@@ -3,7 +3,10 @@
 It also keeps a hidden node's paths open. NAT and firewalls only let a peer's packets in for a while after this node has
 sent to it. A hidden node therefore sends an empty datagram into each direct tunnel as a keepalive: periodically, after
 a suspicion, and when its address changes. Relayed tunnels need none, because the tunnels to the relays are already
-open."""
+open.
+
+A public node does the same if it shares its router with a hidden one. Towards each peer, the router gives the forwarded
+port to whichever of the two sends first, so the peer may have to learn another port from this node's packets."""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer, PeerStatus
+from wesher.agent.address.choice import is_same_link
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -78,6 +82,7 @@ class PathMonitor:
         self._resets: set[bytes] = set()
         self._changed = asyncio.Event()
         self._checked_at = self._keepalives_sent_at = -inf
+        self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
 
     async def choose(self, peers: Sequence[Peer], rejected_names: Collection[str] = ()) -> tuple[Peer, ...]:
         """Return `peers` with their endpoints filled in, apply pending resets, and give gossip the members' other
@@ -89,6 +94,7 @@ class PathMonitor:
         members, now = {member.name: member for member in self._node.members()}, monotonic()
         reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
         relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
+        self._update_shared_ip(reach.values())
         while self._resets:
             self._paths.reset(self._resets.pop())
         chosen = self._paths.choose(peers, reach, relays, now, is_hidden=self._node.identity.is_hidden)
@@ -159,7 +165,18 @@ class PathMonitor:
         return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
 
     def _get_next_keepalive_time(self) -> float:
-        return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if self._node.identity.is_hidden else inf
+        is_needed = self._node.identity.is_hidden or self._shared_ip is not None
+        return self._keepalives_sent_at + KEEPALIVE_INTERVAL_S if is_needed else inf
+
+    def _update_shared_ip(self, peers: Iterable[Reach]) -> None:
+        """Note whether this public node may share its router with a hidden one, and reopen its paths if that's news."""
+        own = self._node.identity
+        hidden = (ip for peer in peers if peer.advertised is None for ip in peer.addresses)
+        is_translated = own.local_ip is not None and not own.is_hidden
+        is_shared = is_translated and any(is_same_link(ip, own.own_ip) for ip in hidden)
+        before, self._shared_ip = self._shared_ip, own.endpoint.ip if is_shared else None
+        if is_shared and self._shared_ip != before:
+            self.reopen()
 
     def _act_on_counters(self, statuses: Iterable[PeerStatus]) -> None:
         """Feed WireGuard's counters to the path logic, send the test packets it asks for, and resync if a path is due
