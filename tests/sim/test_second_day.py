@@ -6,6 +6,7 @@ import logging
 import re
 from collections.abc import Iterator
 from functools import partial
+from itertools import pairwise
 
 import pytest
 
@@ -13,8 +14,10 @@ from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
-from tests.sim.world.internet import FORWARDED_PORTS, Kind
-from tests.sim.world.second_day import HEAL_WITHIN_S, World
+from tests.sim.world.host import Host
+from tests.sim.world.internet import FORWARDED_PORTS, UNANSWERED_FLOW_S, Kind, Packet
+from tests.sim.world.second_day import World
+from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.address.outer import OuterAddress
 from wesher.mesh.paths import Paths
 from wesher.swim.io import Endpoint
@@ -143,13 +146,34 @@ def test_a_home_server_is_reached_although_the_router_lends_its_ports_to_a_deskt
     world.update_dns()
     for port in FORWARDED_PORTS:
         desktop.host.send("udp", port, Endpoint(other.host.addresses[4], port), b"")
-    for _ in range(3):
-        cluster.run(HEAL_WITHIN_S)
+    cluster.run(5)
+    for _ in range(90):
         replies: list[None] = []
         other.host.ping(world.hub.overlay_addr, partial(replies.append, None))
         cluster.run(1)
         assert replies
     assert other.check_status() == []
+
+
+@pytest.mark.parametrize("has_desktop", [False, True])
+def test_a_home_server_sends_keepalives_only_if_a_desktop_shares_its_router(
+    cluster: Cluster, has_desktop: bool
+) -> None:
+    world = start(cluster, Kind.HOME, Kind.PUBLIC, Kind.PUBLIC)
+    if has_desktop:
+        world.join(world.add_computer(world.sites[0]))
+    world.expect_calm()
+    sent_at = [cluster.now]
+
+    def record(sender: Host, receiver: Host, packet: Packet) -> bool:
+        if (sender, receiver, packet.to.port) == (world.hub.host, world.computers[1].host, WIREGUARD_PORT):
+            sent_at.append(cluster.now)
+        return False
+
+    world.cut(record)
+    cluster.run(300)
+    longest_gap_s = max(later - earlier for earlier, later in pairwise([*sent_at, cluster.now]))
+    assert (longest_gap_s < UNANSWERED_FLOW_S) is has_desktop
 
 
 @pytest.mark.parametrize("kind", [Kind.HOME, Kind.PUBLIC])
