@@ -310,12 +310,12 @@ class Paths:
         if has_news:
             tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
             tunnel.retry_delay_s, tunnel.rests_until = FIRST_RETRY_DELAY_S, -inf
-        was_direct = tunnel.path.is_direct
+        watched = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
         if _follow_wireguard(tunnel, relays, overlay):
             tunnel.leaves_at = inf
         else:  # both ends hear of a relay's death at the same moment
             tunnel.leaves_at = min(tunnel.leaves_at, now + delay_s if tunnel.endpoint in overlay else now)
-        if was_direct and tunnel.path.relay_port and not has_news:  # the peer has found the direct path dead
+        if watched.is_direct and tunnel.path.relay_port and not has_news:  # the peer has found the direct path dead
             tunnel.postpone_retry(now)
         verdict = tunnel.silence.verdict
         if tunnel.is_in_doubt and (is_back or (has_news and reach.working is not None)):
@@ -323,7 +323,7 @@ class Paths:
             tunnel.silence.stop()
             tunnel.move(_choose_first_path(reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
         elif tunnel.needs_next_path(now):
-            _try_next_path(tunnel, relays, now)
+            _try_next_path(tunnel, watched, relays, now)
         elif tunnel.needs_better_path(now):
             _move_to_better_path(tunnel, now)
         elif now >= tunnel.leaves_at:
@@ -385,14 +385,14 @@ def _move_to_better_path(tunnel: _Tunnel, now: float) -> None:
     tunnel.silence.doubt()
 
 
-def _try_next_path(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float) -> None:
-    """Move a silent tunnel to its next path. When all have failed, wait on the first one before starting over."""
+def _try_next_path(tunnel: _Tunnel, silent: Path, relays: Sequence[RelayPeer], now: float) -> None:
+    """Move a tunnel off the `silent` path. When all have failed, wait on the first one before starting over."""
     paths = _list_paths(tunnel.reach, relays)
     if tunnel.reach.is_go_node and tunnel.endpoint != tunnel.path.endpoint:
         paths = []  # it is behind NAT, and the endpoint that WireGuard has learned is the only one there is
     if tunnel.path.is_direct and not tunnel.failed:
         tunnel.postpone_retry(now)
-    tunnel.failed.add(tunnel.path)
+    tunnel.failed.add(silent)
     untried = [path for path in paths if path not in tunnel.failed]
     if paths:
         tunnel.move((untried or paths)[0], is_reset=True)

@@ -249,6 +249,17 @@ def test_when_a_relay_dies_the_higher_key_lets_the_other_end_move_first(does_pee
     assert (node.path, node.resets) == (VIA_R2, [] if does_peer_move else [VIA_R2])
 
 
+def test_a_relay_to_which_the_peer_has_just_moved_is_not_blamed_for_the_earlier_silence() -> None:
+    node = Node(ANSWERING)
+    node.relays.pop()
+    node.run(10)
+    node.working -= {PUBLIC, R1.overlay_addr}
+    node.run(KEEPALIVE_PATIENCE_S)
+    node.roam(R1.overlay_addr)  # the peer's handshake has arrived, which doesn't count as a reply
+    node.run(0.5)
+    assert node.resets == [VIA_R1]
+
+
 def test_handshakes_that_keep_crossing_do_not_pass_for_a_working_tunnel() -> None:
     node = Node(ANSWERING)
     node.working.remove(PUBLIC)
