@@ -4,7 +4,8 @@ Each peer gets two verdicts: the *peer verdict* decides on its tunnel and route,
 the hosts file. A refusal is not a `Violation`, because a hostile node can provoke one through an honest agent.
 
 The agent has no say in a peer's allowed IPs, which are its overlay address and those subnets of --accept-routes for
-which it is the gateway. The endpoint's port is the pinned one, except at the overlay address of a relay.
+which it is the gateway. The endpoint's port is the pinned one, except at the overlay address of a relay, and at the
+public address of a NAT (`is_nat_endpoint`).
 """
 
 import re
@@ -27,7 +28,7 @@ class PeerVerdict(IntEnum):
     OWN_ADDRESS = 2  # its overlay address is this node's
     NOT_DERIVED = 3  # its overlay address isn't derived from its name
     LOCAL_NETWORK = 4  # its overlay address is in use on this host, or in one of the host's networks
-    ENDPOINT_CLASS = 5  # its endpoint isn't a unicast address of another host
+    ENDPOINT_CLASS = 5  # its endpoint isn't a unicast address of another host, or can't be a NAT's
     ENDPOINT_LOCAL = 6  # its endpoint is an address of this host
     ENDPOINT_OVERLAY = 7  # its endpoint is a node's overlay address, or its relay can't be one
     OWN_KEY = 8  # its public key is this node's
@@ -80,6 +81,10 @@ NOT_HOSTS: Final[dict[int, tuple[Network, ...]]] = {
     ),
 }
 """The ranges that can't hold an endpoint, by IP version. 169.254.0.0/16 can: two hosts joined by a cable use it."""
+
+MIN_NAT_PORT: Final = 1024
+_GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
+_6TO4: Final = IPv6Network("2002::/16")  # embeds any IPv4 address; only recent Pythons know that it isn't global
 
 _PRIME: Final = 2**255 - 19
 _LOW_ORDER: Final = (
@@ -244,6 +249,7 @@ class Policy:
         route_verdict = self.refused_endpoints.get(endpoint)
         refusals = (
             (PeerVerdict.ENDPOINT_CLASS, endpoint != LEARNED and not is_foreign_unicast(endpoint)),
+            (PeerVerdict.ENDPOINT_CLASS, peer.nat_port and not is_nat_endpoint(pinned, endpoint, peer.nat_port)),
             (PeerVerdict.OUTSIDE_NET, address not in pinned.overlay_net),
             (PeerVerdict.OWN_ADDRESS, address == self.own_address),
             (PeerVerdict.NOT_DERIVED, not fits_name),
@@ -418,6 +424,18 @@ def covering(networks: Collection[Network], addresses: Collection[Address]) -> l
 def is_foreign_unicast(address: Address) -> bool:
     """Return whether `address` is of a kind at which another host can be reached."""
     return not covers(NOT_HOSTS[address.version], address)
+
+
+def is_nat_endpoint(pinned: Pinned, address: Address, port: int) -> bool:
+    """Return whether a peer's NAT may be at this endpoint: an unprivileged port on the Internet.
+
+    The agent chooses both, so this keeps it from aiming WireGuard's socket at services that trust this host, which are
+    in private networks, in the mesh, or at a cloud's metadata address.
+    """
+    if address.version == 6 and (address not in _GLOBAL_UNICAST or address in _6TO4):
+        return False
+    is_public = is_foreign_unicast(address) and address.is_global
+    return is_public and address not in pinned.overlay_net and port >= MIN_NAT_PORT
 
 
 # --- names -----------------------------------------------------------------------------------------------------------

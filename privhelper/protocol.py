@@ -23,9 +23,9 @@ errno: the kernel, WireGuard or the hosts file refused a change, and the request
 agent numbers its requests 1, 2, 3 … (mod 2**32). A reply repeats that number, and an event has the number 0.
 
 A request can't name a path, an interface, a prefix or a capability, and it can name a port only at the overlay address
-of a relay. The longest value that the sender chooses is a name of 64 bytes. Decoding is strict: each meaning has one
-encoding, padding is zero, and every length is exact. Only a broken or hostile agent sends anything else, so the helper
-treats it as a `Violation` and exits.
+of a relay or at a public address. The longest value that the sender chooses is a name of 64 bytes. Decoding is strict:
+each meaning has one encoding, padding is zero, and every length is exact. Only a broken or hostile agent sends anything
+else, so the helper treats it as a `Violation` and exits.
 """
 
 import json
@@ -139,6 +139,12 @@ class Peer:
     subnets: int = 0  # a bit mask: bit n is set if the peer is the gateway for subnet n of --accept-routes
     is_reset: bool = field(default=False, compare=False)
     """Makes WireGuard drop the session and any endpoint it has learned. This is a one-time order, not state."""
+    nat_port: int = 0  # if not 0, the endpoint is the public address of the peer's NAT, which has mapped this port
+
+    @property
+    def port(self) -> int:
+        """The port of the endpoint, or 0 for the pinned one. At most one of the two fields is set."""
+        return self.relay_port or self.nat_port
 
     def __hash__(self) -> int:
         """Hash only the public key, because hashing addresses is slow."""
@@ -154,6 +160,7 @@ class PeerStatus:
     last_handshake: int  # seconds since 1970, or 0 for never
     rx_bytes: int  # totals since the peer was added
     tx_bytes: int
+    port: int = 0  # of the endpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,14 +188,17 @@ CODE: Final = struct.Struct("!B")  # an Event or a HostsResult
 ERRNO: Final = struct.Struct("!H")
 VERDICT: Final = struct.Struct("!BB")  # PeerVerdict | HostsVerdict
 ADDRESS: Final = struct.Struct("!B16s")
-# public key | endpoint | overlay address | name | relay port | subnets | reset | certificate
+# public key | endpoint | overlay address | name | port | subnets | flags | certificate
 PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 0s")
 SIGNED_PEER: Final = struct.Struct("!32s B16s B16s B64s H H B 193s")  # in a mesh with an owner
 REVOCATION: Final = struct.Struct("!32s 64s")  # public key | the owner's signature
-# public key | endpoint (IP version 0 if there is none yet) | zero | last handshake, s | rx, bytes | tx, bytes
+# public key | endpoint (IP version 0 if there is none yet) | port | zero | last handshake, s | rx, bytes | tx, bytes
 # The same record also reports a network that came from DHCP or a router and covers overlay addresses of nodes:
-# zero | its first address | zero | prefix length | zero | zero
-STATUS: Final = struct.Struct("!32s B16s 7s Q Q Q")
+# zero | its first address | zero | zero | prefix length | zero | zero
+STATUS: Final = struct.Struct("!32s B16s H 5s Q Q Q")
+
+_RESET: Final = 1  # the flags of a peer
+_BEHIND_NAT: Final = 2  # the port is that of a NAT, not of a relay
 
 MAX_MESSAGE: Final = HEADER.size + MAX_PART * PEER.size
 """Bytes in the longest valid message. The receive buffer is one byte larger, so a message that fills it is too long."""
@@ -314,9 +324,9 @@ def pack_peer(peer: Peer) -> bytes:
         *pack_address(peer.endpoint),
         *pack_address(peer.overlay_addr),
         *pack_text(peer.name),
-        peer.relay_port,
+        peer.port,
         peer.subnets,
-        peer.is_reset,
+        (_RESET if peer.is_reset else 0) | (_BEHIND_NAT if peer.nat_port else 0),
         b"",
     )
     return record + peer.certificate
@@ -333,12 +343,13 @@ def unpack_peer(record: tuple[Any, ...]) -> Peer:
         overlay_addr,
         name_length,
         name,
-        relay_port,
+        port,
         subnets,
-        reset,
+        flags,
         certificate,
     ) = record
-    if reset > 1:
+    is_behind_nat = bool(flags & _BEHIND_NAT)
+    if flags & ~(_RESET | _BEHIND_NAT) or (is_behind_nat and not port):
         raise Violation(ViolationCode.PADDING)
     return Peer(
         public_key=public_key,
@@ -346,20 +357,22 @@ def unpack_peer(record: tuple[Any, ...]) -> Peer:
         overlay_addr=unpack_address(overlay_version, overlay_addr),
         name=unpack_text(name_length, name),
         certificate=certificate,
-        relay_port=relay_port,
+        relay_port=0 if is_behind_nat else port,
         subnets=subnets,
-        is_reset=bool(reset),
+        is_reset=bool(flags & _RESET),
+        nat_port=port if is_behind_nat else 0,
     )
 
 
 def pack_status(status: PeerStatus) -> bytes:
     endpoint = (0, b"") if status.endpoint is None else pack_address(status.endpoint)
-    return STATUS.pack(status.public_key, *endpoint, b"", status.last_handshake, status.rx_bytes, status.tx_bytes)
+    counters = status.last_handshake, status.rx_bytes, status.tx_bytes
+    return STATUS.pack(status.public_key, *endpoint, status.port, b"", *counters)
 
 
 def pack_overlap(network: Network) -> bytes:
     """Return the STATUS record that reports a local network which covers overlay addresses of nodes."""
-    return STATUS.pack(b"", *pack_address(network.network_address), b"", network.prefixlen, 0, 0)
+    return STATUS.pack(b"", *pack_address(network.network_address), 0, b"", network.prefixlen, 0, 0)
 
 
 def encode_json(values: dict[str, Any]) -> bytes:

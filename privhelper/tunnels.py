@@ -88,11 +88,11 @@ class Tunnels:
     """Each peer's allowed IPs. None at startup and after a failed change, until the device has been read again."""
     _readings: Mapping[bytes, PeerStatus] = field(default_factory=dict)  # as of the last read
     _given_endpoints: dict[bytes, tuple[Address, int] | None] = field(default_factory=dict)
-    """The endpoint and relay port that we last gave each peer; WireGuard may have roamed since. None marks a peer
+    """The endpoint and port that we last gave each peer; WireGuard may have roamed since. None marks a peer
     inherited from the previous helper, whose endpoint the first set leaves alone."""
     _former_endpoints: dict[bytes, Address] = field(default_factory=dict)
     """The endpoint that each peer had before. A late packet from there makes WireGuard roam back, which we undo.
-    LEARNED means that the peer is relayed now, and WireGuard may roam to any other path, since that evidently works."""
+    LEARNED means that the peer is behind a relay or a NAT now, and WireGuard may roam to any path that works."""
 
     # What decides when an address is unblocked.
     _idle_since: dict[Address, float] = field(default_factory=dict)  # when each blocked address lost its tunnel
@@ -275,7 +275,7 @@ class Tunnels:
             self.device.apply(removed, changed, keep_endpoint)
             self._on_device = allowed
         self._resets = ()
-        self._given_endpoints = {peer.public_key: (peer.endpoint, peer.relay_port) for peer in accepted}
+        self._given_endpoints = {peer.public_key: (peer.endpoint, peer.port) for peer in accepted}
 
     def _needs_reading(self, allowed: Mapping[bytes, AllowedIps]) -> bool:
         """Return whether to read the device before its peers get the IPs in `allowed`: if we don't know what it has, or
@@ -291,12 +291,12 @@ class Tunnels:
         if peer.public_key not in self._given_endpoints:
             return True
         given = self._given_endpoints[peer.public_key]
-        return given is not None and given != (peer.endpoint, peer.relay_port)
+        return given is not None and given != (peer.endpoint, peer.port)
 
     def _has_moved(self, peer: Peer) -> bool:
         """Return whether the peer is to be reached directly, at another address than the one it was last given."""
         given = self._given_endpoints.get(peer.public_key)
-        return given is not None and not peer.relay_port and peer.endpoint not in (given[0], LEARNED)
+        return given is not None and not peer.port and peer.endpoint not in (given[0], LEARNED)
 
     def _retire_endpoint(self, peer: Peer) -> None:
         """Move the endpoint that the peer was last given to `_former_endpoints`. If setting the new one fails, the peer
@@ -305,7 +305,7 @@ class Tunnels:
         if given is None:
             return
         former, _ = given
-        if peer.relay_port or former == peer.endpoint:
+        if peer.port or former == peer.endpoint:
             self._former_endpoints[peer.public_key] = LEARNED
         else:
             self._former_endpoints[peer.public_key] = former

@@ -133,7 +133,7 @@ class KernelDevice:
         if keeps_endpoint:
             flags |= _F_UPDATE_ONLY
         elif peer.endpoint != LEARNED:
-            endpoint = _pack_endpoint(peer.endpoint, peer.relay_port or self._pinned.wireguard_port)
+            endpoint = _pack_endpoint(peer.endpoint, peer.port or self._pinned.wireguard_port)
         allowed_ips = [_pack_allowed_ip(address, length) for address, length in self._pinned.allowed_ips(peer)]
         return nested(
             0,
@@ -154,10 +154,10 @@ def _pack_endpoint(address: Address, port: int) -> bytes:
     return attribute(_ENDPOINT, sockaddr)
 
 
-def _unpack_endpoint(sockaddr: bytes) -> Address:
+def _unpack_endpoint(sockaddr: bytes) -> tuple[Address, int]:
     version = 4 if len(sockaddr) == _SOCKADDR[4].size else 6
-    _, _, address = _SOCKADDR[version].unpack(sockaddr)
-    return ip_address(address)
+    _, port, address = _SOCKADDR[version].unpack(sockaddr)
+    return ip_address(address), int.from_bytes(port, "big")
 
 
 def _pack_allowed_ip(address: Address, length: int) -> bytes:
@@ -174,10 +174,11 @@ def _unpack_allowed_ip(allowed_ip: dict[int, bytes]) -> tuple[Address, int]:
 
 
 def _unpack_status(peer: dict[int, bytes]) -> PeerStatus:
-    sockaddr = peer.get(_ENDPOINT)
+    endpoint, port = _unpack_endpoint(peer[_ENDPOINT]) if _ENDPOINT in peer else (None, 0)
     return PeerStatus(
         public_key=peer[_PEER_KEY],
-        endpoint=_unpack_endpoint(sockaddr) if sockaddr else None,
+        endpoint=endpoint,
+        port=port,
         last_handshake=unpack_int(peer.get(_LAST_HANDSHAKE, b"")[:8]),  # the seconds of a timespec
         rx_bytes=unpack_int(peer.get(_RX_BYTES, b"")),
         tx_bytes=unpack_int(peer.get(_TX_BYTES, b"")),

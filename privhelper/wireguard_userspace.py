@@ -83,7 +83,7 @@ class UserspaceDevice:
         if keeps_endpoint:
             lines.append("update_only=true")
         elif peer.endpoint != LEARNED:
-            port = peer.relay_port or self._pinned.wireguard_port
+            port = peer.port or self._pinned.wireguard_port
             lines.append(f"endpoint={_format_endpoint(peer.endpoint, port)}")
         lines.append(f"persistent_keepalive_interval={self._pinned.keepalive}")
         lines.append("replace_allowed_ips=true")
@@ -162,11 +162,11 @@ def _format_endpoint(address: Address, port: int) -> str:
     return f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
 
 
-def _parse_endpoint(endpoint: str) -> Address | None:
-    """Return the address in `192.0.2.1:51820` or `[fe80::1%eth0]:51820`, or None if there is none."""
-    host, _, _ = endpoint.rpartition(":")
+def _parse_endpoint(endpoint: str) -> tuple[Address, int]:
+    """Return the address and the port in `192.0.2.1:51820` or `[fe80::1%eth0]:51820`."""
+    host, _, port = endpoint.rpartition(":")
     address, _, _ = host.strip("[]").partition("%")
-    return ip_address(address) if address else None
+    return ip_address(address), _parse_unsigned(port, bits=16)
 
 
 def split_sections(answer: str) -> list[str]:
@@ -184,17 +184,19 @@ def _parse_status(section: str) -> PeerStatus:
     public_key = bytes.fromhex(fields["public_key"])
     if len(public_key) != 32:
         raise ValueError("the public key has the wrong length")
+    endpoint, port = _parse_endpoint(fields["endpoint"]) if "endpoint" in fields else (None, 0)
     return PeerStatus(
         public_key=public_key,
-        endpoint=_parse_endpoint(fields.get("endpoint", "")),
-        last_handshake=_parse_u64(fields.get("last_handshake_time_sec", "0")),
-        rx_bytes=_parse_u64(fields.get("rx_bytes", "0")),
-        tx_bytes=_parse_u64(fields.get("tx_bytes", "0")),
+        endpoint=endpoint,
+        port=port,
+        last_handshake=_parse_unsigned(fields.get("last_handshake_time_sec", "0")),
+        rx_bytes=_parse_unsigned(fields.get("rx_bytes", "0")),
+        tx_bytes=_parse_unsigned(fields.get("tx_bytes", "0")),
     )
 
 
-def _parse_u64(text: str) -> int:
+def _parse_unsigned(text: str, bits: int = 64) -> int:
     number = int(text)
-    if not 0 <= number < 1 << 64:
+    if not 0 <= number < 1 << bits:
         raise ValueError("the number doesn't fit into a STATUS record")
     return number

@@ -111,7 +111,7 @@ def assert_has(subject: Subject, *peers: Peer) -> None:
     which it leads. It has its endpoint with the relay's port or the pinned one, or none if that is not learned yet."""
     reading = subject.read()
     placed = [p for p in peers if p.endpoint != LEARNED]
-    assert {p.public_key: (p.endpoint, p.relay_port or PORT) for p in placed} == reading.endpoints
+    assert {p.public_key: (p.endpoint, p.port or PORT) for p in placed} == reading.endpoints
     assert {p.public_key: own_ips(p) for p in peers} == reading.allowed_ips
 
 
@@ -239,10 +239,10 @@ def a_peer_removed_and_added_at_once_is_there(subject: Subject) -> None:
 def status_reports_every_peer(subject: Subject) -> None:
     """None of these peers has ever had a handshake."""
     assert {} == subject.device.read()
-    subject.device.apply([], [A, V6])
+    subject.device.apply([], [A, replace(V6, nat_port=40000)])
     expected = {
-        PeerStatus(A.public_key, A.endpoint, 0, 0, 0),
-        PeerStatus(V6.public_key, V6.endpoint, 0, 0, 0),
+        PeerStatus(A.public_key, A.endpoint, 0, 0, 0, PORT),
+        PeerStatus(V6.public_key, V6.endpoint, 0, 0, 0, 40000),
     }
     assert expected == (subject.device.read() or {}).keys()
 

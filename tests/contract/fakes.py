@@ -56,7 +56,7 @@ class FakeDevice:
     backend: Backend = Backend.USERSPACE
     peers: dict[bytes, Address | None] = field(default_factory=dict)
     """The endpoint of each peer, by public key. None: not known yet."""
-    relay_ports: dict[bytes, int] = field(default_factory=dict)
+    ports: dict[bytes, int] = field(default_factory=dict)
     """The port of each peer's endpoint, by public key. 0: WireGuard's own."""
     allowed: dict[Address | Network, bytes] = field(default_factory=dict)
     """The public key of the peer that has each allowed address or network. As in WireGuard, it belongs to the last peer
@@ -88,7 +88,7 @@ class FakeDevice:
         self.received.clear()
         self.allowed.clear()
         self.keepalives.clear()
-        self.relay_ports.clear()
+        self.ports.clear()
 
     def read(self) -> dict[PeerStatus, AllowedIps] | None:
         """Return the peers with their allowed IPs. Return None if the key was changed."""
@@ -99,11 +99,14 @@ class FakeDevice:
         if self.key != self._given:
             return None
         return {
-            PeerStatus(key, endpoint, self.handshakes.get(key, 0), self.received.get(key, 0), 0): (
+            PeerStatus(key, endpoint, self.handshakes.get(key, 0), self.received.get(key, 0), 0, self._get_port(key)): (
                 frozenset(owned[key] if self.keepalives.get(key) == self.keepalive else ())
             )
             for key, endpoint in self.peers.items()
         }
+
+    def _get_port(self, key: bytes) -> int:
+        return 0 if self.peers[key] is None else self.ports.get(key) or 51820
 
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
         """Remove and set peers step by step, so that a failure leaves half of the change."""
@@ -113,7 +116,7 @@ class FakeDevice:
             self.handshakes.pop(key, None)
             self.received.pop(key, None)
             self.keepalives.pop(key, None)
-            self.relay_ports.pop(key, None)
+            self.ports.pop(key, None)
             self.take_addresses(key)
         for peer in changed:
             self.kernel.step("set", peer)
@@ -121,7 +124,7 @@ class FakeDevice:
                 self.peers.setdefault(peer.public_key, None)
                 if peer.endpoint != LEARNED:
                     self.peers[peer.public_key] = peer.endpoint
-                    self.relay_ports[peer.public_key] = peer.relay_port
+                    self.ports[peer.public_key] = peer.port
             elif peer.public_key not in self.peers:
                 continue
             self.keepalives[peer.public_key] = self.keepalive

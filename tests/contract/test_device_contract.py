@@ -46,7 +46,7 @@ class FakeSubject:
         return Reading(
             fake.key,
             fake.port,
-            {key: (ip, fake.relay_ports.get(key) or PORT) for key, ip in fake.peers.items() if ip is not None},
+            {key: (ip, fake.ports.get(key) or PORT) for key, ip in fake.peers.items() if ip is not None},
             {key: frozenset(ip_network(a) for a, owner in fake.allowed.items() if owner == key) for key in fake.peers},
             fake.keepalives,
         )

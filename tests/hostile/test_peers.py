@@ -13,7 +13,7 @@ import pytest
 
 from privhelper.addressing import derive
 from privhelper.policy import HostsVerdict, PeerVerdict
-from privhelper.protocol import FIXED_ADDRESS, LEARNED, ViolationCode
+from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer, ViolationCode
 from tests.e2e.mesh import public_key
 from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import HelperMachine
@@ -216,6 +216,22 @@ def with_endpoint(endpoint: str, verdict: PeerVerdict) -> Row:
 )
 def test_an_endpoint_must_be_another_host_outside_the_overlay(machine: HelperMachine, row: Row) -> None:
     """Otherwise this host would send its packets to itself, or into their own tunnel."""
+    check_verdict(machine, row)
+
+
+def behind_nat(address: str, port: int = 40000) -> Peer:
+    return replace(GAMMA, endpoint=ip_address(address), nat_port=port)
+
+
+@rows(
+    Row("a public address", behind_nat("84.57.1.10", 1024), P.ACCEPTED, H.ACCEPTED),
+    Row("a privileged port", behind_nat("84.57.1.10", 1023), P.ENDPOINT_CLASS),
+    Row("a private address", behind_nat("192.168.1.1"), P.ENDPOINT_CLASS),
+    Row("a cloud's metadata", behind_nat("169.254.169.254"), P.ENDPOINT_CLASS),
+    Row("this host", behind_nat("127.0.0.1"), P.ENDPOINT_CLASS),
+    Row("a peer's overlay address", behind_nat(str(ALPHA.overlay_addr)), P.ENDPOINT_CLASS),
+)
+def test_the_port_of_a_nat_is_accepted_only_on_the_internet(machine: HelperMachine, row: Row) -> None:
     check_verdict(machine, row)
 
 

@@ -273,15 +273,15 @@ def _decode_enum(kind: type[_Code], code: int) -> _Code:
 
 
 def _unpack_status(
-    key: bytes, family: int, field: bytes, zero: bytes, handshake: int, rx: int, tx: int
+    key: bytes, family: int, field: bytes, port: int, zero: bytes, handshake: int, rx: int, tx: int
 ) -> PeerStatus | Overlap:
     if any(zero) or (family == 0 and any(field)):
         raise Violation(ViolationCode.PADDING)
     if not any(key):
-        if rx or tx:
+        if rx or tx or port:
             raise Violation(ViolationCode.PADDING)
         return Overlap(_build_network(unpack_address(family, field), handshake))
-    return PeerStatus(key, unpack_address(family, field) if family else None, handshake, rx, tx)
+    return PeerStatus(key, unpack_address(family, field) if family else None, handshake, rx, tx, port)
 
 
 def _build_network(address: Address, prefix: int) -> Network:

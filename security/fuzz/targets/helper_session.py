@@ -347,7 +347,7 @@ class Life:
         assert self.link.routes <= self.link.blocked_in_kernel.keys(), "an address that is open when its tunnel is lost"
         assert len(self.link.blocked_in_kernel) <= 2 * MOST, "more and more closed addresses"
         asked = {(peer.public_key, peer.overlay_addr, peer.name) for peer in self.asked}
-        given = {(peer.public_key, peer.endpoint, peer.relay_port) for peer in self.asked}
+        given = {(peer.public_key, peer.endpoint, peer.port) for peer in self.asked}
         for key, endpoint in self.device.peers.items():
             address = carried[key]
             assert isinstance(address, IPv4Address)
@@ -356,7 +356,7 @@ class Life:
             if endpoint is None:
                 assert (key, LEARNED, 0) in given
             else:
-                assert (key, endpoint, self.device.relay_ports[key]) in given
+                assert (key, endpoint, self.device.ports[key]) in given
                 assert is_one_other_host(endpoint)
             assert key != self.device.key
             assert is_secret_with(key)
@@ -374,7 +374,7 @@ class Life:
             assert endpoint != self.link.address
             assert endpoint not in refused
             if endpoint in self.link.routes:
-                assert self.device.relay_ports[peer.public_key]
+                assert self.device.ports[peer.public_key]
                 assert self.device.peers[self.device.allowed[endpoint]] not in {None, *self.link.routes}, "no relay"
         assert self.link.address not in self.link.routes
         for address in self.link.routes:

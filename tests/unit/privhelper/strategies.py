@@ -44,7 +44,8 @@ def networks(draw: st.DrawFn) -> Network:
 
 
 peers = st.builds(Peer, keys, addresses | st.just(LEARNED), addresses, printable(64), relay_port=u16, subnets=u16)
-statuses = st.builds(PeerStatus, keys.filter(any), st.none() | addresses, u64, u64, u64) | st.builds(
+peers |= st.builds(Peer, keys, addresses, addresses, printable(64), nat_port=u16)
+statuses = st.builds(PeerStatus, keys.filter(any), st.none() | addresses, u64, u64, u64, u16) | st.builds(
     Overlap, networks()
 )
 

@@ -464,7 +464,7 @@ def test_all_parts_of_a_status_come_from_one_reading() -> None:
     assert StatusPart((), False) == helper.send(Status(1))
     helper.send(SetPeers(peers[:MAX_PART], True))
     helper.send(SetPeers(peers[MAX_PART:]))
-    reading = tuple(PeerStatus(p.public_key, p.endpoint, 0, 0, 0) for p in peers)
+    reading = tuple(PeerStatus(p.public_key, p.endpoint, 0, 0, 0, 51820) for p in peers)
     assert StatusPart(reading[:MAX_PART], True) == helper.send(Status(0))
     helper.send(SetPeers(()))
     assert StatusPart(reading[MAX_PART:], False) == helper.send(Status(1))

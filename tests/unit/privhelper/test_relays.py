@@ -13,7 +13,7 @@ from itertools import product
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import Surroundings
+from privhelper.policy import Surroundings, is_nat_endpoint
 from privhelper.protocol import LEARNED, Peer
 from tests.lab.helper_protocol import SetPeers, Verdicts
 from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
@@ -28,8 +28,8 @@ def behind(relay: Peer, port: int = 7946) -> Peer:
 
 
 def way_of(helper: Helper) -> tuple[Address | None, int]:
-    """Return the endpoint and the relay port that the device has for A."""
-    return helper.device.peers[A.public_key], helper.device.relay_ports.get(A.public_key, 0)
+    """Return the endpoint and the port that the device has for A."""
+    return helper.device.peers[A.public_key], helper.device.ports.get(A.public_key, 0)
 
 
 @pytest.mark.parametrize("before", [A, behind(B), HIDDEN])
@@ -48,7 +48,8 @@ def test_what_wireguard_has_learned_about_a_hidden_peer_stays(before: Peer) -> N
     assert way_of(helper)[0] == ROAMED
 
 
-WAYS = [A, HIDDEN, behind(B), behind(C), behind(C, 7947), replace(A, endpoint=ROAMED)]
+PUNCHED = replace(A, endpoint=ip_address("44.0.0.7"), nat_port=40000)
+WAYS = [A, HIDDEN, PUNCHED, behind(B), behind(C), behind(C, 7947), replace(A, endpoint=ROAMED)]
 
 
 @pytest.mark.parametrize("last", WAYS)
@@ -61,7 +62,7 @@ def test_each_new_endpoint_gets_to_the_device(first: Peer, last: Peer) -> None:
             helper.device.peers[A.public_key] = ip_address("203.0.113.5")
             assert helper.send(SetPeers((wanted, B, C))) == Verdicts((OK, OK, OK))
         is_new = last != HIDDEN and (between or first != last)
-        assert way_of(helper) == (last.endpoint, last.relay_port) or not is_new
+        assert way_of(helper) == (last.endpoint, last.port) or not is_new
         assert way_of(helper)[0] == ip_address("203.0.113.5") or is_new
 
 
@@ -190,3 +191,35 @@ def test_a_former_endpoint_is_still_undone_after_a_loop_was_broken() -> None:
         helper.device.peers[A.public_key] = roamed_to
         helper.tunnels.check()
         assert way_of(helper)[0] == ROAMED
+
+
+@pytest.mark.parametrize(
+    ("address", "port", "is_accepted"),
+    [
+        ("44.0.0.7", 1024, True),
+        ("2a01:4f8::7", 65535, True),
+        ("44.0.0.7", 1023, False),
+        *((address, 5000, False) for address in ("192.168.1.1", "172.16.0.1", "100.100.100.200", "169.254.169.254")),
+        *((address, 5000, False) for address in ("127.0.0.1", "224.0.0.1", "255.255.255.255", str(B.overlay_addr))),
+        *(
+            (address, 5000, False)
+            for address in ("::", "fd00:ec2::254", "ff0e::1", "::ffff:44.0.0.7", "64:ff9b::a00:1")
+        ),
+        ("2002:c0a8:101::1", 5000, False),  # 6to4, which a sit interface would send to 192.168.1.1
+    ],
+)
+def test_the_port_of_a_nat_is_accepted_only_on_the_internet(address: str, port: int, is_accepted: bool) -> None:
+    helper = Helper().configured(replace(A, endpoint=ip_address(address), nat_port=port), B)
+    assert (A.public_key in helper.device.peers) is is_accepted
+
+
+def test_an_overlay_net_of_public_addresses_has_no_nat_in_it() -> None:
+    assert not is_nat_endpoint(replace(PINNED, overlay_net=ip_network("44.0.0.0/8")), ip_address("44.0.0.7"), 5000)
+
+
+def test_a_peer_that_has_left_a_punched_path_for_its_relay_is_not_pulled_back() -> None:
+    helper = Helper().configured(behind(B), B)
+    helper.send(SetPeers((PUNCHED, B)))
+    helper.device.peers[A.public_key] = B.overlay_addr
+    helper.tunnels.check()
+    assert way_of(helper)[0] == B.overlay_addr

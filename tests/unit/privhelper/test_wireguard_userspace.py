@@ -139,9 +139,9 @@ errno=0
 
 """
 READING = [
-    PeerStatus(KEY, ip_address("192.0.2.7"), 1_700_000_000, 7, 2**64 - 1),
-    PeerStatus(KEY2, ip_address("2001:db8::7"), 0, 0, 0),
-    PeerStatus(b"\x33" * 32, ip_address("fe80::1"), 0, 0, 0),
+    PeerStatus(KEY, ip_address("192.0.2.7"), 1_700_000_000, 7, 2**64 - 1, 51820),
+    PeerStatus(KEY2, ip_address("2001:db8::7"), 0, 0, 0, 51820),
+    PeerStatus(b"\x33" * 32, ip_address("fe80::1"), 0, 0, 0, 51820),
     PeerStatus(b"\x44" * 32, None, 0, 0, 0),
 ]
 

@@ -142,10 +142,10 @@ class HelperClient:
             async with self._status_lock:  # part 0 starts a new reading, so two readings must not interleave
                 body = await self._read_parts(Op.STATUS)
         statuses, problems = [], []
-        for public_key, version, padded, _, handshake, rx_bytes, tx_bytes in protocol.STATUS.iter_unpack(body):
+        for public_key, version, padded, port, _, handshake, rx_bytes, tx_bytes in protocol.STATUS.iter_unpack(body):
             address = protocol.unpack_address(version, padded) if version else None
             if any(public_key):
-                statuses.append(PeerStatus(public_key, address, handshake, rx_bytes, tx_bytes))
+                statuses.append(PeerStatus(public_key, address, handshake, rx_bytes, tx_bytes, port))
             else:  # a network, with its prefix length in place of the handshake
                 problems.append(Fault.NETWORK_OVERLAPS.encode(ip_network(f"{address}/{handshake}")))
         self.problems = problems
