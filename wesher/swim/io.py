@@ -101,6 +101,9 @@ class StreamData:
     data: bytes
 
 
+CONNECTION_REFUSED: Final = "Connection refused"  # a reason for StreamEnded
+
+
 @dataclass(frozen=True, slots=True)
 class StreamEnded:
     """The other side has closed the stream, or the stream has failed. `reason` has the error, or is empty."""

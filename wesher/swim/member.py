@@ -29,6 +29,7 @@ class Identity:
     """This host's own address, if it advertises a different one: a cloud translates `addr`, or the node is hidden."""
     alternate_ip: IPv4Address | IPv6Address | None = None  # its public address in the other IP version
     is_hidden: bool = False  # others cannot open a connection to this host, so `addr` is the overlay address
+    has_refusing_router: bool = False  # such connections are refused, and not just ignored
     is_moving: bool = False  # members may still check whether this node has left its former address
 
     @property

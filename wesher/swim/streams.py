@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from wesher.swim.config import SwimConfig
 from wesher.swim.event import PushPullFinished, StatementsReceived, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
+    CONNECTION_REFUSED,
     CloseStream,
     Connect,
     Correspondent,
@@ -294,7 +295,8 @@ class Streams:
         """Send the requester an address check's result, unless it connected and then timed out: it may just be slow."""
         request, is_unclear = check.report_request, check.is_request_sent and failure == NO_ANSWER
         if isinstance(request, AddressRequest) and request.source is not None and not is_unclear:
-            self._server.send_address_report(check, AddressReport(request.source, is_reached=not failure))
+            report = AddressReport(request.source, is_reached=not failure, is_refused=failure == CONNECTION_REFUSED)
+            self._server.send_address_report(check, report)
 
     def _close(self, stream: int) -> ActiveStream:
         self._outbox.add_action(CloseStream(stream))

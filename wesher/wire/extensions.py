@@ -20,7 +20,8 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
                                                                    refusal: the remaining bytes, ASCII
     address request     kind 11: 16 bytes | name               I, `name`, have reached you at this address. From which
                                                                    one do I come, and do you reach me there?
-    address report      kind 12: 16 bytes | u8                 from this address; 1 if I reach you there, else 0
+    address report      kind 12: 16 bytes | u8                 from this address; 1 if I reach you there, 2 if the
+                                                                   connection is refused, else 0
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
@@ -201,10 +202,12 @@ class AddressRequest:
 
 @dataclass(frozen=True, slots=True)
 class AddressReport:
-    """The address from which a request came, and whether the sender of the report reaches the other node there."""
+    """The address from which a request came, and whether the sender of the report reaches the other node there.
+    If not, `is_refused` tells a refused connection from an ignored one."""
 
     source: IPv4Address | IPv6Address
     is_reached: bool
+    is_refused: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,9 +304,9 @@ def _encode(message: ExtensionMessage) -> bytes:
         case TunnelReport():
             kind, body = _TUNNEL_REPORT, _encode_tunnel_report(message)
         case AddressRequest(dialled, name):
-            kind, body = _ADDRESS_REQUEST, _encode_ip(dialled) + _encode_name(name)
-        case AddressReport(ip, is_reached):
-            kind, body = _ADDRESS_REPORT, _ADDRESS_REPORT_BODY.pack(_encode_ip(ip), is_reached)
+            kind, body = _ADDRESS_REQUEST, encode_ip(dialled) + _encode_name(name)
+        case AddressReport(ip, is_reached, is_refused):
+            kind, body = _ADDRESS_REPORT, _ADDRESS_REPORT_BODY.pack(encode_ip(ip), 2 if is_refused else is_reached)
         case UnknownExtension(kind, body):
             pass
     return _HEADER.pack(kind, len(body)) + body
@@ -322,7 +325,7 @@ def _encode_tunnel_report(report: TunnelReport) -> bytes:
             report.tx_bytes,
             min(report.missed_pings, 0xFF),
             _TCP_RESULTS.index(report.is_tcp_open),
-            b"" if report.source_ip is None else _encode_ip(report.source_ip),
+            b"" if report.source_ip is None else encode_ip(report.source_ip),
         )
         + report.refusal.encode("ascii", "replace")[:MAX_REFUSAL_BYTES]
     )
@@ -338,10 +341,10 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         if kind == _TUNNEL_REPORT:
             return _decode_tunnel_report(body)
         if kind == _ADDRESS_REPORT:
-            ip, is_reached = _ADDRESS_REPORT_BODY.unpack(body)
-            if is_reached > 1:
+            ip, result = _ADDRESS_REPORT_BODY.unpack(body)
+            if result > 2:
                 raise WireError(Reason.MALFORMED, "an address report with an invalid value")
-            return AddressReport(_decode_ip(ip), bool(is_reached))
+            return AddressReport(decode_ip(ip), is_reached=result == 1, is_refused=result == 2)
     except struct.error:
         raise WireError(Reason.TRUNCATED, f"{len(body)} bytes in an extension message of kind {kind}") from None
     if kind == _HANDSHAKE_REPORT:
@@ -356,7 +359,7 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
     if kind == _TUNNEL_REQUEST:
         return TunnelRequest(_decode_name(body))
     if kind == _ADDRESS_REQUEST:
-        return AddressRequest(_decode_ip(body[:16]), _decode_name(body[16:]))
+        return AddressRequest(decode_ip(body[:16]), _decode_name(body[16:]))
     if kind != _HANDSHAKE_REQUEST:
         return UnknownExtension(kind, body)
     if body:
@@ -400,16 +403,16 @@ def _decode_tunnel_report(body: bytes) -> TunnelReport:
         sent,
         missed_pings,
         _TCP_RESULTS[tcp],
-        _decode_ip(source) if any(source) else None,
+        decode_ip(source) if any(source) else None,
         refusal.decode("ascii"),
     )
 
 
-def _encode_ip(ip: IPv4Address | IPv6Address) -> bytes:
+def encode_ip(ip: IPv4Address | IPv6Address) -> bytes:
     return ip.packed if ip.version == 6 else bytes(10) + b"\xff\xff" + ip.packed
 
 
-def _decode_ip(data: bytes) -> IPv4Address | IPv6Address:
+def decode_ip(data: bytes) -> IPv4Address | IPv6Address:
     if len(data) != 16:
         raise WireError(Reason.TRUNCATED, f"an address of {len(data)} bytes")
     ip = IPv6Address(data)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.unit.swim.single_node import HERE, discard_output, make_node_with, stream, take_stream_actions
 from tests.unit.swim.virtual_network import PORT, START, endpoint
-from wesher.swim.io import Endpoint, StreamAccepted, StreamConnected, StreamData
+from wesher.swim.io import CONNECTION_REFUSED, Endpoint, StreamAccepted, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.swim.view_query import make_view_query, read_address_report
 from wesher.wire.extensions import AddressReport, AddressRequest, encode_extensions
@@ -76,3 +76,12 @@ def test_a_member_checks_at_most_sixty_four_addresses_at_the_same_time() -> None
     node = make_node_with("b")
     asked = [ask(node, 2 * number + 1, f"84.57.1.{number}") for number in range(70)]
     assert [bool(opened) for opened in asked] == [True] * 64 + [False] * 6
+
+
+@pytest.mark.parametrize(("reason", "is_refused"), [(CONNECTION_REFUSED, True), ("No route to host", False)])
+def test_the_report_says_whether_the_router_has_refused_the_connection(reason: str, is_refused: bool) -> None:
+    node = make_node_with("b")
+    (opened,) = ask(node, 1, "84.57.1.10")
+    node.receive_stream(StreamEnded(opened, reason), START)
+    (answer,) = [what for number, what in take_stream_actions(node) if number == 1 and what != "close"]
+    assert read_address_report(answer) == AddressReport(ip_address("84.57.1.10"), False, is_refused)

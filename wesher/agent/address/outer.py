@@ -252,6 +252,8 @@ class OuterAddress:
         if answers:
             decisive = choose_answer(answers, identity.own_ip)
             self._witness = decisive.asked
+            if not is_private(decisive.asked):
+                identity.has_refusing_router = decisive.report.is_refused
             # A neighbour sees neither the public address, nor the router that keeps the Internet out.
             is_settled = is_translated or (identity.is_hidden and self._knows_member_on_internet())
             if not (is_private(decisive.asked) and is_settled):
