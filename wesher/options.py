@@ -519,6 +519,9 @@ AGENT_OPTIONS: Final = (
         "Always advertise this address to other nodes. Default: detect the address at which they reach this node."),
     Option("no-relay", None, "", str, OptionGroup.GOSSIP,
         "Do not relay traffic between nodes that cannot reach each other."),
+    Option("no-direct", None, "", str, OptionGroup.GOSSIP,
+        "Do not attempt NAT traversal, which shows this node's public address to other nodes behind NAT. Traffic to "
+        "them stays relayed."),
     Option("routes", "NET[=ADDR],...", "", parse_routes, OptionGroup.SUBNETS,
         "Advertise routes to these subnets. ADDR is an always-on host in the subnet: if the health check to it fails, "
         "other nodes switch to another gateway."),

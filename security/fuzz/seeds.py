@@ -45,6 +45,7 @@ from wesher.wire.extensions import (
 from wesher.wire.keyring import Keyring
 from wesher.wire.limits import MAX_EXTENSION_MESSAGES
 from wesher.wire.messages import MessageType, PushPull
+from wesher.wire.traversal import Go, Locate, Located, Offer, Probe, Ready, encode_traversal
 
 CORPUS = Path(__file__).parent / "corpus"
 GOLDEN = Path(__file__).parents[2] / "tests" / "golden"
@@ -64,6 +65,7 @@ def main() -> None:
         ("stream", _streams()),
         ("codec", _messages()),
         ("extensions", _extensions()),
+        ("traversal", _traversal_messages()),
         ("lzw", _code_streams()),
         ("gob", _values()),
         ("node_meta", _metadata()),
@@ -140,6 +142,18 @@ def _extensions() -> Iterator[bytes]:
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]
     )
     yield encode_extensions([StatementList(_STATEMENTS), CertificateDigest(bytes(32))])
+
+
+def _traversal_messages() -> Iterator[bytes]:
+    endpoint = IPv4Address("44.0.0.2"), 40000
+    offers = (
+        Offer(ipv4=endpoint, sends_first=True, setup_ms=0xFFFF),
+        Offer(ipv6=endpoint, wait_s=60),
+        Offer(declines=True),
+    )
+    others = Locate(), Located(endpoint), Ready(endpoint[0], 300), Go(endpoint[0]), Probe(wants_answer=True)
+    for message in offers + others:
+        yield encode_traversal(message)
 
 
 def _code_streams() -> Iterator[bytes]:

@@ -404,6 +404,7 @@ class Machine:
             advertised_addr=self.at.ip.packed,
             is_advertised_addr_automatic=self.follows_addresses,
             guest_interfaces={},
+            allows_direct=True,
             is_relay=False,  # no simulated machine has an interface
             bind_iface="",
             cluster_port=PORT,

@@ -12,7 +12,7 @@ import socket
 import struct
 import sys
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -21,9 +21,11 @@ from privhelper.protocol import Peer
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
+from wesher.mesh.traversal.demand import Demand
 from wesher.swim.event import Event, MemberJoined, PushPullFinished, TurnedAway, ViewQueryFinished
 from wesher.swim.io import (
     ALL_ON_LINK,
+    CONNECTION_REFUSED,
     Action,
     CloseStream,
     Connect,
@@ -39,6 +41,8 @@ from wesher.swim.io import (
 )
 from wesher.swim.node import Node
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
+from wesher.wire import traversal
+from wesher.wire.errors import WireError
 from wesher.wire.limits import MAX_DATAGRAM_BYTES
 
 _MAX_DATAGRAMS_PER_DRAIN: Final = 256
@@ -79,7 +83,12 @@ class GossipTransport:
         """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
         self._timer_ran = asyncio.Event()
         self.relay: PacketRelay | None = None
-        self._relay_interface = 0
+        self.on_traversal_message: Callable[[traversal.TraversalMessage, Endpoint], None] = lambda *_: None
+        self.tunnel_index: int | None = None
+        """The index of the WireGuard interface. Only what arrives there is relayed or counts for NAT traversal, because
+        on any other interface, anyone could forge a member's source address."""
+        self.demands: Mapping[Address, Demand] = {}  # these are told what the agent itself sends to each address
+        self.stream_addrs: dict[int, Address] = {}  # the other end of each open stream
         self._peer_addrs: Collection[Address] = ()
         self._overlay_addr: Address | None = None
         self._arrivals: dict[Address, Address] = {}
@@ -87,11 +96,6 @@ class GossipTransport:
         or the sender or a firewall along the path will drop them."""
         self.ignored_ip: Address | None = None  # datagrams that arrive at this local address are dropped
         self.link_index = 0  # the index of the interface with this host's own address, if that is IPv6
-
-    def start_relay(self, relay: PacketRelay, interface: int) -> None:
-        """Offer `relay` the datagrams that arrive on the WireGuard interface, whose index is `interface`. On any other
-        interface, anyone could forge a member's source address."""
-        self.relay, self._relay_interface = relay, interface
 
     def set_tunnels(self, peer_addrs: Collection[Address], own_addr: Address) -> None:
         """Set the overlay addresses of the peers and of this node. Datagrams to a peer are then sent from `own_addr`,
@@ -240,7 +244,10 @@ class GossipTransport:
                 continue  # a hidden member's keepalive
             endpoint, now = _parse_endpoint(source), monotonic()
             local_ip, interface = _parse_arrival(ancillary)
-            is_tunnelled = interface == self._relay_interface
+            is_tunnelled = interface == self.tunnel_index
+            if is_tunnelled and data.startswith(traversal.MAGIC):
+                self._on_traversal_datagram(data, endpoint)
+                continue
             receivers = self.relay.route(data, endpoint, now) if self.relay is not None and is_tunnelled else None
             if receivers is None:
                 if local_ip is not None and local_ip not in ALL_ON_LINK.values():
@@ -252,11 +259,21 @@ class GossipTransport:
                     self.send(receiver, data)
         return True
 
+    def _on_traversal_datagram(self, data: bytes, source: Endpoint) -> None:
+        try:
+            message = traversal.decode_traversal(data)
+        except WireError as error:
+            self._node.counters[error.code] += 1
+        else:
+            self.on_traversal_message(message, source)
+
     def _create_accepted_stream(self) -> asyncio.Protocol:
         self._last_accepted += 2
         return _Stream(self, self._last_accepted, accepted=True)
 
     def on_stream_input(self, event: StreamInput) -> None:
+        if isinstance(event, StreamAccepted) and event.source is not None:
+            self.stream_addrs[event.stream] = event.source
         if self._is_running:
             self._node.receive_stream(event, monotonic())
             self.process_output()
@@ -266,6 +283,12 @@ class GossipTransport:
 
     def on_stream_lost(self, stream: int) -> None:
         self._streams.pop(stream, None)
+        self._on_stream_over(stream)
+
+    def _on_stream_over(self, stream: int) -> None:
+        address = self.stream_addrs.pop(stream, None)
+        if address is not None and address in self.demands:
+            self.demands[address].on_own_stream(monotonic())
 
     # --- output
 
@@ -274,12 +297,14 @@ class GossipTransport:
             case SendDatagram(to, data):
                 self.send(to, data)
             case Connect(stream, to):
+                self.stream_addrs[stream] = to.ip
                 task = self._dials[stream] = self._loop.create_task(self._dial(stream, to))
                 task.add_done_callback(lambda _: self._dials.pop(stream, None))
             case SendStream(stream, data):
                 if stream in self._streams:
                     self._streams[stream].write(data)
             case CloseStream(stream):
+                self._on_stream_over(stream)
                 transport = self._streams.pop(stream, None)
                 if transport is not None:
                     transport.close()
@@ -298,6 +323,8 @@ class GossipTransport:
 
     def send(self, to: Endpoint, data: bytes) -> None:
         """Send a datagram from the gossip port. Errors are only counted."""
+        if self.demands and to.ip in self.demands:
+            self.demands[to.ip].on_own_datagram(len(data), to.ip.version)
         mapped = self._udp.family == socket.AF_INET6 and to.ip.version == 4
         host = f"::ffff:{to.ip}" if mapped else str(to.ip)
         source = self._arrivals.get(to.ip)
@@ -314,6 +341,8 @@ class GossipTransport:
     async def _dial(self, stream: int, to: Endpoint) -> None:
         try:
             await self._loop.create_connection(lambda: _Stream(self, stream, accepted=False), str(to.ip), to.port)
+        except ConnectionRefusedError:
+            self.on_stream_input(StreamEnded(stream, CONNECTION_REFUSED))
         except OSError as error:
             # asyncio's own text would repeat the address
             reason = os.strerror(error.errno) if error.errno else str(error)

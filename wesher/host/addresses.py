@@ -84,6 +84,15 @@ def find_source_address(target: Address) -> Address | None:
         return None
 
 
+def find_ipv6_sender() -> Address | None:
+    """Return the IPv6 address from which WireGuard sends to the Internet, or None if there is no route. Unlike
+    `find_source_address`, this may be a temporary address (RFC 8981), because WireGuard states no preference."""
+    with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+        sock.connect((str(DEFAULT_ROUTE_TARGETS[1]), DISCARD_PORT))
+        return ip_address(str(sock.getsockname()[0]).partition("%")[0])
+    return None
+
+
 def find_default_route_sources() -> list[Address]:
     """Return the source addresses of packets that take a default route, IPv4 first."""
     return [source for target in DEFAULT_ROUTE_TARGETS if (source := find_source_address(target)) is not None]

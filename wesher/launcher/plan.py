@@ -110,6 +110,7 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         advertised_addr=bind_address.advertised,
         is_advertised_addr_automatic=_is_advertised_addr_automatic(options),
         guest_interfaces=bind_address.guest_interfaces,
+        allows_direct=not options.no_direct,
         is_relay=not options.no_relay and bind_address.bind.is_unspecified,
         bind_iface=options.bind_iface or "",
         cluster_port=options.cluster_port,

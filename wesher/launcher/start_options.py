@@ -30,6 +30,7 @@ class StartOptions:
     ip_as_name: bool = False
     advertise_addr: Address | None = None
     no_relay: bool = False
+    no_direct: bool = False
     routes: tuple[Route, ...] = ()
     profile: str
     meta_format: str

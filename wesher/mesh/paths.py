@@ -5,7 +5,9 @@ Paths are tried in this order:
     direct     the address at which the peer answers gossip (swim/address_book.py), then the one that it advertises
     relayed    through a public node to which this one has a direct path, the nearest first
 
-A hidden peer has no address to try. It opens the tunnel itself, and WireGuard learns the endpoint (LEARNED).
+A hidden peer has no address to try. It opens the tunnel itself, and WireGuard learns the endpoint (LEARNED). Two hidden
+nodes start on a relay, and may then punch a direct path through their NATs. That path is found and watched elsewhere
+(mesh/traversal/), and kept here until it is given up, or WireGuard is back at a relay.
 
 Only the tunnel shows whether a path works, because a firewall can treat WireGuard and gossip differently. So a path is
 kept until its tunnel falls silent (tunnel_silence.py), and a relay is left only for an address at which the peer
@@ -21,7 +23,7 @@ after 5 s. So the end with the lower public key always acts first.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final, NamedTuple
@@ -48,14 +50,21 @@ REST_S: Final = 60.0
 
 
 class Path(NamedTuple):
-    """The endpoint of a peer. With a `relay_port`, it is the overlay address of a relay."""
+    """The endpoint of a peer. With a `relay_port`, it is the overlay address of a relay. With a `nat_port`, it is the
+    public address of a hidden peer, and the path is *punched*."""
 
     endpoint: Address
     relay_port: int = 0
+    nat_port: int = 0
+
+    @classmethod
+    def of(cls, peer: Peer) -> Path:
+        return cls(peer.endpoint, peer.relay_port, peer.nat_port)
 
     @property
     def is_direct(self) -> bool:
-        return not self.relay_port and self.endpoint != LEARNED
+        """Whether the path leads to one of the addresses that gossip knows."""
+        return not self.relay_port and not self.nat_port and self.endpoint != LEARNED
 
 
 _LEARNED: Final = Path(LEARNED)
@@ -78,6 +87,11 @@ class Reach(NamedTuple):
     is_live: bool = False
     is_go_node: bool = False
 
+    @property
+    def needs_traversal(self) -> bool:
+        """Whether a hidden node would have to punch a hole to reach the peer directly."""
+        return self.advertised is None and self.working is None and not self.is_go_node
+
 
 class RelayPeer(NamedTuple):
     """A peer that relays packets at the endpoint `path`."""
@@ -89,13 +103,17 @@ class RelayPeer(NamedTuple):
 
 @dataclass(slots=True)
 class _Tunnel:
-    """`endpoint` is the one that WireGuard uses, as far as is known. `failed` has the paths tried since the last packet
-    arrived. `leaves_at` is when it gives up a path that can no longer be used."""
+    """`endpoint` and `port` are what WireGuard uses, as far as is known. `failed` has the paths tried since the last
+    packet arrived. `leaves_at` is when it gives up a path that can no longer be used. `session_relay` is the relay that
+    a punched path can return to without a new session."""
 
     path: Path
     silence: Silence
     reach: Reach
     endpoint: Address | None = None
+    port: int = 0
+    session_relay: Address | None = None
+    is_punch_over: bool = False
     failed: set[Path] = field(default_factory=set)
     retry_at: float = -inf
     retry_delay_s: float = FIRST_RETRY_DELAY_S
@@ -145,12 +163,14 @@ class _Tunnel:
 
 class Paths:
     """Chooses the path of each peer. `public_key` is this node's, and all times are on its monotonic clock.
+    `may_punch` says whether an address and a port are acceptable for a punched path.
 
     The caller sends the result of `choose` to the helper, and then calls `on_applied`. Between such changes, it passes
     WireGuard's counters to `observe`: regularly, and at `check_at`."""
 
-    def __init__(self, public_key: bytes) -> None:
+    def __init__(self, public_key: bytes, may_punch: Callable[[Address, int], bool] = lambda *_: False) -> None:
         self._public_key = public_key
+        self._may_punch = may_punch
         self._tunnels: dict[bytes, _Tunnel] = {}
         self._open_at: dict[bytes, float] = {}
         self._relay_paths: set[Path] = set()
@@ -185,6 +205,22 @@ class Paths:
         if (tunnel := self._tunnels.get(public_key)) is not None:
             tunnel.move(tunnel.path, is_reset=True)
 
+    def is_punched(self, public_key: bytes) -> bool:
+        return public_key in self._tunnels and bool(self._tunnels[public_key].path.nat_port)
+
+    def punch(self, public_key: bytes, address: Address, port: int) -> None:
+        """Make the next `choose` move a relayed tunnel to the peer's public endpoint, with its session."""
+        if (tunnel := self._tunnels.get(public_key)) is not None:
+            tunnel.session_relay = tunnel.endpoint
+            tunnel.move(Path(address, nat_port=port), is_reset=tunnel.is_reset)
+
+    def end_punch(self, public_key: bytes, *, keeps_session: bool) -> None:
+        """Make the next `choose` move a tunnel from its punched path to a relay, if there is one. The former relay can
+        carry on with the session only if no handshake has passed it by."""
+        if self.is_punched(public_key):
+            tunnel = self._tunnels[public_key]
+            tunnel.is_punch_over, tunnel.session_relay = True, tunnel.session_relay if keeps_session else None
+
     def observe(self, statuses: Iterable[PeerStatus], now: float) -> tuple[bool, list[bytes]]:
         """Update each tunnel's verdict and endpoint from WireGuard's `statuses`. Return whether `choose` has work to
         do, and the public keys of the peers that must be sent a test packet."""
@@ -212,7 +248,7 @@ class Paths:
                 or tunnel.needs_next_path(now)
                 or tunnel.needs_better_path(now)
             )
-            tunnel.endpoint = status.endpoint
+            tunnel.endpoint, tunnel.port = status.endpoint, status.port
         return is_due, tested
 
     def choose(
@@ -282,9 +318,17 @@ class Paths:
 
     def _with_current_path(self, peer: Peer) -> Peer:
         tunnel = self._tunnels[peer.public_key]
-        endpoint, relay_port = tunnel.path
-        is_same = (peer.endpoint, peer.relay_port, peer.is_reset) == (endpoint, relay_port, tunnel.is_reset)
-        return peer if is_same else replace(peer, endpoint=endpoint, relay_port=relay_port, is_reset=tunnel.is_reset)
+        is_same = (Path.of(peer), peer.is_reset) == (tunnel.path, tunnel.is_reset)
+        return peer if is_same else replace(peer, **tunnel.path._asdict(), is_reset=tunnel.is_reset)
+
+    def _adopt_punched_path(self, tunnel: _Tunnel) -> None:
+        """Notice that WireGuard has a hidden peer at a public endpoint: from an earlier agent, or because the peer's
+        probes got through after this end had given up."""
+        endpoint = tunnel.endpoint
+        is_news = endpoint is not None and not tunnel.path.nat_port and endpoint not in tunnel.reach.addresses
+        if endpoint is not None and is_news and not tunnel.is_reset and self._may_punch(endpoint, tunnel.port):
+            tunnel.session_relay = None
+            tunnel.move(Path(endpoint, nat_port=tunnel.port), is_reset=False)
 
     def _update_tunnel(
         self,
@@ -310,6 +354,12 @@ class Paths:
         if has_news:
             tunnel.retry_at = now + delay_s if tunnel.path.relay_port else -inf
             tunnel.retry_delay_s, tunnel.rests_until = FIRST_RETRY_DELAY_S, -inf
+        if is_hidden and reach.needs_traversal:
+            self._adopt_punched_path(tunnel)
+        if tunnel.path.nat_port and tunnel.endpoint not in overlay:
+            _keep_or_leave_punched_path(tunnel, relays, now, is_hidden=is_hidden)
+            return
+        tunnel.is_punch_over = False
         watched = tunnel.path  # the verdict is about this path, even if the peer has just moved the tunnel
         if _follow_wireguard(tunnel, relays, overlay):
             tunnel.leaves_at = inf
@@ -370,6 +420,22 @@ def _follow_wireguard(tunnel: _Tunnel, relays: Sequence[RelayPeer], overlay: Col
         )
         return reach.advertised is None or tunnel.silence.verdict is Verdict.WORKS
     return tunnel.path.endpoint in reach.addresses
+
+
+def _keep_or_leave_punched_path(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float, *, is_hidden: bool) -> None:
+    """Keep the path unless it is given up or no longer needed. Without a relay, even a dead one is the best hope."""
+    is_over, tunnel.is_punch_over = tunnel.is_punch_over, False
+    tunnel.failed.clear()
+    tunnel.rests_until = -inf
+    if tunnel.silence.verdict is not Verdict.WORKS:
+        tunnel.silence.stop()
+    former = next((relay.path for relay in relays if relay.path.endpoint == tunnel.session_relay), None)
+    if tunnel.has_better_path:
+        _move_to_better_path(tunnel, now)
+    elif is_over and former is not None:
+        tunnel.move(former, is_reset=tunnel.is_reset)
+    elif (is_over and relays) or not (is_hidden and tunnel.reach.needs_traversal):
+        tunnel.move(_choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
 
 
 def _move_to_better_path(tunnel: _Tunnel, now: float) -> None:

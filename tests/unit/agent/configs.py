@@ -21,6 +21,7 @@ def config(**changes: object) -> AgentConfig:
         "is_advertised_addr_automatic": True,
         "guest_interfaces": {"eth0": False, "docker0": True},
         "is_relay": True,
+        "allows_direct": True,
         "bind_iface": "",
         "cluster_port": 7946,
         "profile": "mesh",

@@ -155,12 +155,12 @@ def test_the_packets_of_hidden_members_go_to_the_relay_and_their_gossip_to_the_n
             b.setblocking(False)
             relay = PacketRelay(port, [Index(bytes(4), bytes([3] * 32), inf)])
             relay.set_clients({ip_address(f"127.0.0.{last}"): bytes([last] * 32) for last in (2, 3)})
-            node.gossip.start_relay(relay, interface=0)
+            node.gossip.relay, node.gossip.tunnel_index = relay, 0
             packet = b"\x04" + bytes(1451)
             a.sendto(packet, (str(node.endpoint.ip), node.endpoint.port))
             await wait_until(lambda: bool(node.node.counters))  # it came from another interface than WireGuard's
             node.node.counters.clear()
-            node.gossip.start_relay(relay, socket.if_nametoindex("lo"))
+            node.gossip.tunnel_index = socket.if_nametoindex("lo")
             a.sendto(packet, (str(node.endpoint.ip), node.endpoint.port))
             assert await asyncio.get_running_loop().sock_recv(b, 2000) == packet
             assert not node.node.counters

@@ -228,6 +228,7 @@ def test_without_options_the_defaults_are_those_of_the_original(run, plans):
         is_advertised_addr_automatic=True,
         guest_interfaces={},
         is_relay=True,
+        allows_direct=True,
         bind_iface="",
         cluster_port=7946,
         profile="mesh",

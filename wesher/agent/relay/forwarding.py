@@ -83,6 +83,20 @@ class PacketRelay:
         }
         self._by_key = {client.key: client for client in self._by_address.values()}
 
+    def get_client_key(self, address: Address) -> bytes | None:
+        client = self._by_address.get(address)
+        return None if client is None else client.key
+
+    def pause(self, one: Address, other: Address, now: float, seconds: float) -> None:
+        """Drop the packets between two clients for a moment, while they try a direct path (rendezvous.py)."""
+        ends = self._by_address[one], self._by_address[other]
+        for client, peer in (ends, ends[::-1]):
+            client.paused_until = {key: at for key, at in client.paused_until.items() if now < at}
+            client.paused_until[peer.key] = now + seconds
+
+    def is_paused(self, one: Address, other: Address, now: float) -> bool:
+        return self._by_address[one].is_paused(self._by_address[other], now)
+
     def route(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
         """Return a datagram's one receiver, nothing if it must be dropped, or None if it isn't meant for the relay. The
         caller sends it; this records its session index and counts it against the rate limits."""
@@ -95,7 +109,9 @@ class PacketRelay:
             receiver = self._find_by_mac1(data, sender, now)
         else:
             receiver = self._find_by_index(data[8:12] if kind == _RESPONSE else data[4:8])
-        if receiver is None or receiver is sender or not self._packet_limit.take(sender, 1, now):
+        if receiver is None or receiver is sender or sender.is_paused(receiver, now):
+            return ()
+        if not self._packet_limit.take(sender, 1, now):
             return ()
         if kind in (_INITIATION, _RESPONSE) and not self._admit_handshake(data, sender, receiver, now):
             return ()
@@ -153,9 +169,13 @@ class _Client:
     key: bytes
     mac1: hashlib.blake2s = field(init=False)
     called_at: dict[bytes, float] = field(default_factory=dict)  # unanswered initiations to it, by the sender's key
+    paused_until: dict[bytes, float] = field(default_factory=dict)  # by the other client's key
 
     def __post_init__(self) -> None:
         self.mac1 = hashlib.blake2s(digest_size=16, key=hashlib.blake2s(b"mac1----" + self.key).digest())
+
+    def is_paused(self, other: _Client, now: float) -> bool:
+        return now < self.paused_until.get(other.key, -inf)
 
 
 class _SharedLimit:

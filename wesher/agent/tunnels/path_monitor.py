@@ -12,12 +12,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
 from ipaddress import ip_address
 from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
+from privhelper.policy import is_nat_endpoint
 from privhelper.protocol import LEARNED, Peer, PeerStatus
 from wesher.agent.address.choice import is_same_link
 from wesher.agent.address.members import MemberAddresses
@@ -44,8 +47,11 @@ CHECK_INTERVAL_S: Final = 5.0
 MIN_CHECK_INTERVAL_S: Final = 0.25
 """The usual and the shortest time between two readings of WireGuard's counters."""
 
+HIDDEN_CHECK_INTERVAL_S: Final = 2.0
+"""The usual time if some tunnel could be punched, so that a ping per second leads to an attempt within 10 s."""
+
 PEERS_PER_INTERVAL: Final = 100
-"""Larger meshes stretch both intervals in proportion, so that watching costs the same share of CPU time."""
+"""Larger meshes stretch these intervals in proportion, so that watching costs the same share of CPU time."""
 
 SUSPECT_RELAY_S: Final = 3.0
 """A relay that has been suspect for this long is replaced if there is another one. Waiting until gossip declares it
@@ -58,7 +64,10 @@ class PathMonitor:
     """Chooses the peers' endpoints, and tells gossip where else to look for members.
 
     `request_sync` asks the caller to run `choose` again. The caller must hold `lock` from `choose` until `on_applied`,
-    so that no reading of WireGuard's counters straddles a reset."""
+    so that no reading of WireGuard's counters straddles a reset.
+
+    hidden_peers    the peers that only hole punching could reach directly, by gossip endpoint
+    setup_times_s   how long the helper took for the last few changes"""
 
     def __init__(
         self,
@@ -69,20 +78,32 @@ class PathMonitor:
         known_nodes: KnownNodes,
         request_sync: Callable[[], None],
     ) -> None:
+        pinned = local_node.session.pinned
         self.lock = asyncio.Lock()
+        self.hidden_peers: Mapping[Endpoint, Peer] = {}
+        self.setup_times_s = deque([0.0], maxlen=3)
         self._gossip = gossip
         self._node = node
         self._local_node = local_node
         self._helper = helper
         self._known_nodes = known_nodes
         self._request_sync = request_sync
-        self._addresses = MemberAddresses(node.identity, local_node.session.pinned.accepted_subnets)
+        self._addresses = MemberAddresses(node.identity, pinned.accepted_subnets)
         self._peers: Mapping[str, Peer] = {}
-        self._paths = Paths(local_node.session.pinned.public_key)
-        self._resets: set[bytes] = set()
+        self._paths = Paths(pinned.public_key, partial(is_nat_endpoint, pinned))
+        self._orders: list[Callable[[], None]] = []  # changes to `_paths` that wait for the next `choose`
+        self._statuses: Mapping[bytes, PeerStatus] = {}
+        self._reading_wanted_at = inf
+        self._has_read = asyncio.Event()  # these two are only ever set for an instant
+        self._has_applied = asyncio.Event()
         self._changed = asyncio.Event()
         self._checked_at = self._keepalives_sent_at = -inf
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
+
+    @property
+    def setup_s(self) -> float:
+        """How long the helper usually takes for a change: the median, because one stall says little."""
+        return sorted(self.setup_times_s)[len(self.setup_times_s) // 2]
 
     async def choose(self, peers: Sequence[Peer], rejected_names: Collection[str] = ()) -> tuple[Peer, ...]:
         """Return `peers` with their endpoints filled in, apply pending resets, and give gossip the members' other
@@ -95,8 +116,9 @@ class PathMonitor:
         reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
         relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
         self._update_shared_ip(reach.values())
-        while self._resets:
-            self._paths.reset(self._resets.pop())
+        self._update_hidden_peers(peers, members, reach)
+        while self._orders:
+            self._orders.pop(0)()
         chosen = self._paths.choose(peers, reach, relays, now, is_hidden=self._node.identity.is_hidden)
         opening = self._paths.get_next_opening(now)
         if opening < inf:
@@ -118,6 +140,8 @@ class PathMonitor:
         clients = () if self._node.identity.is_hidden else self._paths.list_unrelayed(active_peers.values())
         self._gossip.set_relay_clients(clients)
         self._changed.set()
+        self._has_applied.set()
+        self._has_applied.clear()
 
     def doubt(self, name: str) -> None:
         """Schedule a test of the tunnel to a member that may have restarted or moved."""
@@ -128,8 +152,42 @@ class PathMonitor:
     def reset(self, peers: Iterable[Peer]) -> None:
         """Schedule a new handshake with `peers`, even if WireGuard believes that it has a session with them."""
         for peer in peers:
-            self._resets.add(peer.public_key)
+            self._orders.append(partial(self._paths.reset, peer.public_key))
             self._request_sync()
+
+    def is_punched(self, public_key: bytes) -> bool:
+        return self._paths.is_punched(public_key)
+
+    async def punch(self, public_key: bytes, endpoint: Endpoint) -> None:
+        """Move a relayed tunnel to a hidden peer's public endpoint, and wait until WireGuard has that."""
+        await self._carry_out(partial(self._paths.punch, public_key, *endpoint))
+
+    async def end_punch(self, public_key: bytes, *, keeps_session: bool) -> None:
+        """Move a tunnel back to a relay, as `Paths.end_punch` does, and wait until WireGuard has that."""
+        await self._carry_out(partial(self._paths.end_punch, public_key, keeps_session=keeps_session))
+
+    async def reset_now(self, public_key: bytes) -> None:
+        """Like `reset`, but wait until WireGuard has dropped the session."""
+        await self._carry_out(partial(self._paths.reset, public_key))
+
+    async def _carry_out(self, order: Callable[[], None]) -> None:
+        self._orders.append(order)
+        self._request_sync()
+        while order in self._orders:
+            await self._has_applied.wait()
+        async with self.lock:  # the helper may still be at work on it
+            pass
+
+    async def read_counters(self, within_s: float) -> Mapping[bytes, PeerStatus]:
+        """Return the next reading by public key, and have that made `within_s` seconds from now if possible."""
+        self._reading_wanted_at = min(self._reading_wanted_at, monotonic() + within_s)
+        self._changed.set()
+        await self._has_read.wait()
+        return self._statuses
+
+    def get_name(self, overlay_addr: Address | None) -> str | None:
+        """Return the name of the peer that has this overlay address."""
+        return next((peer.name for peer in self._peers.values() if peer.overlay_addr == overlay_addr), None)
 
     def on_member_suspected(self, member: Member) -> None:
         """Test the member's tunnel. If it relays for this node, choose again once it has had time to refute."""
@@ -161,8 +219,9 @@ class PathMonitor:
 
     def _get_next_check_time(self) -> float:
         stretch = max(1.0, len(self._peers) / PEERS_PER_INTERVAL)
-        due = min(self._checked_at + stretch * CHECK_INTERVAL_S, self._paths.check_at) if self._peers else inf
-        return max(due, self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
+        interval_s = HIDDEN_CHECK_INTERVAL_S if self.hidden_peers else CHECK_INTERVAL_S
+        due = min(self._checked_at + stretch * interval_s, self._paths.check_at) if self._peers else inf
+        return max(min(due, self._reading_wanted_at), self._checked_at + stretch * MIN_CHECK_INTERVAL_S)
 
     def _get_next_keepalive_time(self) -> float:
         is_needed = self._node.identity.is_hidden or self._shared_ip is not None
@@ -178,7 +237,17 @@ class PathMonitor:
         if is_shared and self._shared_ip != before:
             self.reopen()
 
-    def _act_on_counters(self, statuses: Iterable[PeerStatus]) -> None:
+    def _update_hidden_peers(
+        self, peers: Iterable[Peer], members: Mapping[str, Member], reach: Mapping[str, Reach]
+    ) -> None:
+        own = self._node.identity
+        self.hidden_peers = {
+            Endpoint(peer.overlay_addr, members.get(peer.name, own).port): peer
+            for peer in peers
+            if own.is_hidden and reach[peer.name].needs_traversal
+        }
+
+    def _act_on_counters(self, statuses: Sequence[PeerStatus]) -> None:
         """Feed WireGuard's counters to the path logic, send the test packets it asks for, and resync if a path is due
         to change."""
         self._checked_at = monotonic()
@@ -188,6 +257,9 @@ class PathMonitor:
                 send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
         if is_due:
             self._request_sync()
+        self._statuses, self._reading_wanted_at = {status.public_key: status for status in statuses}, inf
+        self._has_read.set()
+        self._has_read.clear()
 
     def _send_keepalives(self) -> None:
         """Send an empty datagram through each direct tunnel. It comes from the gossip port, so that a stateful firewall
@@ -195,7 +267,7 @@ class PathMonitor:
         the discard port."""
         for member in self._node.get_live_others():
             meta, peer = decode_or_none(member.meta), self._peers.get(member.name)
-            if meta is not None and peer is not None and Path(peer.endpoint, peer.relay_port).is_direct:
+            if meta is not None and peer is not None and Path.of(peer).is_direct:
                 port = DISCARD_PORT if meta.claim is None else member.port
                 self._gossip.send(Endpoint(meta.overlay_addr, port), b"")
 
@@ -207,7 +279,7 @@ class PathMonitor:
         elif saved is not None:
             advertised, metadata = ip_address(saved.gossip_addr), saved.meta or b""
         else:
-            is_direct = Path(peer.endpoint, peer.relay_port).is_direct
+            is_direct = Path.of(peer).is_direct
             return Reach([peer.endpoint], peer.endpoint) if is_direct else Reach()
         meta, is_peer_hidden = decode_or_none(metadata), is_hidden(advertised, metadata)
         addresses = self._list_addresses(peer.name, advertised, metadata)
@@ -272,7 +344,8 @@ def _log_paths(before: Mapping[str, Peer], after: Mapping[str, Peer]) -> None:
     for peer in after.values():
         old = before.get(peer.name)
         has_moved = old is not None and (old.endpoint, old.relay_port) != (peer.endpoint, peer.relay_port)
-        if peer.endpoint != LEARNED and (has_moved or old is None or peer.is_reset):
+        is_traversal = peer.nat_port or (old is not None and old.nat_port)  # hole_punching.py logs the outcome
+        if peer.endpoint != LEARNED and not is_traversal and (has_moved or old is None or peer.is_reset):
             path = f"relay {names.get(peer.endpoint)!a}" if peer.relay_port else peer.endpoint
             log.log(logging.INFO if has_moved else logging.DEBUG, "tunnel to %a: trying %s", peer.name, path)
 

@@ -143,12 +143,14 @@ class PeerSync:
 
     async def _sync(self) -> None:
         """Choose the peers, their paths and gateways, apply them if they changed, and schedule a retry on failure."""
+        began_at = monotonic()
         selection = await self._select_with_handshakes()
         peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
         if peers != self._last_applied or any(peer.is_reset for peer in peers):
             self._last_applied, resend_count = None, self._resend_count
             await self._apply(peers)
+            self.paths.setup_times_s.append(monotonic() - began_at)
             if not self.failures:
                 self.synced.set()
                 if resend_count == self._resend_count:  # otherwise the helper has repaired something meanwhile

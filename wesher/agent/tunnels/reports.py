@@ -152,7 +152,7 @@ def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
     """Return the address that a peer's packets come from, if it isn't the advertised one. A hidden peer advertises
     none. WireGuard is the better witness here: a stranger can replay gossip from any address, but not tunnel
     packets."""
-    is_expected = peer.endpoint in (LEARNED, tunnel.endpoint) or peer.relay_port != 0
+    is_expected = peer.endpoint in (LEARNED, tunnel.endpoint) or peer.port != 0
     return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
 
 

@@ -8,10 +8,12 @@ from typing import Any
 from wesher.agent.core import Core
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.agent.relay.index_file import RelayIndexFile
+from wesher.agent.relay.rendezvous import Rendezvous
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.go_sessions import GoSessionRenewal
 from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.agent.tunnels.hole_punching import HolePuncher
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
 from wesher.host.addresses import read_interface_index
@@ -33,13 +35,16 @@ from wesher.swim.event import (
     PushPullFinished,
     ReportRequested,
 )
+from wesher.swim.io import Endpoint
 from wesher.wire.extensions import HandshakeRequest, TunnelRequest
+from wesher.wire.traversal import TraversalMessage
 
 
 class Tunnels:
     """This node's tunnels. They start with the `saved_nodes` and the helper's peers, before gossip confirms either.
 
     peer_sync    chooses the peers and their paths, and sends them to the helper
+    puncher      replaces the relayed paths between hidden nodes with direct ones
     conflicts    moves this node to another overlay address if a member has a better claim to it
     status       caches what WireGuard reports about the peers
     reporter     describes the tunnels to members that run `wesher why` or `wesher graph`
@@ -61,6 +66,7 @@ class Tunnels:
         self._retained.adopt(restore_saved_peers(saved_nodes, session.pinned, alive_since=alive_since))
         self._retained.adopt(session.active_peers.values())
         self.peer_sync = PeerSync(helper, node, local_node, self._retained, gossip, gateways, core.known_nodes)
+        self.puncher = HolePuncher(node, local_node, gossip, self.peer_sync.paths, is_enabled=config.allows_direct)
         self.conflicts = AddressConflictResolver(
             helper, node, local_node, self.peer_sync, core.known_nodes, MoveBackoff(core.rng), subnets
         )
@@ -68,18 +74,23 @@ class Tunnels:
         self.reporter = TunnelReporter(node, gossip, local_node, self.peer_sync, self.status, explain_absence)
         self._go_sessions = GoSessionRenewal(node, gossip, local_node, helper, self.peer_sync)
         self._relay_indexes = RelayIndexFile(f"{config.state_file}.relay")
+        self._rendezvous: Rendezvous | None = None
+        gossip.tunnel_index = read_interface_index(session.pinned.interface)
+        gossip.on_traversal_message = self._on_traversal_message
 
     def start_relay(self) -> None:
         """Resume relaying for the peers that the helper has kept, without waiting for gossip to confirm them."""
         gossip, session, indexes = self._core.gossip, self._core.local_node.session, self._relay_indexes
-        relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
-        gossip.start_relay(relay, read_interface_index(session.pinned.interface))
+        gossip.relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
+        self._rendezvous = Rendezvous(gossip.relay, gossip, self.status)
         gossip.set_relay_clients(session.active_peers.values())
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
         return [
             self.peer_sync.run(),
             self.peer_sync.paths.run(),
+            self.puncher.run(),
+            *([self._rendezvous.run()] if self._rendezvous else []),
             self.conflicts.run(),
             self._go_sessions.run(),
             self._relay_indexes.keep_saving(),
@@ -113,6 +124,11 @@ class Tunnels:
                 peer_sync.request_sync()
             case ReportRequested(HandshakeRequest() | TunnelRequest() as request):
                 self.reporter.on_report_requested(request)
+
+    def _on_traversal_message(self, message: TraversalMessage, source: Endpoint) -> None:
+        self.puncher.on_message(message, source)
+        if self._rendezvous is not None:
+            self._rendezvous.on_message(message, source)
 
     def on_host_moved(self) -> None:
         """Choose the paths again, because this host has a new address."""

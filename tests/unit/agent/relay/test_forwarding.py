@@ -247,3 +247,15 @@ def test_a_flood_of_initiations_costs_a_large_relay_no_more_hashes_than_a_small_
     attacker, *_, a, b = mesh.members
     assert sum(mesh.initiate(attacker, b)[1] for _ in range(450)) * 250 == 100_000
     assert mesh.initiate(a, b)[1]
+
+
+def test_a_paused_pair_gets_nothing_through_in_either_direction_and_others_do() -> None:
+    mesh = Fixture()
+    a, b, c, *_ = mesh.members
+    (of_a, _), of_b = mesh.initiate(a, b), new_index()
+    mesh.send(make_response(of_b, of_a), b)
+    mesh.relay.pause(a.ip, b.ip, mesh.now, 0.5)
+    assert (mesh.send(make_data(of_b), a), mesh.send(make_data(of_a), b)) == ((), ())
+    assert mesh.send(make_data(of_b), c) == [b]
+    mesh.now += 0.5
+    assert (mesh.send(make_data(of_b), a), mesh.send(make_data(of_a), b)) == ([b], [a])

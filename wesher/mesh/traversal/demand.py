@@ -1,0 +1,53 @@
+"""Whether a relayed tunnel is in use, so that a direct path is worth an attempt.
+
+A ping per second is less than gossip sends in a small mesh, so no threshold on WireGuard's counter can tell the two
+apart. But the agent knows what it has sent itself. The remainder fills a leaky bucket, which keepalives and test
+packets can't fill, and which a few pings or keystrokes do."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+BUSY_BYTES: Final = 360
+LEAK_BYTES_PER_S: Final = 32
+"""A ping takes 128 bytes. The test packets of a new tunnel and their ICMP answers take up to 352, and a tunnel that
+repeats its handshake in vain sends 30 per second."""
+
+STREAM_TAIL_S: Final = 0.5
+"""Only the kernel knows what one of gossip's TCP connections sends, so the tunnel's counter is disregarded while one is
+open, and for this long afterwards."""
+
+_UDP_HEADER_BYTES: Final = {4: 28, 6: 48}  # with the IP header, by IP version
+_PADDING_BYTES: Final = 16
+_WIREGUARD_HEADER_BYTES: Final = 32
+
+
+class Demand:
+    """Watches what is sent into one tunnel. All times are on the node's monotonic clock."""
+
+    def __init__(self) -> None:
+        self._level = 0.0
+        self._own_bytes = 0
+        self._stream_ends_at = -inf
+        self._observed_at = -inf
+        self._tx_bytes = self._last_handshake = 0
+
+    def on_own_datagram(self, payload_bytes: int, ip_version: int) -> None:
+        packet_bytes = _UDP_HEADER_BYTES[ip_version] + payload_bytes
+        self._own_bytes += _WIREGUARD_HEADER_BYTES + packet_bytes + -packet_bytes % _PADDING_BYTES
+
+    def on_own_stream(self, now: float) -> None:
+        """Note that one of gossip's connections is open, or has just been closed."""
+        self._stream_ends_at = now + STREAM_TAIL_S
+
+    def observe(self, tx_bytes: int, last_handshake: int, now: float) -> bool:
+        """Take WireGuard's counter, and return whether other programs have used the tunnel lately. A reading after a
+        handshake doesn't count, because it includes whatever gossip had been queued before."""
+        if self._observed_at > self._stream_ends_at and last_handshake == self._last_handshake:
+            foreign_bytes = tx_bytes - self._tx_bytes - self._own_bytes
+            level = self._level + foreign_bytes - LEAK_BYTES_PER_S * (now - self._observed_at)
+            self._level = min(max(0.0, level), 2 * BUSY_BYTES)
+        self._tx_bytes, self._own_bytes, self._observed_at = tx_bytes, 0, now
+        self._last_handshake = last_handshake
+        return self._level >= BUSY_BYTES
