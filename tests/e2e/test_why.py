@@ -39,7 +39,7 @@ def test_no_link_of_a_healthy_tunnel_is_broken(make_lab: Callable[[int], Lab]) -
     assert text[-1] == "No step is broken between node1 and node2."
     for address in (second.address, managed_names(first)["node2"]):
         assert first.wesher("why", address).stdout.splitlines()[-1] == text[-1]
-    assert [line.split()[0] for line in text[:-2]] == ["ok"] * 8
+    assert [line.split()[0] for line in text[:-2]] == ["ok"] * 9
     assert why(third, "node1", "node2")[:3] == ("", "", "")
     assert "could not be tested" in third.wesher("why", "node1", "node2").stdout
     unknown = third.wesher("why", "nobody", "node2", check=False)
@@ -48,11 +48,11 @@ def test_no_link_of_a_healthy_tunnel_is_broken(make_lab: Callable[[int], Lab]) -
         True,
     )
     through, outside = first.wesher("ping", "node2").stdout.splitlines()
-    assert re.fullmatch(r"node2 through the tunnel \(10\.[0-9.]+\): answer in [0-9.]+ ms", through)
+    assert re.fullmatch(r"node2 through the tunnel \(10\.[0-9.]+\): answer in [0-9.]+ ms, direct to \S+", through)
     assert re.fullmatch(r"node2 outside the tunnel \(192\.168\.77\.2\): answer in [0-9.]+ ms", outside)
     members = first.wesher("ping").stdout.splitlines()
     assert [line.split(" (")[0] for line in members] == ["node2 through the tunnel", "node3 through the tunnel"]
-    assert all(re.search(r"\): answer in [0-9.]+ ms$", line) for line in members)
+    assert all(re.search(r"\): answer in [0-9.]+ ms, direct to \S+$", line) for line in members)
     assert first.wesher("why", "node1", check=False).returncode == 1
 
 

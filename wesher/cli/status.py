@@ -32,6 +32,7 @@ from wesher.control.answers import (
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import is_peer_degraded, is_unused_by_choice, list_stale_tunnels
+from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Fault, use_service
 from wesher.messages import UserError
 from wesher.text import (
@@ -361,7 +362,7 @@ def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
         str(peer.name),
         label(peer.state),
         str(peer.overlay_addr or "-"),
-        str(peer.endpoint or "-") if peer.relay is None else f"via {peer.relay}",
+        summarize_path(peer),
         _format_handshake(peer, status),
         format_size(peer.rx_bytes),
         format_size(peer.tx_bytes),

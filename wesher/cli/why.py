@@ -15,6 +15,7 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.health import is_unused_by_choice
+from wesher.diagnosis.paths import describe_path, try_direct_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import StepState, find_cause, format_steps
 from wesher.diagnosis.targets import examine_pair, examine_target
@@ -36,6 +37,7 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     """
     status = daemon.get(NodeStatus)
     if other is None:
+        status = try_direct_path(daemon, status, Name(node))
         near, (far, steps) = status.node.name, examine_target(daemon, status, node)
     else:
         near, far = Name(node), Name(other)
@@ -60,12 +62,14 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
 @click.argument("node", required=False, shell_complete=complete_member)
 @pass_daemon
 def ping(node: str | None, daemon: Daemon) -> None:
-    """With NODE, the path outside the tunnel is tested too.
+    """With NODE, it also tests the path outside the tunnel, and tries for a direct path if the tunnel is relayed.
 
     Needs root or the agent's group. The exit status is 1 if a tunnel does not work.
     """
     status = daemon.get(NodeStatus)
     wanted = node and Name(node)
+    if wanted:
+        status = try_direct_path(daemon, status, wanted)
     refused = {one.name for one in status.refused if one.peer_reason}
     named = [peer for peer in status.peers if peer.name == wanted and wanted not in refused]
     peers = named if wanted else _list_expected_peers(status)
@@ -74,8 +78,11 @@ def ping(node: str | None, daemon: Daemon) -> None:
     if not peers:
         raise CommandError("this node has no tunnel to test; see: sudo wesher status")
     proofs = prove_tunnels(peers, daemon)
+    paths = {peer.name: describe_path(peer) for peer in daemon.get(NodeStatus).peers}  # an idle tunnel had none yet
     for peer in peers:
-        click.echo(f"{peer.name} through the tunnel ({peer.overlay_addr}): {_describe_proof(proofs.get(peer.name))}")
+        proof = proofs.get(peer.name)
+        path = f", {paths[peer.name]}" if proof and proof.works and paths.get(peer.name) else ""
+        click.echo(f"{peer.name} through the tunnel ({peer.overlay_addr}): {_describe_proof(proof)}{path}")
     if wanted and peers[0].gossip_addr and not peers[0].is_hidden:
         outer = peers[0].gossip_addr.ip
         answer = Proof(measure_round_trip(outer) or peers[0].rtt_ms)

@@ -107,6 +107,10 @@ Time = Annotated[str, _validate_time]
 Port = Annotated[int, _read_port]
 ErrorNumber = Annotated[int, _read_errno]
 State = Literal["alive", "suspect", "failed", "left", "evicted", "absent"]
+PathReason = Literal[
+    "reachable", "punched",  # for a direct path; the others are those of mesh/traversal/attempts.py
+    "blocked", "idle", "trying", "failed", "lost", "disabled", "declined", "no_address", "unanswered",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,6 +177,9 @@ class ListedPeer(_KnownMember):
 
     endpoint: Address | None
     relay: MemberName | None
+    path: Literal["direct", "relayed"] | None
+    path_reason: PathReason | None
+    direct_retry_s: float | None
     last_handshake_s: float | None
     rx_bytes: int
     tx_bytes: int
@@ -227,6 +234,13 @@ class NodeStatus:
     def names_not_in_peers(self) -> set[Name]:
         """The members that this node's --peers excludes, which doesn't count as a problem."""
         return {one.name for one in self.refused if one.peer_reason.fault is Fault.PEER_NOT_IN_PEERS}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatusAfterTraversal(NodeStatus):
+    """The answer to a request for a direct path."""
+
+    PATH: ClassVar = "/direct"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

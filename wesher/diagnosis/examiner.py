@@ -30,6 +30,7 @@ from wesher.diagnosis.health import (
     is_excluded_by_peer,
     list_expected_tunnels,
 )
+from wesher.diagnosis.paths import describe_path
 from wesher.diagnosis.probes import ProbeSettings
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.remedies import complete_remedies
@@ -239,6 +240,8 @@ class TunnelExaminer:
             far_addr=overlay.get(far.name),
             far_since_s=None if peer is None else peer.since_s,
             relay=None if peer is None else peer.relay,
+            path="" if peer is None or tests is None else describe_path(peer),
+            is_punched=peer is not None and peer.path_reason == "punched",
             has_public_member=any(one.state == "alive" and not one.is_hidden for one in self._status.peers),
             hosts_refusal=next(hosts_refusals, None),
             rule_in_front=next((finding.fault for finding in self._find_diverting_rules()), None),

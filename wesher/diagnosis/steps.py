@@ -71,6 +71,8 @@ class TunnelFacts:
     near_addr, far_addr     the overlay addresses, if this node knows them
     far_since_s             time since the gossip state of `far` last changed
     relay                   the node that relays this node's packets to `far`
+    path                    whether the tunnel is direct or relayed, and why; empty unless `near` is this node
+    is_punched              whether it is direct through both ends' NATs
     relay_fault             the first fault on the relayed path
     witness                 a node behind NAT whose tunnel to `far` works while this node's does not
     has_public_member       whether this node knows a live public node
@@ -87,6 +89,8 @@ class TunnelFacts:
     far_addr: Address | None
     far_since_s: float | None
     relay: Name | None
+    path: str = ""
+    is_punched: bool = False
     relay_fault: Diagnosis | None = None
     witness: Name | None = None
     has_public_member: bool
@@ -253,9 +257,8 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
         if facts.is_hidden(far) and not facts.is_hidden(near) and _lacks_recent_handshake(near):
             return broken(Fault.HIDDEN_SILENT(name=far.name, other=near.name))
         return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
-    through = f" and the relay {facts.relay}" if facts.relay else ""
     if local.proof.answer_ms is not None:
-        return good(f"{far.name} answers through the tunnel{through} in {local.proof.answer_ms:.1f} ms")
+        return good(f"{far.name} answers through the tunnel in {local.proof.answer_ms:.1f} ms")
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
     if facts.witness and not local.proof.arrives:
@@ -284,7 +287,7 @@ def _find_hidden_fault(facts: TunnelFacts, proof: Proof) -> Diagnosis | None:
     near, far, relay = facts.near, facts.far, facts.relay
     if facts.relay_fault is not None:
         return facts.relay_fault
-    if facts.is_hidden(near) and facts.is_hidden(far) and relay is None:
+    if facts.is_hidden(near) and facts.is_hidden(far) and relay is None and not facts.is_punched:
         fault = Fault.NO_RELAY if facts.has_public_member else Fault.NO_PUBLIC_MEMBER
         return fault(names=far.name, other_name=near.name)
     if facts.is_hidden(far):
@@ -344,6 +347,8 @@ def examine(facts: TunnelFacts) -> dict[str, Step]:
         steps[name] = rule(facts)
         if name == "member" and facts.near.state in (None, "left"):
             break
+        if name == "tunnel" and facts.path and steps[name].state is StepState.GOOD:
+            steps["path"] = good(facts.path)  # a relayed path is slower, but not broken
     return steps
 
 

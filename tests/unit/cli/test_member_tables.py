@@ -41,12 +41,12 @@ def test_the_status_shows_problems_and_refused_members_before_the_peers():
 
 def test_the_tables_show_which_nodes_are_hidden_and_through_which_relay_a_tunnel_goes():
     """The gossip address of a hidden member is its overlay address, which is in another column already."""
-    desk = peer(name="desk", gossip_addr="10.1.2.3:7946", endpoint="10.9.9.8", relay="web1")
+    desk = peer(name="desk", gossip_addr="10.1.2.3:7946", endpoint="10.9.9.8", relay="web1", path_reason="idle")
     answer = status(desk)
     answer["node"]["hidden"] = True
     first, *_, line = show(format_status, answer)
     assert first == "node-a  10.9.9.9 on wgoverlay (kernel, port 51820)  behind NAT or a firewall  up 3d"
-    assert line.split("  ")[3] == "via web1"
+    assert line.split("  ")[3] == "via web1 (idle)"
     line = show(format_members, {"members": [member(gossip_addr="10.1.2.3:7946")]})[1]
     assert line.split()[2] == "hidden"
 

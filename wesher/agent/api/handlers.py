@@ -2,7 +2,7 @@
 
     GET   /status /members /graph /key /keys /invitation /signed /metrics
           /events /events/old /events/new, which are streams
-    POST  /leave /forget /key/rotate /key/use /key/replace /statements /tunnel
+    POST  /leave /forget /key/rotate /key/use /key/replace /statements /tunnel /direct
 
 Anyone who can connect to the socket may send all of them. Reading the cluster key needs no further permission, because
 such a user can already take the node out of the mesh.
@@ -100,6 +100,7 @@ class ControlApi:
             "/key/replace": self._keys.rotation.replace_keys,
             "/statements": self._keys.statements.add_statements,
             "/tunnel": self.query_tunnel_ends,
+            "/direct": self.try_direct_path,
         }
 
     async def get_status(self) -> dict[str, Any]:
@@ -123,6 +124,7 @@ class ControlApi:
             problems=self._list_problems(),
             networks=self._subnets.report.list_accepted(),
             routes=self._subnets.report.list_routes(),
+            traversals=self._tunnels.puncher.explain(),
         )
 
     async def get_members(self) -> dict[str, Any]:
@@ -189,6 +191,13 @@ class ControlApi:
             raise CommandRefused(Fault.BAD_REQUEST.encode())
         return await self._topology.query_ends(other, name)
 
+    async def try_direct_path(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Attempt NAT traversal to the peer `name` if that is due, and answer with the status once it is over."""
+        if not isinstance(name := arguments.get("name"), str):
+            raise CommandRefused(Fault.BAD_REQUEST.encode())
+        await self._tunnels.puncher.try_now(name)
+        return await self.get_status()
+
     async def stream_events(self, *, old: bool = True, new: bool = True) -> Iterator[object]:
         """Return the lines of `wesher events --json`: those of the last hour if `old`, and later ones if `new`."""
         return self._history.refresh_and_read(old=old, new=new)
@@ -207,6 +216,7 @@ class ControlApi:
             helper_request_bytes=self._helper.request_bytes,
             relayed_packets=relay.packets if relay else 0,
             relayed_bytes=relay.bytes if relay else 0,
+            punch_results=self._tunnels.puncher.results,
             ignored_nodes=len(self._keys.statements.ignored_names),
         )
 

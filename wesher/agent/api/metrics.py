@@ -60,6 +60,7 @@ def format_metrics(
     helper_request_bytes: int,
     relayed_packets: int,
     relayed_bytes: int,
+    punch_results: Mapping[str, int] = {},
     ignored_nodes: int = 0,
 ) -> bytes:
     """Return the metrics in Prometheus' text format.
@@ -67,6 +68,7 @@ def format_metrics(
     status                  the result of `build_status` at `unix_time`
     active_names            the members that have a tunnel
     gossip_errors           the counts of dropped messages and other errors, by reason
+    punch_results           the counts of attempts at NAT traversal, by result
     ignored_nodes           how many nodes this one ignores because its owners haven't approved them
     """
     cluster = status["cluster"]
@@ -104,6 +106,11 @@ def format_metrics(
             [({}, relayed_packets)]),
         ("wesher_relayed_bytes_total", "counter", "Bytes relayed between nodes that have no direct path.",
             [({}, relayed_bytes)]),
+        ("wesher_nat_traversals_total", "counter", "Attempts at a direct path to a node behind NAT, by result.",
+            [({"result": result}, count) for result, count in punch_results.items()]),
+        ("wesher_peer_path", "gauge", "1 for the tunnel's path, direct or relayed, and the reason for it.",
+            [({"peer": peer["name"], "path": peer["path"], "reason": peer["path_reason"]}, 1)
+             for peer in peers if peer["name"] in active_names and peer["path"] is not None]),
         ("wesher_peer_state", "gauge", "1 for the peer's gossip state: alive, suspect, failed or left.",
             [({"peer": peer["name"], "state": peer["state"]}, 1) for peer in peers]),
         ("wesher_peer_round_trip_seconds", "gauge", "Round-trip time of the last gossip ping.",

@@ -20,10 +20,12 @@ from typing import Any, Final
 from privhelper.certificates import get_prefix_length
 from privhelper.protocol import Peer, PeerStatus
 from wesher.agent.tunnels.session import HelperSession
+from wesher.host.bind_address import is_private
 from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.mesh.traversal.attempts import RelayReason
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
 from wesher.version import VERSION
@@ -72,6 +74,7 @@ def build_status(
     problems: Sequence[str] = (),
     networks: Sequence[Mapping[str, Any]] = (),
     routes: Sequence[Mapping[str, Any]] = (),
+    traversals: Mapping[str, tuple[RelayReason, float | None]] = {},
 ) -> dict[str, Any]:
     """Return the answer to `wesher status`. Times are in seconds, except for `rtt_ms`.
 
@@ -82,6 +85,7 @@ def build_status(
     problems         this node's encoded faults, where no other field shows them
     networks         the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
+    traversals       the result of `HolePuncher.explain`
     """
     gateways = {network["gateway"] for network in networks}
 
@@ -98,6 +102,11 @@ def build_status(
     by_key = {_encode_base64(tunnel.public_key): tunnel for tunnel in tunnels}
     names = {entry["overlay_addr"]: entry["name"] for entry in entries}
     pinned, own_meta = session.pinned, decode_or_none(me.meta)
+
+    def build_tunnel_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
+        fields = _build_tunnel_fields(by_key.get(entry["public_key"]), unix_time, names)
+        return fields | _build_path_fields(fields, traversals.get(entry["name"]))
+
     return {
         "version": VERSION,
         "node": {
@@ -126,7 +135,7 @@ def build_status(
         "routes": list(routes),
         "peers": [
             {name: entry[name] for name in _PEER_FIELDS}
-            | _build_tunnel_fields(by_key.get(entry["public_key"]), unix_time, names)
+            | build_tunnel_fields(entry)
             | {
                 "rtt_ms": round_trip.get(entry["name"]),
                 "missed_pings": missed_pings.get(entry["name"], 0),
@@ -233,6 +242,18 @@ def _build_tunnel_fields(tunnel: PeerStatus | None, unix_time: float, names: Map
         "rx_bytes": tunnel.rx_bytes,
         "tx_bytes": tunnel.tx_bytes,
     }
+
+
+def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, float | None] | None) -> dict[str, Any]:
+    """Say whether the tunnel is direct or relayed, and why. `traversal` is None unless both ends are hidden. Those may
+    have an endpoint that is only a guess, so it takes a handshake to make their path direct."""
+    if tunnel["relay"] is not None:
+        reason, retry_s = traversal or (RelayReason.BLOCKED, None)
+        return {"path": "relayed", "path_reason": reason.value, "direct_retry_s": retry_s}
+    if tunnel["endpoint"] is None or (traversal is not None and tunnel["last_handshake_s"] is None):
+        return {"path": None, "path_reason": None, "direct_retry_s": None}
+    is_punched = traversal is not None and not is_private(ip_address(tunnel["endpoint"]))
+    return {"path": "direct", "path_reason": "punched" if is_punched else "reachable", "direct_retry_s": None}
 
 
 def _encode_base64(data: bytes) -> str:

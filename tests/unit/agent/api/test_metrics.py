@@ -94,7 +94,7 @@ def test_a_page_has_the_facts_of_the_status_and_the_counters():
     answer = status(known, problems=("p", "q"), health_score=3)
     counters = {"queued_broadcasts": 5, "gossip_errors": {"plaintext": 6}}
     counters |= {"helper_requests": 7, "helper_request_bytes": 800, "relayed_packets": 9, "relayed_bytes": 1000}
-    found = parse(answer, **counters)
+    found = parse(answer, **counters, punch_results={"direct": 11})
     document = (Path(__file__).parents[4] / "docs" / "metrics.md").read_text()
     names = {name for name, _ in found} | {"wesher_refused_members", *OWNED, *OF_NETWORKS}
     assert names == set(re.findall(r"^\| `(wesher_\w+)` \|", document, re.MULTILINE))
@@ -113,6 +113,8 @@ def test_a_page_has_the_facts_of_the_status_and_the_counters():
         series("wesher_helper_request_bytes_total"): 800,
         series("wesher_relayed_packets_total"): 9,
         series("wesher_relayed_bytes_total"): 1000,
+        series("wesher_nat_traversals_total", result="direct"): 11,
+        series("wesher_peer_path", peer="node-b", path="direct", reason="reachable"): 1,
         series("wesher_peer_state", peer="node-b", state="suspect"): 1,
         series("wesher_peer_round_trip_seconds", peer="node-b"): 0.00125,
         series("wesher_peer_last_handshake_timestamp_seconds", peer="node-b"): 1_799_999_958,

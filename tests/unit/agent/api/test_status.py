@@ -22,6 +22,7 @@ from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.mesh.traversal.attempts import RelayReason
 from wesher.swim.member import Member
 from wesher.wire.extensions import SignedStatement
 from wesher.wire.messages import NodeState
@@ -147,6 +148,9 @@ def test_a_peer_has_the_data_of_gossip_and_of_wireguard():
             "chooses_peers": False,
             "endpoint": "192.0.2.200",
             "relay": None,
+            "path": "direct",
+            "path_reason": "reachable",
+            "direct_retry_s": None,
             "last_handshake_s": 42,
             "rx_bytes": 10,
             "tx_bytes": 20,
@@ -167,6 +171,23 @@ def test_a_relay_and_a_hidden_node_are_recognized_by_overlay_addresses():
     found = status(member("desk", meta=other), member("web1"), me=hidden, tunnels=[relayed, tunnel("web1")])
     assert (found["node"]["hidden"], found["node"]["local_addr"]) == (True, str(local))
     assert [(peer["name"], peer["relay"]) for peer in found["peers"]] == [("desk", "web1"), ("web1", None)]
+    assert [peer["path_reason"] for peer in found["peers"]] == ["blocked", "reachable"]
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "handshake", "path"),
+    [
+        ("10.0.0.7", 1, ("relayed", "failed", 60.0)),
+        ("44.0.0.1", 1, ("direct", "punched", None)),
+        ("192.168.1.5", 1, ("direct", "reachable", None)),
+        ("192.168.1.5", 0, (None, None, None)),  # only a guess that the two are neighbours
+    ],
+)
+def test_the_path_between_two_hidden_nodes_has_a_reason(endpoint, handshake, path):
+    desk = member("desk", meta=encode(NodeMeta(IPv4Address("10.0.0.9"), key("desk"), MetaFormat.V02, None)))
+    tunnels = [PeerStatus(key("desk"), IPv4Address(endpoint), handshake, 10, 20)]
+    found = status(desk, member("web1"), tunnels=tunnels, traversals={"desk": (RelayReason.FAILED, 60.0)})["peers"][0]
+    assert (found["path"], found["path_reason"], found["direct_retry_s"]) == path
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,50 @@
+"""Whether a tunnel is direct or relayed, and why, in the words of `status`, `why` and `ping`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from wesher.control.answers import ListedPeer, NodeStatus, PathReason, StatusAfterTraversal
+from wesher.control.daemon import Daemon
+from wesher.text import Name, format_duration
+
+_REASONS: Final[dict[PathReason, tuple[str, str]]] = {
+    "reachable":  ("", ""),
+    "punched":    ("", " after NAT traversal"),
+    "blocked":    ("direct path blocked", "no WireGuard packet gets through directly"),
+    "idle":       ("idle", "both nodes are behind NAT, and only traffic makes them look for a direct path"),
+    "trying":     ("trying direct", "NAT traversal is still in progress"),
+    "failed":     ("NAT traversal failed", "NAT traversal has failed, as it does with a symmetric NAT"),
+    "lost":       ("direct path lost", "the direct path has stopped working"),
+    "disabled":   ("no-direct here", "this node has the option no-direct"),
+    "declined":   ("no-direct there", "{name} has the option no-direct"),
+    "no_address": ("no public address", "the relay sees no public addresses of the same IP version for the two nodes"),
+    "unanswered": ("no answer to NAT traversal", "{name} or the relay has not answered during NAT traversal"),
+}  # fmt: skip
+"""The short and the long text for each reason."""
+
+
+def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatus:
+    """Have the agent attempt NAT traversal to a relayed peer, as traffic would, and return the status afterwards."""
+    peer = next((peer for peer in status.peers if peer.name == name), None)
+    if peer is None or peer.state != "alive" or peer.path != "relayed" or peer.path_reason in ("blocked", "disabled"):
+        return status
+    return daemon.post(StatusAfterTraversal, {"name": name.raw})
+
+
+def summarize_path(peer: ListedPeer) -> str:
+    """Return a cell for a table, such as `84.57.1.10` or `via web1 (idle)`."""
+    if peer.relay is None or peer.path_reason is None:
+        return str(peer.endpoint or "-")
+    return f"via {peer.relay} ({_REASONS[peer.path_reason][0]})"
+
+
+def describe_path(peer: ListedPeer) -> str:
+    """Return a phrase such as `direct to 84.57.1.10 after NAT traversal`, or an empty one if there is no path."""
+    if peer.path_reason is None:
+        return ""
+    reason = _REASONS[peer.path_reason][1].format(name=peer.name)
+    if peer.relay is None:
+        return f"direct to {peer.endpoint}{reason}"
+    retry = "" if peer.direct_retry_s is None else f"; next attempt in {format_duration(peer.direct_retry_s)}"
+    return f"relayed by {peer.relay}, because {reason}{retry}"
