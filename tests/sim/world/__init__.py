@@ -7,6 +7,7 @@ tunnels and relays that the agents have set up, so a wrong endpoint loses packet
     host.py         a host's routes, firewall and sockets
     wireguard.py    handshakes, timers and roaming
     computer.py     a machine that runs wesher on such a host
+    traffic.py      a user's pings, and their interruptions
     second_day.py   the scenario, which draws a world and its events from the seed
     owned.py        the same with an owner, who approves and revokes nodes and tokens in the midst of those events
     thief.py        a stolen node that lies to a member which has missed its revocation

@@ -33,6 +33,7 @@ class Computer(Machine):
         super().__init__(*arguments, **options)
         self.host = host
         self.contacts: Sequence[str] = ()
+        self.allows_direct = True
         self.follows_addresses = True
         host.get_tunnels = self._get_tunnels
         host.on_addresses_changed = self._tell_helper_of_addresses
@@ -65,13 +66,20 @@ class Computer(Machine):
 
     def check_status(self) -> list[str]:
         """Return what `wesher status --check` would report before it tests the tunnels."""
+        status = parse_json(json.dumps(self._read_status()).encode(), NodeStatus)
+        return [found.explain() for found in find_faults(status)]
+
+    def read_peer(self, other: Computer) -> dict[str, Any]:
+        """Return what `wesher status --json` says about `other`."""
+        return next(peer for peer in self._read_status()["peers"] if peer["name"] == other.name)
+
+    def _read_status(self) -> dict[str, Any]:
         assert self.life is not None
         assert self.agent is not None
         answer = self.life.loop.create_task(self.agent.api.get_status())
         self.life.loop.wake()
         self._underlay.until(answer.done, within=10)
-        status = parse_json(json.dumps(answer.result()).encode(), NodeStatus)
-        return [found.explain() for found in find_faults(status)]
+        return answer.result()
 
     def describe_path(self, other: Computer) -> str:
         """Return where WireGuard sends the packets for `other`."""
@@ -116,4 +124,5 @@ class Computer(Machine):
     def _config(self, contacts: tuple[Contact, ...]) -> AgentConfig:
         best = select_bind_address(None, None, self._list_interfaces(), list(self.host.addresses.values()))
         join = tuple(Contact(host, 0) for host in self.contacts)
-        return replace(super()._config(join), advertised_addr=best.advertised, is_relay=True)
+        config = super()._config(join)
+        return replace(config, advertised_addr=best.advertised, is_relay=True, allows_direct=self.allows_direct)

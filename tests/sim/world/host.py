@@ -135,8 +135,7 @@ class Host:
 
     def _answer_syn(self, caller: _Connection, packet: Packet) -> None:
         if self.sockets is None:
-            refusal = _Segment(caller, 0, StreamEnded(caller.number, "refused"))
-            self.send("tcp", packet.to.port, packet.source, refusal, packet.to.ip)
+            self.send("tcp", packet.to.port, packet.source, _Syn(caller).refusal, packet.to.ip)
         elif caller.other is None:
             self.sockets.accept(caller, packet)
 
@@ -150,6 +149,10 @@ class _Echo:
 @dataclass(frozen=True, slots=True)
 class _Syn:
     caller: _Connection
+
+    @property
+    def refusal(self) -> _Segment:
+        return _Segment(self.caller, 0, StreamEnded(self.caller.number, "refused"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,8 @@ ANSWERED_FLOW_S: Final = 120.0
 
 FORWARDED_PORTS: Final = (7946, 51820)
 
+_ROUTER: Final = IPv4Address(0)  # the inner end of a flow to a router itself
+
 _LAN_LATENCY_S: Final = (0.0002, 0.002)
 _WAN_LATENCY_S: Final = (0.005, 0.04)
 
@@ -35,6 +37,12 @@ class Packet(NamedTuple):
     source: Endpoint
     to: Endpoint
     payload: object
+
+    @property
+    def size(self) -> int:
+        """The length in bytes. A segment counts as much as a ping, and an ICMP error is about an empty datagram."""
+        payload = len(self.payload) if self.protocol == "udp" else 28 if isinstance(self.payload, str) else 56
+        return (20 if self.to.ip.version == 4 else 40) + 8 + payload
 
 
 class Kind(Enum):
@@ -86,7 +94,7 @@ class Conntrack:
     def _touch(self, flow: _Flow | None, *, is_answer: bool = False) -> _Flow | None:
         if flow is None or flow.expires_at <= self._clock.now:
             return None
-        flow.is_answered |= is_answer
+        flow.is_answered |= is_answer and flow.inner.ip != _ROUTER
         flow.expires_at = self._clock.now + (ANSWERED_FLOW_S if flow.is_answered else UNANSWERED_FLOW_S)
         return flow
 
@@ -97,6 +105,8 @@ class Site:
 
     has_hairpin      packets from inside reach the site's own public addresses
     is_symmetric     the NAT picks a random port for each flow
+    moves_ports      it picks a random port for each socket, as a carrier's NAT does
+    is_open          the router accepts packets for itself: it tracks them as flows, and refuses connections
     server           the host to which a home forwards wesher's IPv4 ports
     """
 
@@ -105,6 +115,8 @@ class Site:
     versions: tuple[int, ...]
     has_hairpin: bool = False
     is_symmetric: bool = False
+    moves_ports: bool = False
+    is_open: bool = False
     server: Host | None = None
     hosts: list[Host] = field(default_factory=list)
 
@@ -115,6 +127,7 @@ class Site:
 
     def __str__(self) -> str:
         features = {"hairpin": self.has_hairpin, "symmetric": self.is_symmetric, "forwarded ports": self.server}
+        features |= {"moved ports": self.moves_ports, "open": self.is_open}
         words = [self.kind.value, *(f"IPv{version}" for version in self.versions)]
         return ", ".join([*words, *(word for word, is_set in features.items() if is_set)])
 
@@ -124,6 +137,7 @@ class Site:
         self._public_net = IPv4Network(f"44.{number >> 8}.{number & 255}.0/24")
         self.nets = {4: self._private_net or self._public_net, 6: IPv6Network(f"2a01:4f8:{number:x}::/64")}
         self._flows = Conntrack(self.internet.clock)
+        self._moved_ports: dict[Endpoint, int] = {}
         self.internet.route(self, self._public_net, self.nets[6])
         for host in self.hosts:
             host.configure()
@@ -164,6 +178,10 @@ class Site:
         to = self._translate_destination(packet)
         if to is not None:
             self.internet.deliver(sender, self.find_host(to.ip), packet._replace(to=to))
+        elif self.is_open and packet.to.ip == self._public_net[1]:
+            self._flows.add(packet.protocol, Endpoint(_ROUTER, packet.to.port), packet.to, packet.source)
+            if (refusal := getattr(packet.payload, "refusal", None)) is not None:
+                self.internet.send(sender, Packet("tcp", packet.to, packet.source, refusal))
 
     def _translate_source(self, sender: Host, packet: Packet) -> Endpoint:
         source = packet.source
@@ -172,8 +190,10 @@ class Site:
         return source if source.ip.version == 6 else Endpoint(self._public_net[sender.number], source.port)
 
     def _offer_ports(self, inner: Endpoint) -> Iterator[Endpoint]:
+        if self.moves_ports and inner not in self._moved_ports:
+            self._moved_ports[inner] = self.internet.rng.randrange(10_000, 50_000)
         if not self.is_symmetric:
-            yield Endpoint(self._public_net[1], inner.port)
+            yield Endpoint(self._public_net[1], self._moved_ports.get(inner, inner.port))
         while True:
             yield Endpoint(self._public_net[1], self.internet.rng.randrange(10_000, 50_000))
 
@@ -195,6 +215,7 @@ class Internet:
         self.clock = clock
         self.rng = Random(f"Internet of {clock.seed}")
         self.is_cut: Callable[[Host, Host, Packet], bool] = lambda *_: False
+        self.loss = 0.0  # the share of the packets between sites that is lost
         self.dns: dict[str, list[str]] = {}
         self.sealed: dict[int, Packet | None] = {}
         """The content of WireGuard's data messages by their counters, until a peer has decrypted it."""
@@ -212,7 +233,7 @@ class Internet:
 
     def send(self, sender: Host, packet: Packet) -> None:
         site = self._sites.get(_get_prefix(packet.to.ip))
-        if site is not None:
+        if site is not None and not (self.loss and self.rng.random() < self.loss):
             self.clock.after(self.rng.uniform(*_WAN_LATENCY_S), partial(site.receive, sender, packet))
 
     def deliver(self, sender: Host, receiver: Host | None, packet: Packet) -> None:

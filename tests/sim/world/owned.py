@@ -220,7 +220,7 @@ def owned_second_day(cluster: Cluster) -> None:
         world.launch()
         world.expect_healing()
     for _ in range(4):
-        cluster.run(world.rng.uniform(2, 30))
+        world.work()
         if world.rng.random() < 0.3:
             world.change()
         else:

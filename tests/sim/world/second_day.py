@@ -2,7 +2,8 @@
 
     it heals               Within HEAL_WITHIN_S of the last fault, any two nodes that have a path answer each other's
                            pings: a direct path, or one through a public node
-    it stays healed        Then they lose no ping, and no tunnel is relayed while it has a direct path
+    it stays healed        Then they lose no ping, and no tunnel is relayed while it has a direct path, or routers that
+                           hole punching gets through
     it fails closed        A name in /etc/hosts never leads anywhere but into a tunnel
     it tells the truth     When all can talk, no agent reports a problem
 
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from ipaddress import IPv4Network
 from itertools import combinations, permutations
+from random import Random
 from typing import Final, Self
 
 from privhelper.addressing import Address
@@ -25,6 +27,7 @@ from tests.sim.cluster import Cluster, Fault
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import Internet, Kind, Packet, Site, can_open
+from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.options import Route
 
@@ -49,6 +52,7 @@ class World:
         """Begin with the hub, at a site of this kind."""
         self.cluster = cluster
         self.rng = cluster.rng
+        self._routers_and_users = Random(f"routers and users of {cluster.underlay.seed}")
         self.internet = Internet(cluster.underlay)
         self.computers: list[Computer] = []
         self.sites: list[Site] = []
@@ -73,6 +77,9 @@ class World:
 
     def draw_computer(self, name: str = "") -> Computer:
         site = self.rng.choice(self.sites) if self.rng.random() < 0.35 else self.add_site(*self.draw_site())
+        if site.kind is Kind.HOME and not site.hosts:
+            site.is_open, site.moves_ports = (self._routers_and_users.random() < 0.25 for _ in range(2))
+            self.cluster.report(f"its router: {site}")
         return self.add_computer(site, has_firewall=self.rng.random() < 0.25, name=name)
 
     def draw_site(self) -> tuple[Kind, tuple[int, ...]]:
@@ -117,6 +124,10 @@ class World:
                 computer.accepted = [AcceptedSubnet(OFFICE)]
 
     def set_up(self) -> None:
+        self.start()
+        self.expect_healing()
+
+    def start(self) -> None:
         """Start the hub, and join the others one after the other, by token or with --join."""
         self.hub.power_on()
         for computer in self.computers:
@@ -125,7 +136,6 @@ class World:
             self.cluster.run(self.rng.uniform(1, 8))
             if self.cluster.owner is not None:
                 self.cluster.publish(self.hub, computer.get_certificate(self.cluster.owner))
-        self.expect_healing()
 
     def join(self, computer: Computer) -> None:
         """Start a computer with a token of the hub, or with --join."""
@@ -163,6 +173,16 @@ class World:
         servers = [server for server in self.running if is_public(server) and server not in (one, other)]
         is_relayed = any(self.is_direct(one, server) and self.is_direct(other, server) for server in servers)
         return is_relayed or self.is_direct(one, other) or self.is_direct(other, one)
+
+    def can_punch(self, one: Computer, other: Computer) -> bool:
+        """Return whether NAT traversal must succeed. It may in other cases too, such as behind a shared router."""
+        sites = [computer.host.site for computer in (one, other) if computer.host.site and not is_public(computer)]
+        if len(sites) < 2 or any(len(site.hosts) > 1 or site is self.hub.host.site for site in sites):
+            return False
+        if all(6 in site.versions for site in sites):
+            return True
+        is_hard = any(site.is_symmetric for site in sites) or all(site.is_open for site in sites)
+        return all(site.versions == (4,) for site in sites) and not is_hard
 
     # --- the invariants
 
@@ -204,7 +224,8 @@ class World:
 
     def _list_blemishes(self) -> Iterator[str]:
         for one, other in permutations(self.computers, 2):
-            if self.is_direct(one, other) and not one.describe_path(other).startswith("direct"):
+            has_direct_path = self.is_direct(one, other) or self.can_punch(one, other)
+            if has_direct_path and not one.describe_path(other).startswith("direct"):
                 yield f"{one.name} reaches {other.name} {one.describe_path(other)}, but has a direct path"
         site = self.hub.host.site
         assert site is not None
@@ -225,6 +246,14 @@ class World:
             lambda: computer.life is None and computer.helper is None, within=STOP_WITHIN_S, what="a clean stop"
         )
         computer.power_off()
+
+    def work(self) -> None:
+        """Let some time pass, while users talk between hidden computers. Some carry on during the next event."""
+        rng, now = self._routers_and_users, self.cluster.underlay.now
+        for one, other in permutations([computer for computer in self.running if not is_public(computer)], 2):
+            if rng.random() < 0.3:
+                Traffic(one, other, ends_at=now + rng.uniform(5, 60))
+        self.cluster.run(self.rng.uniform(2, 30))
 
     def wait(self) -> None:
         """Let a fault last for a moment, until it is noticed, until gossip has forgotten the node, or until its
@@ -391,7 +420,7 @@ def second_day(cluster: Cluster) -> None:
     world = World.draw(cluster)
     world.set_up()
     for _ in range(4):
-        cluster.run(world.rng.uniform(2, 30))
+        world.work()
         event, computer = draw_event(world)
         event(world, computer)
         world.expect_healing()

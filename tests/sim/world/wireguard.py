@@ -88,15 +88,17 @@ class WireGuard(FakeDevice):
         for peer in changed:
             tunnel = self._tunnels.setdefault(peer.public_key, _Tunnel(peer.public_key))
             if peer.public_key not in placed and peer.endpoint != LEARNED:
-                tunnel.endpoint = Endpoint(peer.endpoint, peer.relay_port or PORT)
+                tunnel.endpoint = Endpoint(peer.endpoint, peer.port or PORT)
             if tunnel.staged:
                 self._flush(tunnel)
 
     def read(self) -> dict[PeerStatus, AllowedIps] | None:
         found = super().read()
-        return found and {
-            replace(status, tx_bytes=self._tunnels[status.public_key].sent_bytes): ips for status, ips in found.items()
-        }
+        return found and {self._complete(status): ips for status, ips in found.items()}
+
+    def _complete(self, status: PeerStatus) -> PeerStatus:
+        tunnel = self._tunnels[status.public_key]
+        return replace(status, tx_bytes=tunnel.sent_bytes, port=0 if tunnel.endpoint is None else tunnel.endpoint.port)
 
     def get_endpoint(self, key: bytes) -> Endpoint | None:
         return self._tunnels[key].endpoint if key in self._tunnels else None
@@ -129,7 +131,7 @@ class WireGuard(FakeDevice):
             self._start_timer(tunnel, "no reply", KEEPALIVE_TIMEOUT_S + REKEY_TIMEOUT_S, self._begin_handshake)
         counter = self._host.internet.take_number()
         self._host.internet.sealed[counter] = packet
-        size = 16 if packet is None else 96
+        size = 16 + (0 if packet is None else packet.size + -packet.size % 16)
         self._transmit(tunnel, _DATA + session.their_index + counter.to_bytes(8, "little") + bytes(size))
         if session.is_initiator and now >= session.born_at + REKEY_AFTER_TIME_S:
             self._begin_handshake(tunnel)

@@ -1,0 +1,38 @@
+"""A user's traffic between two computers, and how long it is interrupted."""
+
+from __future__ import annotations
+
+from functools import partial
+from itertools import pairwise
+from math import inf
+
+from tests.sim.world.computer import Computer
+
+
+class Traffic:
+    """Pings `to` by name every `interval_s`, from now until `ends_at`."""
+
+    def __init__(self, source: Computer, to: Computer, interval_s: float = 1.0, ends_at: float = inf) -> None:
+        self.ends_at = ends_at
+        self._source, self._to, self._interval_s = source, to, interval_s
+        self._clock = source.host.internet.clock
+        self._sent_at: list[float] = []
+        self._answered_at: list[float] = []  # when those were sent that got an answer
+        self._send()
+
+    def stop(self) -> None:
+        self.ends_at = -inf
+
+    def list_pauses(self, min_s: float = 0.0) -> list[float]:
+        """Return how long each run of lost pings has lasted, if longer than `min_s`. The last second doesn't count."""
+        times = [self._sent_at[0] - self._interval_s, *sorted(self._answered_at), self._sent_at[-1] - 1]
+        pauses = (later - earlier - self._interval_s for earlier, later in pairwise(times))
+        return [pause for pause in pauses if pause > max(min_s, self._interval_s / 2)]
+
+    def _send(self) -> None:
+        now, address = self._clock.now, self._source.resolve(self._to.name)
+        if now < self.ends_at:
+            self._sent_at.append(now)
+            if address is not None:
+                self._source.host.ping(address, partial(self._answered_at.append, now))
+            self._clock.after(self._interval_s, self._send)
