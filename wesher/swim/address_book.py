@@ -10,7 +10,7 @@ itself proves nothing, because other networks use the same private numbers.
 
 The port may differ too. A home router that forwards the gossip port to a member also lends it to a neighbour that sends
 to this node first, and the member's own packets then come from another port. So a member that misses pings is sent its
-datagrams at the port from which it pings this node.
+datagrams at the port from which it pings this node, once that port has acked a ping too: anybody can replay a ping.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class AddressBook:
         self._missed: Counter[str] = Counter()
         self._detours: dict[Endpoint, Endpoint] = {}
         self._sources: dict[str, Endpoint] = {}
+        self._source_pings: dict[int, tuple[str, Endpoint]] = {}
         self._pings: dict[int, tuple[str, _Address]] = {}
 
     def set_candidates(self, candidates: Mapping[str, Sequence[_Address]]) -> list[str]:
@@ -77,17 +78,27 @@ class AddressBook:
         self._pings[seq_no] = name, ip
 
     def on_ack(self, seq_no: int) -> None:
-        """Switch to the candidate that has answered, unless a better one works."""
+        """Switch to the port that has answered, or to the candidate unless a better one works."""
+        if seq_no in self._source_pings:
+            name, source = self._source_pings.pop(seq_no)
+            self._sources[name] = source
         name, ip = self._pings.pop(seq_no, ("", None))
         if ip is not None and any(end.ip == ip for end in self.list_worth_trying(name)):
             self.working[name], self.has_changed = ip, True
             del self._missed[name]
             self._update_detours()
 
-    def on_pinged(self, name: str, source: Endpoint) -> None:
-        """Record the port from which a member has pinged this node, if it doesn't answer at its own."""
-        if self._missed[name] and (member := self._members.get(name)) is not None and source.ip == member.endpoint.ip:
-            self._sources[name] = source
+    def is_source_worth_trying(self, name: str, source: Endpoint) -> bool:
+        """Return whether a ping's `source` is another port of a member that doesn't answer at the one in use."""
+        member = self._members.get(name)
+        if member is None or not self._missed[name] or source.ip != member.endpoint.ip:
+            return False
+        return source not in (member.endpoint, self._sources.get(name))
+
+    def add_source_ping(self, name: str, source: Endpoint, seq_no: int) -> None:
+        """Record a ping to such a port so that its ack is recognized, replacing any earlier one for that member."""
+        self._drop_source_ping(name)
+        self._source_pings[seq_no] = name, source
 
     def on_probe_answered(self, name: str) -> None:
         """Record that the member itself has answered at the address in use."""
@@ -109,6 +120,7 @@ class AddressBook:
         """Forget the member's working address and missed pings, but keep its candidates."""
         self.working.pop(name, None)
         self._sources.pop(name, None)
+        self._drop_source_ping(name)
         del self._missed[name]
 
     def locate(self, endpoint: Endpoint) -> Endpoint:
@@ -119,6 +131,9 @@ class AddressBook:
         """Like `locate`, but with the port that the member's router has given its datagrams."""
         located, source = self.locate(member.endpoint), self._sources.get(member.name)
         return source if source is not None and source.ip == located.ip else located
+
+    def _drop_source_ping(self, name: str) -> None:
+        self._source_pings = {number: ping for number, ping in self._source_pings.items() if ping[0] != name}
 
     def _update_detours(self) -> None:
         """Rebuild the map behind `locate`, leaving out members that advertise another member's address."""

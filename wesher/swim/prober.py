@@ -268,10 +268,18 @@ class Prober:
             self._counters["ping for another"] += 1
             return
         source = sender.endpoint
-        self._address_book.on_pinged(ping.source_node, source)
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only
         send(sender._replace(endpoint=to), Ack(ping.seq_no), *self._take_news_for_hidden(ping, source))
+        self._try_source(ping.source_node, source)
+
+    def _try_source(self, name: str, source: Endpoint) -> None:
+        """Ping a silent member at the port that its ping came from."""
+        member = self._members.get(name)
+        if member is not None and self._address_book.is_source_worth_trying(name, source):
+            seq_no = self._new_seq_no()
+            self._address_book.add_source_ping(name, source, seq_no)
+            self._outbox.send_exactly(self._outbox.address(member)._replace(endpoint=source), Ping(seq_no, name))
 
     def on_stranger_ping(self, ping: Ping, source: Endpoint) -> None:
         """Send a bare ack to the address that a stranger's ping came from. It may name another port there, which is how

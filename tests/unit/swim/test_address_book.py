@@ -208,3 +208,16 @@ def test_members_that_are_gone_leave_no_data() -> None:
         node.set_addresses({name: [LOCAL]})
     assert len(take_messages(node, Ping)) == 50
     assert len(node._address_book._pings) == 1
+
+
+@pytest.mark.parametrize("is_acked", [False, True])
+def test_the_port_that_a_silent_member_pings_from_counts_only_once_it_has_acked(is_acked: bool) -> None:
+    """Anybody behind the member's router can replay its ping from another port."""
+    node, lent = make_node_with("b"), Endpoint(endpoint(2).ip, 40000)
+    now, _, _ = wait_for_ping(node)
+    node._prober.advance(now + LAN.probe_interval)
+    node.receive_datagram(sealed(Ping(7, "a", endpoint(2).ip.packed, PORT, "b")), lent, now)
+    for to, ping in take_messages(node, Ping):
+        if to == lent:
+            node.receive_datagram(sealed(Ack(ping.seq_no if is_acked else 7)), lent, now)
+    assert wait_for_ping(node)[1] == (lent if is_acked else endpoint(2))
