@@ -10,5 +10,6 @@ tunnels and relays that the agents have set up, so a wrong endpoint loses packet
     traffic.py      a user's pings, and their interruptions
     second_day.py   the scenario, which draws a world and its events from the seed
     owned.py        the same with an owner, who approves and revokes nodes and tokens in the midst of those events
+    meter.py        the bytes that a host sends and receives, by kind of packet
     thief.py        a stolen node that lies to a member which has missed its revocation
 """

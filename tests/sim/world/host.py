@@ -108,9 +108,11 @@ class Host:
         elif self.site is not None and packet.source.ip == self.addresses.get(to.version):
             if self.has_firewall:
                 self._flows.send(packet, iter([packet.source]))
+            self.internet.on_wire(self, packet)
             self.site.send(self, packet)
 
     def receive_from_link(self, packet: Packet) -> None:
+        self.internet.on_wire(self, packet)
         if self.is_on and (not self.has_firewall or self._flows.receive(packet) is not None):
             self.receive(packet, ETHERNET_INDEX)
 

@@ -216,6 +216,8 @@ class Internet:
         self.rng = Random(f"Internet of {clock.seed}")
         self.is_cut: Callable[[Host, Host, Packet], bool] = lambda *_: False
         self.loss = 0.0  # the share of the packets between sites that is lost
+        self.on_wire: Callable[[Host, Packet], None] = lambda *_: None
+        """Called for each packet that leaves a host or arrives there."""
         self.dns: dict[str, list[str]] = {}
         self.sealed: dict[int, Packet | None] = {}
         """The content of WireGuard's data messages by their counters, until a peer has decrypted it."""
