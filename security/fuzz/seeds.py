@@ -37,6 +37,7 @@ from wesher.wire.extensions import (
     Handshake,
     HandshakeReport,
     HandshakeRequest,
+    MemberDigest,
     StatementList,
     TunnelReport,
     TunnelRequest,
@@ -141,7 +142,7 @@ def _extensions() -> Iterator[bytes]:
     yield encode_extensions(
         [HandshakeReport((Handshake("node-b", 42), Handshake("\udc80", None))), HandshakeReport(())]
     )
-    yield encode_extensions([StatementList(_STATEMENTS), CertificateDigest(bytes(32))])
+    yield encode_extensions([StatementList(_STATEMENTS), CertificateDigest(bytes(32)), MemberDigest(bytes(32))])
 
 
 def _traversal_messages() -> Iterator[bytes]:

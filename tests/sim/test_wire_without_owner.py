@@ -1,7 +1,8 @@
 """Owners cost a mesh without one nothing: it sends the same bytes, at the same times, as before envelopes existed.
 
 The fingerprints were recorded on the last commit without envelopes. Record new ones only for a change that is meant to
-alter the gossip of every mesh, and run tests/interop against it first.
+alter the gossip of every mesh, and run tests/interop against it first. The members count as Go nodes
+here, so the hidden one gets no watcher and no brief push/pull.
 """
 
 from __future__ import annotations

@@ -18,7 +18,15 @@ from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.known_doors import KnownDoors
 from wesher.mesh.known_nodes import KnownNodes
-from wesher.mesh.metadata import AddressClaim, MetaFormat, check_room_for_token, is_hidden, is_same_node, is_transient
+from wesher.mesh.metadata import (
+    AddressClaim,
+    MetaFormat,
+    check_room_for_token,
+    has_claim,
+    is_hidden,
+    is_same_node,
+    is_transient,
+)
 from wesher.mesh.metadata_format_selection import MetaFormatSelector
 from wesher.mesh.own_address import choose_first_incarnation
 from wesher.mesh.ownership import Ownership
@@ -99,6 +107,7 @@ class Core:
             seniority=self.known_nodes.seniority,
             is_admitted=ownership.is_admitted,
             is_hidden=is_hidden,
+            is_go_node=lambda meta: not has_claim(meta),
             is_same_node=is_same_node,
             is_transient=is_transient,
             door=door,

@@ -262,7 +262,7 @@ class Membership:
             case ProbeFailed(Probe(purpose=ProbePurpose.NEWCOMER) as probe):
                 del self._newcomers[probe.name]
                 self._admission.record_no_answer(probe.name)
-            case ProbeFailed(Probe(purpose=ProbePurpose.ROUND_ROBIN) as probe):
+            case ProbeFailed(probe) if probe.purpose.is_regular:
                 self._on_suspect(Suspect(probe.incarnation, probe.name, self._identity.name), now)
             case ProbeFailed(probe):
                 self._on_holder_silent(probe, now)

@@ -44,12 +44,13 @@ from wesher.swim.members import Members
 from wesher.swim.membership import Membership
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import ProbeFailed, ProbeStep, ProbeSucceeded, StreamPing
+from wesher.swim.probe_schedule import ProbeSchedule
 from wesher.swim.prober import Prober
 from wesher.swim.push_pull import make_gossip_message
 from wesher.swim.stream_server import StrangerAnswered, StreamServer
 from wesher.swim.stream_table import StreamTable
 from wesher.swim.streams import NO_ANSWER, StreamResult, Streams
-from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest, decode_user_state
+from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest, decode_user_state, read_member_digest
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import (
     AddressReport,
@@ -60,6 +61,7 @@ from wesher.wire.extensions import (
     HandshakeReport,
     HandshakeRequest,
     KeyRecord,
+    MemberDigest,
     SignedStatement,
     StatementList,
     TunnelReport,
@@ -116,6 +118,7 @@ class Node:
     seniority              see admission.py
     is_admitted            returns whether a node with this name and this metadata may be a member
     is_hidden              returns whether a member with this address and this metadata is hidden
+    is_go_node             returns whether a member with this metadata may know nothing but memberlist's protocol
     is_same_node           returns whether two sets of metadata are from the same node
     is_transient           returns whether a member with this metadata is one of many that come and go
     door                   None in a mesh without an owner
@@ -138,6 +141,7 @@ class Node:
         seniority: Callable[[], Mapping[str, int]] = dict,
         is_admitted: Callable[[str, bytes], bool] = lambda *_: True,
         is_hidden: Callable[[IPv4Address | IPv6Address, bytes], bool] = lambda *_: False,
+        is_go_node: Callable[[bytes], bool] = lambda _: True,
         is_same_node: Callable[[bytes, bytes], bool] = lambda *_: False,
         is_transient: Callable[[bytes], bool] = lambda _: False,
         door: Door | None = None,
@@ -149,7 +153,8 @@ class Node:
         self.counters: Counter[str] = Counter()  # dropped messages, by reason
         self.heard_at = now  # the time of the last packet from any member
         self._rng = rng
-        self._is_hidden = is_hidden
+        self._is_hidden: Callable[[Member], bool] = lambda member: is_hidden(member.endpoint.ip, member.meta)
+        self._is_go_node = is_go_node
         self._events: list[Event] = []
         self._members = Members(rng)
         self._admission = AdmissionControl(self._members, seniority, config.max_members, is_transient)
@@ -162,6 +167,7 @@ class Node:
             self._outbox,
             self._address_book,
             self._admission,
+            ProbeSchedule(config, identity, self._members, self._is_hidden, lambda member: is_go_node(member.meta)),
             self.counters,
             rng,
             nonce,
@@ -517,7 +523,7 @@ class Node:
             case Ping() if self.identity.is_for_former_address(message, source.ip, local_ip):
                 self.counters["ping where nobody lives"] += 1
             case Ping():
-                self._prober.on_ping(message, sender)
+                self._prober.on_ping(message, sender, now)
             case IndirectPing():
                 self._prober.on_indirect_ping(message, sender, now)
             case Ack(seq_no):
@@ -551,6 +557,7 @@ class Node:
                 case (
                     StatementList()
                     | CertificateDigest()
+                    | MemberDigest()
                     | HandshakeRequest()
                     | HandshakeReport()
                     | TunnelRequest()
@@ -611,7 +618,8 @@ class Node:
     def _reannounce_if_unlisted(self, answer: PushPull) -> None:
         """If this node is hidden and `answer` omits it, announce a higher incarnation. The member may have declared the
         current one dead, and cannot say so, because the tunnel is gone."""
-        if self.identity.is_hidden and all(entry.name != self.identity.name for entry in answer.nodes):
+        is_listed = any(entry.name == self.identity.name for entry in answer.nodes)
+        if self.identity.is_hidden and not is_listed and read_member_digest(answer) is None:
             self.update_meta(self.me.meta)
 
     def _send_missed_approvals(self, answer: PushPull, responder: str) -> None:
@@ -698,7 +706,7 @@ class Node:
 
         def is_suitable(member: Member) -> bool:
             if own.is_hidden:
-                return member.is_live and not self._is_hidden(member.endpoint.ip, member.meta)
+                return member.is_live and not self._is_hidden(member)
             return member.state is NodeState.ALIVE and member.name != own.name
 
         def is_answering(member: Member) -> bool:
@@ -706,7 +714,9 @@ class Node:
 
         preferred = self._members.sample(1, is_answering) if own.is_hidden else []
         for member in preferred or self._members.sample(1, is_suitable):
-            self._on_stream_results(self._streams.start_push_pull(self._outbox.address(member), now, join=False), now)
+            is_brief = (own.is_hidden or self._is_hidden(member)) and not self._is_go_node(member.meta)
+            to = self._outbox.address(member)
+            self._on_stream_results(self._streams.start_push_pull(to, now, join=False, is_brief=is_brief), now)
 
     def _finish_leave_if_done(self, now: float) -> None:
         is_done = self.identity.name not in self._outbox.broadcasts

@@ -6,7 +6,7 @@ member that the packet is meant for, and never from the address, because a membe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from wesher.swim.address_book import AddressBook
@@ -15,7 +15,7 @@ from wesher.swim.config import SwimConfig, retransmit_limit
 from wesher.swim.io import Action, Correspondent, Endpoint, SendDatagram, SendStream
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
-from wesher.swim.push_pull import make_push_pull
+from wesher.swim.push_pull import hash_members, make_push_pull
 from wesher.wire.codec import encode
 from wesher.wire.extensions import ForgetMessage, KeyRecord, StatementList, encode_extensions
 from wesher.wire.keyring import Keyring
@@ -59,6 +59,7 @@ class Outbox:
         self._actions: list[Action] = []
         self._last_push_pull: tuple[object, bytes] = (None, b"")  # what it was made from, and the encoded message
         self._last_ciphertext: tuple[bytes | None, bytes] = (None, b"")  # the cluster key, and that message under it
+        self._last_digest: tuple[object, bytes] = (None, b"")  # the revision of the members, and their digest
 
     @property
     def primary_key(self) -> bytes:
@@ -148,6 +149,18 @@ class Outbox:
             self._last_push_pull = inputs, encode(make_push_pull(self._members, join=join, user_state=user_state))
             self._last_ciphertext = None, b""
         return self._last_push_pull[1]
+
+    @property
+    def member_digest(self) -> bytes:
+        """The digest of all known members, cached for the same reason."""
+        if self._last_digest[0] is not self._members.revision:
+            self._last_digest = self._members.revision, hash_members(self._members)
+        return self._last_digest[1]
+
+    def encode_brief_push_pull(self, names: Iterable[str], *, user_state: bytes) -> bytes:
+        """Return the message with only these members."""
+        listed = [member for name in names if (member := self._members.get(name)) is not None]
+        return encode(make_push_pull(listed, join=False, user_state=user_state))
 
     def send_stream(self, stream: int, plain: bytes, key: bytes | None = None) -> int:
         """Send `plain` on an open stream, encrypted with `key` or the primary key. Return the bytes sent. The cached

@@ -22,6 +22,7 @@ from wesher.swim.member import Identity, Member
 from wesher.swim.members import Members
 from wesher.swim.outbox import Outbox
 from wesher.swim.probe import Probe, ProbeFailed, ProbePurpose, ProbeStep, ProbeSucceeded, ProxiedPing, StreamPing
+from wesher.swim.probe_schedule import ProbeSchedule
 from wesher.wire.codec import encode
 from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, Nack, NodeState, Ping, Suspect
 
@@ -49,6 +50,7 @@ class Prober:
     _outbox: Outbox
     _address_book: AddressBook
     _admission: AdmissionControl
+    _schedule: ProbeSchedule
     _counters: Counter[str]
     _rng: Random
     _nonce: Callable[[], bytes]
@@ -76,19 +78,25 @@ class Prober:
     # --- probes of other members
 
     def probe_next(self, now: float) -> list[Member]:
+        """Start this interval's probes (probe_schedule.py), and return the members that have been reaped."""
+        self._informed.clear()
+        forgotten = self._take_turn(now)
+        for member in self._schedule.take_watched():
+            self._probe_regularly(ProbePurpose.WATCH, member, now)
+        return forgotten
+
+    def _take_turn(self, now: float) -> list[Member]:
         """Probe the next member, unless too many probes are running. At the end of each round, also reap the members
         that have long been gone, and return those."""
-        self._informed.clear()
         in_turn = [probe for probe in self._probes.values() if probe.purpose is ProbePurpose.ROUND_ROBIN]
         if len(in_turn) >= self._config.probe_overlap:
             return []
-        own = self._identity.name
-        member, wrapped = self._members.next_probe(own)
-        forgotten = self._members.reap(own, now - self._config.gossip_to_the_dead) if wrapped else []
+        member, wrapped = self._schedule.take_turn(now, is_healthy=self.awareness.score == 0)
+        forgotten = self._members.reap(self._identity.name, now - self._config.gossip_to_the_dead) if wrapped else []
         for gone in forgotten:
             self.drop(gone.name)
-        if member is not None and all(probe.name != member.name for probe in in_turn):
-            self._probe_round_robin(member, now)
+        if member is not None:
+            self._probe_regularly(ProbePurpose.ROUND_ROBIN, member, now)
         return forgotten
 
     def drop(self, name: str) -> None:
@@ -144,6 +152,8 @@ class Prober:
         answered_directly = in_time or self._is_from_member(probe.name, source)
         self._update_missed_pings(probe.name, answered_directly=answered_directly)
         self._record_for_admission(probe, answered=answered_directly)
+        if answered_directly and probe.purpose is ProbePurpose.ROUND_ROBIN and not self._has_detour(probe.name):
+            self._schedule.on_answered(probe.name, now)
         return [self._finish_answered(probe)]
 
     def is_awaited(self, seq_no: int) -> bool:
@@ -166,10 +176,13 @@ class Prober:
         if probe is not None:
             probe.nacks += 1
 
-    def _probe_round_robin(self, member: Member, now: float) -> None:
-        """Start a regular probe of `member`, and also ping its other candidate addresses."""
-        self.try_addresses(member.name)
-        probe = self._start_probe(ProbePurpose.ROUND_ROBIN, member, now)
+    def _probe_regularly(self, purpose: ProbePurpose, member: Member, now: float) -> None:
+        """Start a regular probe of `member` unless one is running. In its turn, also ping its other addresses."""
+        if any(probe.name == member.name and probe.purpose.is_regular for probe in self._probes.values()):
+            return
+        if purpose is ProbePurpose.ROUND_ROBIN:
+            self.try_addresses(member.name)
+        probe = self._start_probe(purpose, member, now)
         ping = self._make_ping(probe.seq_no, member.name)
         if member.state is NodeState.SUSPECT:
             # Both are in one packet, so that the member learns of the suspicion even if no other packet reaches it.
@@ -200,6 +213,10 @@ class Prober:
         intermediaries = self._members.sample(
             self._config.indirect_checks, lambda m: m.state is NodeState.ALIVE and m.name not in ends
         )
+        # Tunnels between hidden members are mostly idle, so only the watcher is sure not to need a handshake first.
+        watcher = self._schedule.find_watcher(probe.name)
+        if watcher is not None and watcher.name not in ends and watcher not in intermediaries:
+            intermediaries[-1:] = [watcher]
         for intermediary in intermediaries:
             nack = intermediary.vsn[1] >= 4  # PMax; older memberlists cannot send nacks
             probe.expected_nacks += nack
@@ -219,14 +236,14 @@ class Prober:
                 self.working_keys[probe.name] = probe.key
             self._update_missed_pings(probe.name, answered_directly=False)
             return self._finish_answered(probe)
-        if probe.purpose is ProbePurpose.ROUND_ROBIN:
+        if probe.purpose.is_regular:
             self.awareness.apply(probe.get_awareness_delta())
             self._on_probe_missed(probe.name)
         return ProbeFailed(probe)
 
     def _finish_answered(self, probe: Probe) -> ProbeStep:
         """Improve the health score if the probe was a regular one, and return its success."""
-        if probe.purpose is ProbePurpose.ROUND_ROBIN:
+        if probe.purpose.is_regular:
             self.awareness.apply(-1)
         return ProbeSucceeded(probe)
 
@@ -243,6 +260,7 @@ class Prober:
     def _on_probe_missed(self, name: str) -> None:
         """Report the miss to the address book, and ping the member's other addresses."""
         self._address_book.on_probe_missed(name)
+        self._schedule.on_missed(name)
         self.try_addresses(name)
 
     def _record_for_admission(self, probe: Probe, *, answered: bool) -> None:
@@ -254,6 +272,10 @@ class Prober:
         else:
             self._admission.record_no_answer(member.name)
 
+    def _has_detour(self, name: str) -> bool:
+        member = self._members.get(name)
+        return member is not None and self._address_book.locate(member.endpoint) != member.endpoint
+
     def _is_from_member(self, name: str, source: Endpoint) -> bool:
         """Return whether `source` is the address at which the member is pinged, ignoring the port, which NAT may
         change. Its advertised address says nothing about a detour: an intermediary behind its router has that too."""
@@ -262,11 +284,13 @@ class Prober:
 
     # --- pings from other members
 
-    def on_ping(self, ping: Ping, sender: Correspondent) -> None:
+    def on_ping(self, ping: Ping, sender: Correspondent, now: float) -> None:
         """Answer a ping, unless it is for another node. A hidden sender may get news along with the ack."""
         if ping.node and ping.node != self._identity.name:
             self._counters["ping for another"] += 1
             return
+        if ping.source_addr:
+            self._schedule.on_watched(now)
         source = sender.endpoint
         to = self._get_reply_endpoint(ping, source)
         send = self._outbox.send_exactly if to.ip == source.ip else self._outbox.send_only

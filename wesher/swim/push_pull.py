@@ -1,15 +1,29 @@
-"""Push/pulls: both sides send all members that they know, and then merge what they got (protocol 4.2, 4.3)."""
+"""Push/pulls: both sides send all members that they know, and then merge what they got (protocol 4.2, 4.3).
+
+In a quiet mesh both lists are the same, so a regular push/pull with a hidden node at either end is *brief*. The request
+has a digest in place of the members, and the answer has a digest and the sender's own entry. The rest of the user state
+is as usual. If the digests differ, a full push/pull follows at once.
+"""
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable
 
 from wesher.swim.member import Identity, Member
+from wesher.wire.codec import encode
+from wesher.wire.limits import DIGEST_SIZE
 from wesher.wire.messages import Alive, Dead, NodeState, PushNodeState, PushPull, Suspect
 
 
 def make_push_pull(members: Iterable[Member], *, join: bool, user_state: bytes) -> PushPull:
     return PushPull(join, tuple(member.as_push_pull_entry() for member in members), user_state)
+
+
+def hash_members(members: Iterable[Member]) -> bytes:
+    """Return a digest of everything that a push/pull says about the members, whatever their order."""
+    listed = make_push_pull(sorted(members, key=lambda member: member.name), join=False, user_state=b"")
+    return hashlib.blake2b(encode(listed), digest_size=DIGEST_SIZE).digest()
 
 
 def make_gossip_message(entry: PushNodeState, me: Identity) -> Alive | Suspect | Dead | None:

@@ -26,6 +26,7 @@ from wesher.swim.view_query import (
     ReportRequest,
     find_report_request,
     read_digest,
+    read_member_digest,
 )
 from wesher.wire.codec import encode
 from wesher.wire.extensions import (
@@ -33,6 +34,7 @@ from wesher.wire.extensions import (
     AddressRequest,
     ExtensionMessage,
     KeyRecord,
+    MemberDigest,
     encode_extensions,
 )
 from wesher.wire.knock import decode_short_message, read_knock
@@ -155,6 +157,10 @@ class StreamServer:
             case Ping(seq_no, node):
                 if node in ("", self._identity.name):
                     self._reply(stream, exchange, encode(Ack(seq_no)))
+            case PushPull() if read_member_digest(message) is not None:
+                user_state = self.make_user_state(message, is_brief=True)
+                answer = self._outbox.encode_brief_push_pull([self._identity.name], user_state=user_state)
+                self._reply(stream, exchange, answer)
             case PushPull():
                 # Unless answers are deferred, the answer comes before the merge, as in memberlist.
                 user_state = self.make_user_state(message)
@@ -170,10 +176,12 @@ class StreamServer:
             message = bytes(self._door.seal(message, exchange.gossip_key, exchange.request_nonce))
         self.rate_limit.count(exchange.source, self._outbox.send_stream(stream, message, exchange.reader.key))
 
-    def make_user_state(self, request: PushPull | None = None) -> bytes:
+    def make_user_state(self, request: PushPull | None = None, *, is_brief: bool = False) -> bytes:
         """Return the extension messages for a push/pull, or for the answer to `request`: cluster keys, forget messages,
         and the owners' statements."""
         messages: list[ExtensionMessage] = [*self.key_records, *self._forget_store.list_messages()]
+        if is_brief:
+            messages.append(MemberDigest(self._outbox.member_digest))
         if self._door is not None:
             messages += self._door.authority.list_for_push_pull(None if request is None else read_digest(request))
         return encode_extensions(messages)

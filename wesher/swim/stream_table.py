@@ -60,6 +60,7 @@ class ActiveStream:
     local_ip: IPv4Address | IPv6Address | None = None  # the address of this host at which an accepted stream arrived
     deferred_request: PushPull | None = None  # a push/pull that is merged already, and not answered yet
     dialled: Endpoint | None = None  # the address at which `endpoint` is reached
+    is_brief: bool = False  # the push/pull only compares digests (push_pull.py)
     # The other fields are for a mesh with an owner.
     gossip_key: bytes | None = None  # the other node's, if the request and its answer travel in envelopes
     request_nonce: bytes = b""  # that of the request's envelope

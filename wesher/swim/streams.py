@@ -36,6 +36,7 @@ from wesher.swim.view_query import (
     ReportRequest,
     make_view_query,
     read_address_report,
+    read_member_digest,
     read_reports,
 )
 from wesher.wire.codec import encode
@@ -90,13 +91,23 @@ class Streams:
     # --- requests of this node
 
     def start_push_pull(
-        self, to: Correspondent, now: float, *, join: bool, key: bytes | None = None, is_exact: bool = False
+        self,
+        to: Correspondent,
+        now: float,
+        *,
+        join: bool,
+        key: bytes | None = None,
+        is_exact: bool = False,
+        is_brief: bool = False,
     ) -> list[StreamResult]:
         """Start a push/pull, encrypted with `key` or the primary key. Return its failure if too many streams are open,
         and otherwise an empty list. With `is_exact`, take no detour (address_book.py)."""
         purpose = StreamPurpose.JOIN if join else StreamPurpose.PUSH_PULL
         exchange = self._dial(purpose, to, now, key=key, is_exact=is_exact)
-        return [PushPullFinished(to.endpoint, join, "too many streams")] if exchange is None else []
+        if exchange is None:
+            return [PushPullFinished(to.endpoint, join, "too many streams")]
+        exchange.is_brief = is_brief
+        return []
 
     def start_view_query(self, to: Correspondent, now: float, request: ReportRequest | None) -> list[StreamResult]:
         """Ask a node for its members and the report that `request` names. Otherwise like `start_push_pull`."""
@@ -186,6 +197,8 @@ class Streams:
             return encode(Ping(stream, exchange.report_request.name))
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return encode(make_view_query(exchange.report_request))
+        if exchange.is_brief:
+            return self._outbox.encode_brief_push_pull((), user_state=self._server.make_user_state(is_brief=True))
         join = exchange.purpose is StreamPurpose.JOIN
         return self._outbox.encode_push_pull(join=join, user_state=self._server.make_user_state())
 
@@ -224,24 +237,28 @@ class Streams:
             statements = StatementsReceived((*answer.chain[-1:], *answer.statements), exchange.dialled)
             return [statements, *self._repeat_after_door(door, stream, exchange, answer, now)]
         if door is None:
-            return self._on_answer(stream, exchange, exchange.reader.decode(plain))
+            return self._on_answer(stream, exchange, exchange.reader.decode(plain), now)
         letter = door.admit_answer(plain, exchange.gossip_key, exchange.request_nonce)
         if letter is None:
-            return self._on_unsealed_answer(stream, exchange, decode_short_message(plain))
+            return self._on_unsealed_answer(stream, exchange, decode_short_message(plain), now)
         exchange.chain = letter.chain
         news = [StatementsReceived(letter.chain[-1:])] if door.is_news(letter) else []
-        return [*news, *self._on_answer(stream, exchange, exchange.reader.decode(letter.message))]
+        return [*news, *self._on_answer(stream, exchange, exchange.reader.decode(letter.message), now)]
 
-    def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage) -> list[StreamResult]:
+    def _on_answer(self, stream: int, exchange: ActiveStream, message: StreamMessage, now: float) -> list[StreamResult]:
         failure = _handle_reply(exchange, message)
         if failure or not isinstance(message, PushPull):
             return self._finish(stream, failure)
         if exchange.purpose is StreamPurpose.VIEW_QUERY:
             return self._finish(stream, "", message)
+        if exchange.is_brief and exchange.endpoint and read_member_digest(message) != self._outbox.member_digest:
+            self._close(stream)
+            to = Correspondent(exchange.endpoint, exchange.gossip_key)
+            return [message, *self.start_push_pull(to, now, join=False)]
         return [message, *self._finish(stream, "", message)]
 
     def _on_unsealed_answer(
-        self, stream: int, exchange: ActiveStream, message: StreamMessage | None
+        self, stream: int, exchange: ActiveStream, message: StreamMessage | None, now: float
     ) -> list[StreamResult]:
         """Accept only an error, or the answer to an address request or check that had no envelope either."""
         is_open = isinstance(exchange.report_request, AddressRequest) and not (exchange.gossip_key or exchange.is_knock)
@@ -249,9 +266,9 @@ class Streams:
             case ErrorReply(text) if exchange.is_knock and text != RATE_LIMIT_ERROR_TEXT:
                 return self._finish(stream, TurnedAway.NOT_APPROVED, is_unreadable=True)  # it has no owner at all
             case ErrorReply():
-                return self._on_answer(stream, exchange, message)
+                return self._on_answer(stream, exchange, message, now)
             case Ack() | PushPull(nodes=()) if is_open and message is not None:
-                return self._on_answer(stream, exchange, message)
+                return self._on_answer(stream, exchange, message, now)
         return self._finish(stream, "the answer is not from the member that was asked")
 
     def _repeat_after_door(

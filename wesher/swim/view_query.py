@@ -22,6 +22,7 @@ from wesher.wire.extensions import (
     Handshake,
     HandshakeReport,
     HandshakeRequest,
+    MemberDigest,
     TunnelReport,
     TunnelRequest,
     decode_extensions,
@@ -73,6 +74,10 @@ def read_reports(answer: PushPull) -> tuple[tuple[Handshake, ...] | None, Tunnel
 def read_digest(request: PushPull) -> bytes | None:
     found = (one.digest for one in decode_user_state(request.user_state) if isinstance(one, CertificateDigest))
     return next(found, None)
+
+
+def read_member_digest(message: PushPull) -> bytes | None:
+    return next((one.digest for one in decode_user_state(message.user_state) if isinstance(one, MemberDigest)), None)
 
 
 def read_address_report(answer: PushPull) -> AddressReport | None:

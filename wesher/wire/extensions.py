@@ -12,6 +12,7 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
     statements          kind 5: (length u8 | signature, 64 bytes |  what owners have signed (mesh/statements.py)
                                 statement) …
     certificate digest  kind 6: 32 bytes                           a hash of the sender's certificates and tokens
+    member digest       kind 7: 32 bytes                           a hash of the sender's members, in place of the list
     tunnel request      kind 9: name                               report in the answer how you reach the member `name`
     tunnel report       kind 10: age u32 | received u64 | sent u64 | missed pings u8 | TCP u8 | source | refusal
                                                                    the tunnel to that member, as `TunnelReport` explains
@@ -59,6 +60,7 @@ _HANDSHAKE_REQUEST: Final = 3
 _HANDSHAKE_REPORT: Final = 4
 _STATEMENTS: Final = 5
 _CERTIFICATE_DIGEST: Final = 6
+_MEMBER_DIGEST: Final = 7
 _TUNNEL_REQUEST: Final = 9
 _TUNNEL_REPORT: Final = 10
 _ADDRESS_REQUEST: Final = 11
@@ -137,6 +139,13 @@ class StatementList:
 @dataclass(frozen=True, slots=True)
 class CertificateDigest:
     """A hash of DIGEST_SIZE bytes. A node whose own hash differs sends its certificates in the answer."""
+
+    digest: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class MemberDigest:
+    """A hash of DIGEST_SIZE bytes, which marks a brief push/pull (swim/push_pull.py)."""
 
     digest: bytes
 
@@ -223,6 +232,7 @@ ExtensionMessage = (
     | KeyRecord
     | StatementList
     | CertificateDigest
+    | MemberDigest
     | HandshakeRequest
     | HandshakeReport
     | TunnelRequest
@@ -295,6 +305,8 @@ def _encode(message: ExtensionMessage) -> bytes:
             kind, body = _STATEMENTS, encode_statements(statements)
         case CertificateDigest(body):
             kind = _CERTIFICATE_DIGEST
+        case MemberDigest(body):
+            kind = _MEMBER_DIGEST
         case HandshakeRequest():
             kind, body = _HANDSHAKE_REQUEST, b""
         case HandshakeReport(tunnels):
@@ -352,10 +364,10 @@ def _decode(kind: int, body: bytes) -> ExtensionMessage:
         return HandshakeReport(tuple(Handshake(_decode_name(name), _decode_age(age)) for age, name in tunnels))
     if kind == _STATEMENTS:
         return StatementList(tuple(_split_statements(body)))
-    if kind == _CERTIFICATE_DIGEST:
+    if kind in (_CERTIFICATE_DIGEST, _MEMBER_DIGEST):
         if len(body) != DIGEST_SIZE:
             raise WireError(Reason.MALFORMED, f"a digest of {len(body)} bytes")
-        return CertificateDigest(body)
+        return CertificateDigest(body) if kind == _CERTIFICATE_DIGEST else MemberDigest(body)
     if kind == _TUNNEL_REQUEST:
         return TunnelRequest(_decode_name(body))
     if kind == _ADDRESS_REQUEST:

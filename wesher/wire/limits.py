@@ -116,7 +116,7 @@ MAX_USER_STATE_BYTES: Final = 1024 * 1024
 
 MAX_EXTENSION_MESSAGES: Final = 104
 """Extension messages that are read from one user state. A push/pull has up to 12 cluster keys, 64 forget messages,
-a digest and 24 lists of statements."""
+two digests and 24 lists of statements."""
 
 MAX_FORGET_MESSAGES: Final = 64
 """Forget messages that this node keeps and sends. Each comes from a `wesher forget`, and is at most a day old."""

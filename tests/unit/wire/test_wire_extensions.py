@@ -18,6 +18,7 @@ from wesher.wire.extensions import (
     HandshakeRequest,
     KeyPhase,
     KeyRecord,
+    MemberDigest,
     SignedStatement,
     StatementList,
     TunnelReport,
@@ -53,9 +54,8 @@ REPORTS = st.builds(
     st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=MAX_REFUSAL_BYTES),
 )
 SIGNED = st.builds(SignedStatement, st.binary(min_size=1, max_size=255), st.binary(min_size=64, max_size=64))
-OWNED = st.builds(StatementList, st.lists(SIGNED, max_size=5).map(tuple)) | st.builds(
-    CertificateDigest, st.binary(min_size=32, max_size=32)
-)
+DIGESTS = st.binary(min_size=32, max_size=32)
+OWNED = st.builds(StatementList, st.lists(SIGNED, max_size=5).map(tuple)) | st.builds(CertificateDigest, DIGESTS)
 UNKNOWNS = st.builds(UnknownExtension, st.integers(100, 255), st.binary(max_size=50))
 FORGET_BYTES = b"wesher\x01" + b"\x01\x00\x0a\x00\x01\x02\x03node-b"
 
@@ -82,7 +82,14 @@ def test_a_key_record_has_a_fixed_format():
 
 @given(
     st.lists(
-        FORGETS | RECORDS | HANDSHAKES | st.builds(TunnelRequest, NAMES) | REPORTS | OWNED | UNKNOWNS,
+        FORGETS
+        | RECORDS
+        | HANDSHAKES
+        | st.builds(TunnelRequest, NAMES)
+        | REPORTS
+        | OWNED
+        | st.builds(MemberDigest, DIGESTS)
+        | UNKNOWNS,
         min_size=1,
         max_size=MAX_EXTENSION_MESSAGES,
     )
