@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# sudo dist/bench.sh [--against BINARY] [--nodes 3,10,25,50] [--quick] [--output DIR]: measure the speed and the memory of
-# nodes and of the helper, in network namespaces. It writes a table, a JSON file and a picture. It fails if a result is
-# above its limit. The machine must be idle. A run takes about 30 minutes, with --quick two.
+# sudo dist/bench.sh [--against BINARY] [--nodes 3,10,25,50] [--quick | --only SECTION] [--output DIR]: measure the speed,
+# memory and traffic of nodes and of the helper, in network namespaces. It writes a table, a JSON file and a picture. It
+# fails if a result is above its limit. The machine must be idle. A run takes about 45 minutes, with --quick three.
 set -euo pipefail
 if ((EUID != 0)); then
   echo "bench.sh: it makes network namespaces, so run it as root: sudo dist/bench.sh" >&2

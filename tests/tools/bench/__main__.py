@@ -14,6 +14,7 @@ import click
 
 from tests.lab.lab import wesher_command
 from tests.tools.bench.helper import measure_memory, measure_speed
+from tests.tools.bench.idle_traffic import measure_idle_traffic
 from tests.tools.bench.large_mesh import measure_large_mesh
 from tests.tools.bench.modules import measure_modules
 from tests.tools.bench.node import Program, measure_mesh, measure_node, measure_throughput
@@ -26,6 +27,11 @@ LARGE_SIZES = (100, 500, 1000)
 
 Step = Callable[[Program], Iterable[Result]]
 
+SECTIONS: dict[str, list[Step]] = {
+    "idle-traffic": [partial(measure_idle_traffic, has_owner=has_owner) for has_owner in (False, True)],
+}
+"""The parts of a complete run that can also run alone."""
+
 
 def main() -> str | None:
     """Print the table. If results are above their limits, return a message with their names."""
@@ -34,7 +40,9 @@ def main() -> str | None:
     parser.add_argument(
         "--nodes", metavar="N,…", default="3,10,25,50", help="the sizes of the meshes (default: %(default)s)"
     )
-    parser.add_argument("--quick", action="store_true", help="measure each value once, to see that everything works")
+    extent = parser.add_mutually_exclusive_group()
+    extent.add_argument("--quick", action="store_true", help="measure each value once, to see that everything works")
+    extent.add_argument("--only", choices=SECTIONS, help="run just this section")
     parser.add_argument(
         "--output",
         metavar="DIR",
@@ -50,6 +58,7 @@ def main() -> str | None:
         programs.append(Program(str(options.against), is_ours=False))
     options.output.mkdir(parents=True, exist_ok=True)
     steps = list(quick_steps() if options.quick else make_steps(list(map(int, options.nodes.split(",")))))
+    steps = SECTIONS[options.only] if options.only else steps
     ours, other = results = list[Result](), list[Result]()
     with open(options.output / "log.txt", "w", buffering=1) as log, redirect_stdout(log):
         for _ in measure(programs, steps, results):
@@ -78,6 +87,8 @@ def make_steps(sizes: list[int]) -> Iterator[Step]:
     for size in LARGE_SIZES:
         yield from [partial(measure_large_mesh, size=size, idle_s=0)] * 3
     yield partial(measure_helper, rounds=5)
+    for section in SECTIONS.values():
+        yield from section
     yield partial(measure_large_mesh, size=LARGE_SIZES[-1], idle_s=600)  # last, because it takes longest
 
 
@@ -97,6 +108,7 @@ def quick_steps() -> Iterator[Step]:
         yield partial(measure_mesh, size=size, idle_s=5)
     yield partial(measure_large_mesh, size=100, idle_s=5)
     yield partial(measure_helper, rounds=1)
+    yield partial(measure_idle_traffic, has_owner=True, settle_s=0, idle_s=5)
 
 
 def measure(programs: list[Program], steps: list[Step], results: tuple[list[Result], list[Result]]) -> Iterator[None]:

@@ -1,0 +1,72 @@
+"""The traffic of an idle laptop behind NAT, as a hotspot would bill it: IP bytes in both directions.
+
+The mesh has one public server, and each laptop has a router of its own. To measure another program in the same lab,
+pass `measure_laptops` a function that starts it.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from tests.e2e.mesh import managed_names, pings_by_name
+from tests.e2e.owned_mesh import OWNED, approve
+from tests.lab import Lab, Node, until
+from tests.lab.internet import make_public
+from tests.lab.routers import Router
+from tests.tools.bench.node import Program
+from tests.tools.bench.table import Result
+
+SIZE: Final = 14
+
+SETTLE_S: Final = 60
+IDLE_S: Final = 300  # the rarest probes come about this often (wesher/swim/probe_schedule.py)
+
+_ETHERNET_HEADER_BYTES: Final = 14
+
+StartMesh = Callable[[Node, Sequence[Node]], None]
+"""Starts a program on the server and the laptops, and returns once they form a mesh."""
+
+
+def measure_idle_traffic(
+    program: Program, *, has_owner: bool, settle_s: float = SETTLE_S, idle_s: float = IDLE_S
+) -> Iterator[Result]:
+    """Measure a wesher, unless it is the Go program, which doesn't work behind NAT."""
+    if not program.is_go:
+        traffic = measure_laptops(partial(_start_wesher, program, has_owner=has_owner), settle_s, idle_s)
+        what = f"traffic of an idle node behind NAT{', with an owner' * has_owner}, MB/h"
+        yield Result(what, traffic, SIZE, aim=4)
+
+
+def measure_laptops(start_mesh: StartMesh, settle_s: float = SETTLE_S, idle_s: float = IDLE_S) -> float:
+    """Return the mean traffic of a laptop, in MB per hour."""
+    with Lab(SIZE) as lab:
+        server, *laptops = lab.nodes
+        make_public(server)
+        for laptop in laptops:
+            Router(lab, [laptop])
+        start_mesh(server, laptops)
+        time.sleep(settle_s)
+        began, before = time.monotonic(), sum(map(count_ip_bytes, laptops))
+        time.sleep(idle_s)
+        hours, after = (time.monotonic() - began) / 3600, sum(map(count_ip_bytes, laptops))
+    return (after - before) / len(laptops) / hours / 1e6
+
+
+def count_ip_bytes(node: Node) -> int:
+    """Return the bytes that the node has sent and received, without Ethernet's headers."""
+
+    def count(unit: str) -> int:
+        return sum(int(node.read(f"/sys/class/net/eth0/statistics/{way}_{unit}")) for way in ("rx", "tx"))
+
+    return count("bytes") - _ETHERNET_HEADER_BYTES * count("packets")
+
+
+def _start_wesher(program: Program, server: Node, laptops: Sequence[Node], *, has_owner: bool) -> None:
+    for node in (server, *laptops):
+        program.start(node, *OWNED * has_owner, *(() if node is server else ("--join", server.address)))
+        if has_owner:
+            approve(node, node)
+    for node, other in zip(laptops, (*laptops[1:], laptops[0]), strict=True):
+        until(lambda n=node: len(managed_names(n)) == len(laptops), 120, f"{node.name} has all peers")
+        until(partial(pings_by_name, node, other), 60, f"{node.name} pings {other.name}")
