@@ -70,6 +70,9 @@ def plug(gateway: Node, interface: str, machine: Node, address: str) -> None:
     )
     first = address.rpartition(".")[0] + ".1"
     gateway.inside.ip(f"address add {first}/24 dev {interface}", f"link set {interface} up")
+    if interface == "wesher-guests":  # like WireGuard, it must do without ARP, which the interlock would refuse
+        for node, end in ((machine, "port"), (gateway, interface)):
+            node.inside.ip(f"link set {end} address 02:00:00:00:00:87 arp off")
 
 
 def use_as_router(machine: Node, address: str) -> None:

@@ -3,8 +3,9 @@
 The link belongs to the distribution's wg-quick@.service. Without systemd, wesher starts and stops the link itself, but
 nothing brings it back after a reboot.
 
-The link must never come up without its firewall rules, so `wesher gateway` runs first. A drop-in has the service do
-that, because Ubuntu's AppArmor profile restricts what wg-quick may run. Without systemd, it is wg-quick's PreUp hook.
+The link must never come up without its firewall rules, so `wesher gateway` runs first, and again afterwards for the
+interlock, which needs the link. A drop-in has the service do that, because Ubuntu's AppArmor profile restricts what
+wg-quick may run. Without systemd, it is up to wg-quick's hooks.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ def _update_link() -> None:
 
 
 def _enable_service() -> None:
-    lines = ["[Service]", f"ExecStartPre={find_own_command()} gateway"]
+    lines = ["[Service]", *(f"ExecStart{when}={find_own_command()} gateway" for when in ("Pre", "Post"))]
     lines += [f"Environment={name}={value}" for name, value in _list_wg_quick_variables().items()]
     try:
         os.makedirs(_DROP_IN_DIR, exist_ok=True)
@@ -215,8 +216,8 @@ def choose_net(wanted: Network | None, version: int, networks: Sequence[Network]
 def make_initial_text(net: Network, port: int) -> str:
     """Return the text of a file without guests, in which this node has a new key and the first address of `net`."""
     own = ip_interface(f"{net[1]}/{net.prefixlen}")
-    pre_up = "" if has_systemd() else f"{find_own_command()} gateway"
-    return make_file(GuestsLink(generate_private_key(), own, port), pre_up)
+    hook = "" if has_systemd() else f"{find_own_command()} gateway"
+    return make_file(GuestsLink(generate_private_key(), own, port), hook)
 
 
 def check_networks(link: GuestsLink, net: Network | None, reach: Sequence[Network]) -> None:

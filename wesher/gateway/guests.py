@@ -54,14 +54,14 @@ class GuestsLink(NamedTuple):
     port: int
 
 
-def make_file(link: GuestsLink, pre_up: str = "") -> str:
-    """Return the text of a new file. wg-quick runs the command `pre_up`, if any, before it creates the link."""
+def make_file(link: GuestsLink, hook: str = "") -> str:
+    """Return the text of a new file. wg-quick runs the command `hook`, if any, before and after it creates the link."""
     text = (
         "# The phones and laptops added by `wesher guest add`. wg-quick@wesher-guests.service uses this file.\n"
         f"[Interface]\nPrivateKey = {link.private_key}\nAddress = {link.address}\nListenPort = {link.port}\n"
         f"MTU = {_MTU_BYTES}\n"
     )
-    return f"{text}PreUp = {pre_up}\n" if pre_up else text
+    return f"{text}PreUp = {hook}\nPostUp = {hook}\n" if hook else text
 
 
 def read_link(text: str) -> GuestsLink:

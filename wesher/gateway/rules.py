@@ -3,7 +3,8 @@
     chain      what it does
     arriving   Drops what other nodes and guests send, unless it is for this host, for one of its subnets, or for
                something the guest may reach. Within the overlay net, a guest only reaches nodes, and whatever root has
-               named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel.
+               named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel,
+               and marks the guests' traffic, which the kernel refuses otherwise (gateway/interlock.py).
     crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
                would leave for a subnet through the wrong interface. Also clamps the MSS.
     leaving    Masquerades, so that replies come back through this node.
@@ -23,6 +24,9 @@ from privhelper.addressing import Address, Network
 from wesher.gateway.guests import GUESTS_INTERFACE, Guest
 
 TABLE: Final = "wesher"
+
+FILTERED_MARK: Final = 0x1000
+"""The bit of a packet's mark that says it has passed `arriving`. Kubernetes, Podman and Tailscale use higher ones."""
 
 _MASQUERADE: Final = (
     ("tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } ", ""),
@@ -82,7 +86,8 @@ def build_table(
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
     chains = {
-        "arriving": ("filter hook prerouting priority mangle", _list_arriving_rules(family, wanted)),
+        # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
+        "arriving": ("filter hook prerouting priority dstnat - 10", _list_arriving_rules(family, wanted)),
         "crossing": ("filter hook forward priority filter", _list_crossing_rules(family, wanted, closed, exits)),
         "leaving": ("nat hook postrouting priority srcnat", _list_leaving_rules(family, wanted)),
     }
@@ -104,9 +109,13 @@ def get_family(version: int) -> str:
 
 
 def _list_arriving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
-    if forwarding.guests:  # a WireGuard packet sent through its own tunnel would make that tunnel loop
+    if forwarding.guests:
+        addresses, mark = _format_set([guest.address for guest in forwarding.guests]), f"{FILTERED_MARK:#x}"
+        yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
+        yield f"ct direction reply ct original {family} saddr {addresses} meta mark set meta mark | {mark}"
+        # A WireGuard packet sent through its own tunnel would make that tunnel loop.
         yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
-        yield _make_rpf_rule(family, GUESTS_INTERFACE, _format_set([guest.address for guest in forwarding.guests]))
+        yield _make_rpf_rule(family, GUESTS_INTERFACE, addresses)
     for interface, net, _ in forwarding.overlays:
         if get_family(net.version) == family:
             yield _make_rpf_rule(family, interface, str(net))

@@ -11,15 +11,16 @@ The kernel forgets all this at a reboot. Until then, a file in /run lists the cl
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Collection
 from ipaddress import ip_network
 from typing import Final
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from wesher import messages
-from wesher.gateway import state
+from wesher.gateway import interlock, state
 from wesher.gateway.exits import Exits, read_uplinks
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import TABLE, Forwarding, build_table, build_table_removal, get_family
@@ -70,7 +71,23 @@ def apply_forwarding(forwarding: Forwarding, exits: Exits, tables: Tables) -> bo
             _enable(version, forwarding, exits, tables, closed or set())
         elif closed is not None:
             is_needed |= not _disable(version, forwarding, tables, closed)
+    _update_interlock([guest.address for guest in forwarding.select(4).guests])
     return is_needed
+
+
+def _update_interlock(guests: Collection[Address]) -> None:
+    """Engage the interlock once the guests' link is up, and release it once the link is gone. Raises UserError."""
+    if GUESTS_INTERFACE not in _list_interfaces(4):
+        interlock.release()
+    elif guests:
+        for setting, value in interlock.SYSCTLS.items():
+            if not _read_sysctl(4, GUESTS_INTERFACE, setting):
+                _write_sysctl(4, GUESTS_INTERFACE, setting, value)
+        try:
+            interlock.engage(guests)
+        except OSError as error:
+            if error.errno not in (None, errno.ENODEV, errno.ENETDOWN):  # the link is just coming or going
+                raise UserError(f"the guests' routing rule cannot be added: {error.strerror}") from None
 
 
 def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, closed: set[str]) -> None:

@@ -27,7 +27,9 @@ table ip wesher
 delete table ip wesher
 table ip wesher {
   chain arriving {
-    type filter hook prerouting priority mangle
+    type filter hook prerouting priority dstnat - 10
+    iifname "wesher-guests" meta mark set meta mark | 0x1000
+    ct direction reply ct original ip saddr { 172.31.87.2, 172.31.87.3 } meta mark set meta mark | 0x1000
     iifname "wesher-guests" udp dport 51821 drop
     iifname != "wesher-guests" ip saddr { 172.31.87.2, 172.31.87.3 } fib saddr oifname "wesher-guests" drop
     iifname != "wgoverlay" ip saddr 10.0.0.0/8 fib saddr oifname "wgoverlay" drop
