@@ -10,8 +10,8 @@ from typing import Final
 
 from tests.deploy.machine import Machine, MachineFactory
 from tests.lab import Lab
+from tests.lab.resolver import RESOLVER_ADDRESS
 from tests.matrix.image import Image
-from tests.matrix.resolver import RESOLVER_ADDRESS
 from tests.matrix.traffic import Traffic
 
 NETWORK_FILE: Final = "etc/systemd/network/eth0.network"

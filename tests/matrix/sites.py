@@ -10,8 +10,8 @@ from typing import Final, Protocol
 
 from tests.lab import Cloud, Lab, Router
 from tests.lab.namespaces import inside
+from tests.lab.resolver import Resolver
 from tests.matrix.computer import Computer, Uplink
-from tests.matrix.resolver import Resolver
 
 DYNAMIC_NAME: Final = "home.example.org"
 

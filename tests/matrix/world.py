@@ -11,10 +11,10 @@ from typing import Final, TypeVar
 
 from tests.deploy.machine import MachineFactory
 from tests.lab import Lab, Node, Router, until
+from tests.lab.resolver import Resolver
 from tests.matrix.capture import Capture
 from tests.matrix.computer import Bench, Computer
 from tests.matrix.image import SUITE, Image
-from tests.matrix.resolver import Resolver
 from tests.matrix.sites import Home, Site
 from tests.matrix.traffic import Flow, Traffic
 

@@ -1,14 +1,17 @@
-"""The DNS server of the lab's Internet, for a dynamic DNS name that follows a router's address."""
+"""The DNS server of the lab's Internet, for names such as the dynamic one that follows a router's address."""
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
-from contextlib import suppress
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
-from tests.lab import Lab
 from tests.lab.internet import attach
+from tests.lab.lab import Lab
 from tests.lab.namespaces import inside
 
 RESOLVER_ADDRESS: Final = "45.33.53.53"
@@ -37,6 +40,25 @@ class Resolver:
         query, client = self.socket.recvfrom(512)
         with suppress(OSError):
             self.socket.sendto(self._answer(query), client)
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Answer queries in a thread during the block, and close the socket after it."""
+        is_over = threading.Event()
+
+        def run() -> None:
+            while not is_over.is_set():
+                if select.select([self.socket], [], [], 0.1)[0]:
+                    self.serve()
+
+        thread = threading.Thread(target=run)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+            self.socket.close()
 
     def _answer(self, query: bytes) -> bytes:
         labels, at = [], _HEADER.size
