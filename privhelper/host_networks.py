@@ -108,9 +108,13 @@ def read_links(routing: Netlink) -> list[HostLink]:
     return routing.dump(GET_LINK, bytes(LINK.size), unpack_link)
 
 
+def read_addresses(routing: Netlink) -> list[HostAddress]:
+    return routing.dump(GET_ADDRESS, bytes(ADDRESS.size), _unpack_address)
+
+
 def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> HostNetworks:
     """Return this host's networks that may concern `overlay`, and all routes of `own_link`. Raises OSError."""
-    addresses = routing.dump(GET_ADDRESS, bytes(ADDRESS.size), _unpack_address)
+    addresses = read_addresses(routing)
     relevant = routing.dump(routes.GET_ROUTE, routes.EVERYTHING, lambda body: relevant_route(body, overlay, own_link))
     return HostNetworks(tuple(read_links(routing)), tuple(addresses), tuple(relevant))
 

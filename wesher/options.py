@@ -40,6 +40,9 @@ MAX_GATEWAYS: Final = 8  # names per subnet; they must fit into the helper's rep
 MAX_PEER_PATTERNS: Final = 100
 MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
 
+GUESTS_FILE: Final = "/etc/wireguard/wesher-guests.conf"
+"""Exists as long as this host has guests; see gateway/guests.py."""
+
 DISCARD_PORT: Final = 9
 """The discard port (RFC 863), the default for health checks. Nothing listens there, so a live host refuses the
 connection at once, which counts as a reply."""

@@ -30,6 +30,7 @@ PURE = (
     "wesher.gateway.rules",
     "wesher.gateway.foreign_rules",
     "wesher.gateway.verdicts",
+    "wesher.gateway.names.answers",
     "wesher.diagnosis.health",
     "wesher.cli.graph.dot",
     "wesher.cli.graph.model",

@@ -23,6 +23,7 @@ MAX_EXPOSURE = {
     "wesher-wireguard-go": 1.9,
     "wesher-gateway": 1.9,
     "wesher-gateway-watch": 1.9,
+    "wesher-names": 1.6,
 }
 """The highest exposure level of each unit, as systemd computes it. 10 means no restriction at all."""
 

@@ -20,8 +20,9 @@ from tests.e2e.mesh import managed_names, public_key, start, start_mesh, status
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
-from wesher.gateway.guests import GUESTS_FILE, Guest, add_guest
+from wesher.gateway.guests import Guest, add_guest
 from wesher.gateway.system import has_rule_for
+from wesher.options import GUESTS_FILE
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the test makes its own networks")]
 

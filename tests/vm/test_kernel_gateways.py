@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e import labs, test_gateway, test_gateways, test_guests
+from tests.e2e import labs, test_gateway, test_gateways, test_guest_exit, test_guests
 from tests.e2e.split import BOTH, HELPERS, PREPARE, Split, only, start_agent, start_helper, without
 from tests.lab import Lab, Node
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
 make_lab, lab = labs.make_lab, labs.lab
-guests = test_guests.guests
+guests, scene = test_guests.guests, test_guest_exit.scene
 
 test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear = (
     test_gateways.test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear
 )
 test_a_laptop_reaches_members_and_networks_with_the_printed_text_alone = (
     test_guests.test_a_laptop_reaches_members_and_networks_with_the_printed_text_alone
+)
+test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules = (
+    test_guest_exit.test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules
 )
 
 

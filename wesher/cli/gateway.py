@@ -9,6 +9,7 @@ import click
 
 from wesher.cli.options import OptionType
 from wesher.gateway import upkeep
+from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.settings import SETTINGS_FILE, read_forwarding
 from wesher.gateway.state import PLAN_FILE
@@ -53,7 +54,7 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
     if watch:
         upkeep.watch()
     else:
-        upkeep.warn_and_start_watcher(outcome)
+        upkeep.warn_and_start_services(outcome)
     if mistakes:
         raise mistakes[0]
 
@@ -70,7 +71,7 @@ def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Ite
         if subnets:
             yield f"nodes on {interface} may reach {', '.join(map(str, subnets))}"
     for guest in forwarding.guests:
-        yield f"guest {guest.name} may reach {', '.join(map(str, guest.reach)) or 'nothing'}"
+        yield f"guest {guest.name} may reach {describe_reach(guest) or 'nothing'}"
     if outcome.is_still_needed:
         yield (
             "forwarding stays on until the next reboot, because another program may need it; until then, the nftables "

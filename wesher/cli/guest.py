@@ -12,26 +12,29 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 import click
 
 from privhelper.addressing import Network
+from wesher import messages
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.control.daemon import Daemon
 from wesher.gateway import guest_link
 from wesher.gateway.guests import (
-    GUESTS_INTERFACE,
+    DOMAIN,
     Guest,
     GuestsLink,
     add_guest,
     choose_address,
+    describe_reach,
     make_app_settings,
     read_guests,
     read_link,
     remove_guest,
 )
+from wesher.host.running_helper import find_helper, list_hosts_files
 from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
 from wesher.messages import CommandError
@@ -115,12 +118,18 @@ def guest() -> None:
     callback=_parse_guest_address_pool,
     help="Assign guest addresses from this otherwise unused network. The first guest sets it for all.",
 )
+@click.option("--names", is_flag=True, help="Answer the guest's DNS queries, so that it knows the nodes as NAME.mesh.")
+@click.option(
+    "--exit", "has_exit", is_flag=True, help="Route the guest's Internet traffic through this node. Implies --names."
+)
 @pass_daemon
 def guest_add(
     name: str,
     endpoint: tuple[str, int] | None,
     reach: tuple[Network, ...],
     net: Network | None,
+    names: bool,
+    has_exit: bool,
     daemon: Daemon,
 ) -> None:
     """Add a guest, and print the configuration for its app.
@@ -144,15 +153,27 @@ def guest_add(
             text = guest_link.make_initial_text(first_net, port or _DEFAULT_PORT)
         link = _parse_file(read_link, text)
         guest_link.check_networks(link, net, reach)
+        if has_exit and link.address.version != 4:
+            raise CommandError("--exit needs guests with IPv4 addresses, but these have IPv6 ones; leave it out")
+        if names and not has_exit:
+            _require_hosts_file(daemon.interface)
         address = choose_address(link, guests)
         if address is None:
             raise CommandError(f"{link.address.network} has no free address left; remove another guest first")
         private_key = guest_link.generate_private_key()
         new = Guest(name, guest_link.derive_public_key(private_key), address, reach)
+        if names or has_exit:
+            new = new._replace(names=daemon.interface)
+        if has_exit:
+            new = new._replace(has_exit=True, excepted=guest_link.list_outer_addresses(daemon, host))
         port = port or link.port
-        settings = make_app_settings(new, private_key, guest_link.derive_public_key(link.private_key), f"{host}:{port}")
+        link_key = guest_link.derive_public_key(link.private_key)
+        settings = make_app_settings(new, private_key, link_key, f"{host}:{port}", link.address.ip)
         picture = _draw_qr_code_for_terminal(settings) if sys.stdout.isatty() else ""
-        guest_link.replace_file_and_apply(before, add_guest(text, new))
+        after = add_guest(text, new)
+        guest_link.replace_file_and_apply(before, after)
+        if new.names:
+            guest_link.await_name_server(link.address.ip, before, after)
     click.echo(f"{settings}{picture}")
     click.echo("\n".join(_list_next_steps(new, link, port, has_picture=bool(picture))), err=True)
 
@@ -163,6 +184,13 @@ def _parse_file(parse: Callable[[str], _T], text: str) -> _T:
         return parse(text)
     except ValueError as error:
         raise CommandError(str(error)) from None
+
+
+def _require_hosts_file(interface: str) -> None:
+    if find_helper(interface) is not None and not list_hosts_files(interface):
+        raise CommandError(
+            "--names serves the names in the hosts file, but this node writes none; turn off --no-etc-hosts"
+        )
 
 
 def _require_free_udp_port(port: int) -> None:
@@ -202,6 +230,8 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
     yield f"Open UDP port {link.port} on this host" + (
         "." if port == link.port else f", and have the router forward its port {port} to it."
     )
+    if new.names:
+        yield f"The guest knows each node as NAME.{DOMAIN}, and asks this node for all other names too."
     if not has_systemd():
         yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
     yield f"To remove this guest: sudo wesher guest remove {new.name}"
@@ -212,32 +242,40 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
 def guest_list(as_json: bool) -> None:
     """List this node's guests and their last handshakes."""
     with guest_link.lock_file() as text:
-        guests, tunnels = _parse_file(read_guests, text), guest_link.read_tunnels()
-    entries: list[dict[str, Any]] = []
-    for one in guests:
-        tunnel = tunnels.get(one.public_key)
-        entries.append(
-            {
-                "name": one.name,
-                "address": str(one.address),
-                "reach": list(map(str, one.reach)),
-                "public_key": one.public_key,
-                "last_handshake_s": tunnel and tunnel.last_handshake_s,
-                "endpoint": tunnel and tunnel.endpoint,
-            }
-        )
+        guests = _parse_file(read_guests, text)
     if as_json:
-        click.echo(json.dumps({"guests": entries}, indent=2))
+        click.echo(json.dumps({"guests": describe_guests(guests)}, indent=2))
         return
-    rows = [("NAME", "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
-    for entry in entries:
+    click.echo("\n".join(format_table(tabulate_guests(guests, "NAME"))) if guests else "this node has no guests")
+    if guests and not guest_link.is_up():
+        messages.warn(guest_link.describe_link_down())
+
+
+def describe_guests(guests: Sequence[Guest]) -> list[dict[str, Any]]:
+    """Return the guests with the state of their tunnels, for JSON. Raises CommandError."""
+    tunnels = guest_link.read_tunnels()
+    return [
+        {
+            "name": one.name,
+            "address": str(one.address),
+            "reach": list(map(str, one.reach)),
+            "names": bool(one.names),
+            "exit": one.has_exit,
+            "public_key": one.public_key,
+            **tunnels.get(one.public_key, guest_link.GuestTunnel(None, None))._asdict(),
+        }
+        for one in guests
+    ]
+
+
+def tabulate_guests(guests: Sequence[Guest], heading: str) -> list[tuple[str, ...]]:
+    """Return the rows of the guests' table, whose first column has this heading. Raises CommandError."""
+    rows: list[tuple[str, ...]] = [(heading, "ADDRESS", "HANDSHAKE", "ENDPOINT", "MAY REACH")]
+    for one, entry in zip(guests, describe_guests(guests), strict=True):
         seen = entry["last_handshake_s"]
         age = "-" if seen is None else f"{format_duration(seen)} ago"
-        rows.append((entry["name"], entry["address"], age, entry["endpoint"] or "-", ", ".join(entry["reach"]) or "-"))
-    click.echo("\n".join(format_table(rows)) if entries else "this node has no guests")
-    if entries and not guest_link.is_up():
-        start = f"systemctl start {guest_link.SERVICE}" if has_systemd() else f"wg-quick up {GUESTS_INTERFACE}"
-        click.echo(f"The guests have no access, because their link is down. Run: sudo {start}", err=True)
+        rows.append((one.name, entry["address"], age, entry["endpoint"] or "-", describe_reach(one) or "-"))
+    return rows
 
 
 @guest.command("remove")
@@ -256,3 +294,11 @@ def guest_remove(name: str) -> None:
         else:
             guest_link.replace_file_and_apply(text, remove_guest(text, name))
     click.echo(f"{name} no longer has access")
+
+
+@guest.command("serve-names", hidden=True)
+def guest_serve_names() -> None:
+    """Answer the guests' DNS queries. `wesher gateway` starts this when a guest has names."""
+    from wesher.gateway.names.server import serve  # noqa: PLC0415 - only this command needs it
+
+    serve()

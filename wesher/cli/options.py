@@ -19,7 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from wesher.faults import use_interface
-from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
+from wesher.options import DAEMON_OPTIONS, GUESTS_FILE, HELPER_OPTIONS, OPTIONS_BY_NAME, Option, OptionGroup
 
 HELP_SETTINGS: Final[dict[str, Any]] = {"help_option_names": ["-h", "--help"]}
 
@@ -61,7 +61,7 @@ def complete_service(_ctx: click.Context, _param: click.Parameter, incomplete: s
 
 def complete_guest(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the names of this node's guests, if the user may read their file."""
-    from wesher.gateway.guests import GUESTS_FILE, read_guests  # noqa: PLC0415
+    from wesher.gateway.guests import read_guests  # noqa: PLC0415
 
     with suppress(OSError, ValueError), open(GUESTS_FILE, encoding="utf-8") as file:
         return _list_safe_completions((guest.name for guest in read_guests(file.read())), incomplete)

@@ -10,6 +10,7 @@ import json
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
@@ -35,6 +36,7 @@ from wesher.diagnosis.health import is_peer_degraded, is_unused_by_choice, list_
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Fault, use_service
 from wesher.messages import UserError
+from wesher.options import GUESTS_FILE
 from wesher.text import (
     Colour,
     Line,
@@ -61,6 +63,7 @@ _MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLA
 
 _SUBNETS_COLUMNS: Final = ("SUBNET", "GATEWAY", "OTHER GATEWAYS")
 _ROUTES_COLUMNS: Final = ("ADVERTISED SUBNET", "HEALTH CHECK", "RESULT")
+_GUESTS_PRIORITY: Final = ("GUEST", "HANDSHAKE", "ADDRESS", "MAY REACH", "ENDPOINT")
 
 _MAX_NAME_CHARS: Final = 32
 """Names are truncated to this on a terminal, which always leaves room for a few more columns."""
@@ -85,7 +88,7 @@ _COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, _DEGRADED_URGENCY: Colou
 @click.option("--watch", is_flag=True, help="Refresh every two seconds until you press Ctrl-C.")
 @pass_daemon
 def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
-    """Problems and refused nodes are listed first, followed by subnet routes and peers.
+    """Problems and refused nodes are listed first, followed by subnet routes, peers and, for root, guests.
 
     Needs root or the agent's group. Exits with status 3 if the daemon is not running.
     """
@@ -99,8 +102,46 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     answer = _read_status(daemon)
     if check:
         _run_health_check(answer, daemon, as_json=as_json)
+    elif as_json:
+        show_text(json.dumps(to_json(answer) | _describe_guests(), indent=2))
     else:
-        show_text(json.dumps(to_json(answer), indent=2) if as_json else render(answer, format_status))
+        show_text(render(answer, _format_status_with_guests))
+
+
+def _read_guests_file() -> str:
+    """Return the text of the guests' file, or "" if there is none or this isn't root. The agent knows no guests."""
+    with suppress(OSError), open(GUESTS_FILE, encoding="utf-8", errors="replace") as file:
+        return file.read()
+    return ""
+
+
+def _describe_guests() -> dict[str, object]:
+    if text := _read_guests_file():
+        from wesher.cli.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
+        from wesher.gateway.guests import read_guests  # noqa: PLC0415
+
+        with suppress(UserError, ValueError):  # `status --check` reports it
+            return {"guests": describe_guests(read_guests(text))}
+    return {}
+
+
+def _format_status_with_guests(status: NodeStatus, max_width: int | None = None) -> Iterator[Line]:
+    yield from format_status(status, max_width)
+    if text := _read_guests_file():
+        from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
+        from wesher.gateway import guest_link  # noqa: PLC0415
+        from wesher.gateway.guests import read_guests  # noqa: PLC0415
+
+        try:
+            columns, *rows = tabulate_guests(read_guests(text), "GUEST")
+            yield from _format_ranked_table(
+                columns, _GUESTS_PRIORITY, [(_URGENCY["alive"], row) for row in rows], max_width
+            )
+            problem = "" if guest_link.is_up() else guest_link.describe_link_down()
+        except (UserError, ValueError) as error:
+            problem = str(error)
+        if problem:
+            yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
 
 
 def _read_status(daemon: Daemon) -> NodeStatus:
@@ -123,6 +164,10 @@ def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> N
     if daemon.settings.find("unsigned") == "all":
         use_service(find_helper_service(daemon.interface))
         findings.append(str(Fault.ACCEPTS_UNSIGNED()))
+    if text := _read_guests_file():
+        from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
+
+        findings += find_problems(text)
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:
@@ -133,14 +178,14 @@ def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> N
 
 def _watch_status(daemon: Daemon) -> None:
     """Redraw the status until Ctrl-C. If the first query fails, the error is raised; later errors are displayed."""
-    text = render(_read_status(daemon), format_status)
+    text = render(_read_status(daemon), _format_status_with_guests)
     try:
         while True:
             click.clear()
             show_text(text)
             time.sleep(REDRAW_INTERVAL_S)
             try:
-                text = render(_read_status(daemon), format_status)
+                text = render(_read_status(daemon), _format_status_with_guests)
             except (DaemonNotRunning, ControlSocketError) as error:  # the daemon may be restarting
                 text = str(error)
     except KeyboardInterrupt:
@@ -223,6 +268,8 @@ def leave(daemon: Daemon) -> None:
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
     click.echo("\n".join([done, *next_boot.describe(), *describe_blocked(daemon.interface)]))
+    if _read_guests_file():
+        click.echo("this host still serves its guests; see: sudo wesher guest list")
 
 
 @click.command()

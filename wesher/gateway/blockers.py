@@ -1,4 +1,4 @@
-"""Other firewalls on this host that drop forwarded packets, and the commands that let wesher's through.
+"""Other firewalls on this host that drop forwarded packets or guests' DNS queries, and the commands that open them.
 
 A packet has to pass every program's tables. wesher changes only its own, and leaves the rest to the administrator.
 """
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
 from wesher.gateway.foreign_rules import Chains, Packet, is_dropped, parse_iptables, parse_nft
-from wesher.gateway.rules import TABLE, get_family
+from wesher.gateway.rules import NAMES_PORT, TABLE, get_family
 from wesher.gateway.system import VERSIONS, run_nft
 from wesher.host.programs import run_program
 
@@ -19,8 +19,8 @@ _IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
 _IPTABLES_TABLES: Final = {"filter": "", "mangle": " -t mangle", "security": " -t security"}
 
 _TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
-_FORWARD_CHAIN: Final = re.compile(
-    r"^\tchain (\S+) \{.*\n(?:\t\tcomment .*\n)?\t\ttype filter hook forward .*; policy (\w+);", re.MULTILINE
+_BASE_CHAIN: Final = re.compile(
+    r"^\tchain (\S+) \{.*\n(?:\t\tcomment .*\n)?\t\ttype filter hook (forward|input) .*; policy (\w+);", re.MULTILINE
 )
 
 
@@ -76,19 +76,30 @@ _FIREWALLS: Final = (  # the first match wins
         ("nft insert rule {chain} ct state established,related accept",),
     ),
 )
+_INPUT_FIREWALLS: Final = (  # firewalld needs no row, because it accepts whatever was redirected
+    Firewall("ufw", "ufw", (), f"ufw allow in on {{interface}} to any port {NAMES_PORT}"),
+    Firewall("", "INPUT ", (), "{iptables} -I INPUT -i {interface} -m conntrack --ctstate DNAT -j ACCEPT"),
+    Firewall("", "", (), "nft insert rule {chain} iifname {interface} ct status dnat accept"),
+)
+_HOOKS: Final = {"forward": ("forwarded packets", _FIREWALLS), "input": ("the guests' DNS queries", _INPUT_FIREWALLS)}
+"""What passes each hook, and how to let it through."""
 
 
 class Flow(NamedTuple):
-    """Connections from a mesh or a guest, which arrive at `interface`, to a `destination` behind `exits`."""
+    """Connections from a mesh or a guest, which arrive at `interface`, to a `destination` behind `exits`. With the
+    `hook` "input", they are queries for the guests' name server."""
 
     interface: str
     source: Network
     destination: Network
     exits: frozenset[str]
+    hook: str = "forward"
 
-    def list_packets(self) -> tuple[Packet, Packet]:
-        """Return the first packet and its reply."""
+    def list_packets(self) -> Sequence[Packet]:
+        """Return the first packet, and its reply if that passes the same hook."""
         tunnel = frozenset([self.interface])
+        if self.hook == "input":
+            return (Packet(tunnel, self.exits, self.source, self.destination, "new", NAMES_PORT),)
         return (
             Packet(tunnel, self.exits, self.source, self.destination, "new"),
             Packet(self.exits, tunnel, self.destination, self.source, "established"),
@@ -103,11 +114,12 @@ class Blocker(NamedTuple):
 
 
 class _Hook(NamedTuple):
-    """A chain that all forwarded packets enter, among the `chains` of its table. `iptables` is the command that edits
-    the table, or empty if only nft does."""
+    """A chain that all packets of one `kind` in _HOOKS enter, among the `chains` of its table. `iptables` is the
+    command that edits the table, or empty if only nft does."""
 
     table: str
     name: str
+    kind: str
     policy: str
     chains: Chains
     iptables: str
@@ -121,14 +133,16 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
             dropped = [
                 flow
                 for flow in wanted
-                if any(is_dropped(hook.chains, hook.name, hook.policy, packet) for packet in flow.list_packets())
+                if flow.hook == hook.kind
+                and any(is_dropped(hook.chains, hook.name, hook.policy, packet) for packet in flow.list_packets())
             ]
             if dropped:
-                fitting = (one for one in _FIREWALLS if hook.iptables or "{iptables}" not in one.sender_command)
+                what, firewalls = _HOOKS[hook.kind]
+                fitting = (one for one in firewalls if hook.iptables or "{iptables}" not in one.sender_command)
                 firewall = next(one for one in fitting if one.mark in " ".join([*hook.chains, ""]))
                 whose = f", probably {firewall.name}'s" if firewall.name else ""
                 commands = " && ".join(_list_opening_commands(firewall, version, hook, dropped))
-                yield Blocker(dropped, f"table {hook.table} drops forwarded packets{whose}; run: {commands}")
+                yield Blocker(dropped, f"table {hook.table} drops {what}{whose}; run: {commands}")
 
 
 def _read_nft_hooks(version: int) -> Iterator[_Hook]:
@@ -138,20 +152,20 @@ def _read_nft_hooks(version: int) -> Iterator[_Hook]:
         if family in ("inet", get_family(version)) and table != TABLE and not is_dormant:
             option = _IPTABLES_TABLES.get(table)
             iptables = "" if family == "inet" or option is None else f"{_IPTABLES[version]}{option}"
-            for name, policy in _FORWARD_CHAIN.findall(listing):
-                yield _Hook(f"{family} {table}", name, policy, parse_nft(listing), iptables)
+            for name, kind, policy in _BASE_CHAIN.findall(listing):
+                yield _Hook(f"{family} {table}", name, kind, policy, parse_nft(listing), iptables)
 
 
 def _read_legacy_hooks(version: int) -> Iterator[_Hook]:
-    """Yield the FORWARD chain of iptables-legacy, if it is in use. Asking for it otherwise would load its modules."""
+    """Yield the base chains of iptables-legacy, if it is in use. Asking for it otherwise would load its modules."""
     program = f"{_IPTABLES[version]}-legacy"
     try:
         with open(f"/proc/self/net/{get_family(version)}_tables_names", encoding="ascii") as names:
             listing = run_program(f"{program}-save", "-t", "filter").stdout if "filter\n" in names else ""
     except OSError:
         return
-    if policy := re.search(r"^:FORWARD (\w+)", listing, re.MULTILINE):
-        yield _Hook(f"filter of {program}", "FORWARD", policy[1].lower(), parse_iptables(listing), program)
+    for name, policy in re.findall(r"^:(FORWARD|INPUT) (\w+)", listing, re.MULTILINE):
+        yield _Hook(f"filter of {program}", name, name.lower(), policy.lower(), parse_iptables(listing), program)
 
 
 def _list_opening_commands(firewall: Firewall, version: int, hook: _Hook, flows: Sequence[Flow]) -> Iterator[str]:

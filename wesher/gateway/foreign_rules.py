@@ -1,7 +1,8 @@
-"""Predict what another program's firewall table does with forwarded packets, from the text that lists it.
+"""Predict what another program's firewall table does with wesher's packets, from the text that lists it.
 
-Only interfaces, addresses, protocols and connection states are understood. Any other match might apply or not, and a
-packet counts as dropped only if it is dropped either way: a false alarm would take a working gateway out of service.
+Only interfaces, addresses, protocols, destination ports and connection states are understood. Any other match might
+apply or not, and a packet counts as dropped only if it is dropped either way: a false alarm would take a working
+gateway out of service.
 """
 
 from __future__ import annotations
@@ -18,13 +19,21 @@ from privhelper.addressing import Network
 
 
 class Packet(NamedTuple):
-    """A class of TCP packets. `state` is "new" for a first packet, or "established" for a reply."""
+    """A class of TCP packets. `state` is "new" for a first packet, or "established" for a reply.
+
+    With a `redirected_port`, they are UDP packets that wesher's table has redirected to that port of this host.
+    """
 
     arrives_by: frozenset[str]
     leaves_by: frozenset[str]
     source: Network
     destination: Network
     state: str
+    redirected_port: int = 0
+
+    @property
+    def protocol(self) -> str:
+        return "udp" if self.redirected_port else "tcp"
 
 
 class Rule(NamedTuple):
@@ -59,16 +68,19 @@ _VERDICT_MAP: Final = re.compile(r"(.*) vmap \{ (.*) \}")
 _ACTION: Final = re.compile(r"(?:^|\s)(accept|drop|reject|return|queue|jump|goto)(?: +(\S+).*)?\s*$")
 _CONDITION: Final = re.compile(
     r"\b([io]if(?:name)?|(?<!original )(?<!reply )ip6? [sd]addr|ct (?:state|status|direction)"
-    r"|meta (?:l4|nf)proto|ip protocol) (!= )?(\{[^}]*\}|\S+)"
+    r"|meta (?:l4|nf)proto|ip protocol|(?:tcp|udp|th) dport) (!= )?(\{[^}]*\}|\S+)"
 )
 _EXPRESSION: Final = re.compile(r" [.|&!] |\bfib ")
-_NOT_TCP: Final = re.compile(r"(?:^|\s)(?:udp|icmp|icmpv6) ")
+_HEADER: Final = re.compile(r"(?:^|\s)(tcp|udp|icmp|icmpv6) ")
+_PROTOCOL_NUMBERS: Final = {"tcp": "6", "udp": "17"}
 _IPTABLES_MATCHES: Final = {
     "-i": "iifname",
     "-o": "oifname",
     "-s": "ip saddr",
     "-d": "ip daddr",
     "-p": "meta l4proto",
+    "--dport": "th dport",
+    "--dports": "th dport",
     "--state": "ct state",
     "--ctstate": "ct state",
 }
@@ -143,9 +155,13 @@ def _match_rule(conditions: str, packet: Packet) -> _Match:
     if _EXPRESSION.search(conditions):
         return _Match.MAYBE
     rest = _CONDITION.sub("", conditions)
-    matches = [_Match.NO if _NOT_TCP.search(rest) else _Match.MAYBE if rest.strip() else _Match.YES]
+    matches = [
+        _Match.NO if {*_HEADER.findall(rest)} - {packet.protocol} else _Match.MAYBE if rest.strip() else _Match.YES
+    ]
     for key, negation, text in _CONDITION.findall(conditions):
         if key.endswith("addr") and key.startswith("ip6") != (packet.source.version == 6):
+            return _Match.NO
+        if key.endswith("dport") and not key.startswith((packet.protocol, "th")):
             return _Match.NO
         match = _match_values(key, re.findall(r'[^\s{},"]+', text), packet)
         matches.append(_Match(_Match.YES - match) if negation else match)
@@ -162,15 +178,24 @@ def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
     if key.endswith("addr"):
         addresses = packet.source if key.endswith("saddr") else packet.destination
         return max(_match_addresses(value, addresses) for value in values)
+    if key.endswith("dport"):
+        return max(_match_port(value, packet.redirected_port) for value in values)
     if key == "meta nfproto":
         return _Match.YES if f"ipv{packet.source.version}" in values else _Match.NO
     if key == "ct state":
-        return _Match.YES if packet.state in values else _Match.NO
+        return _Match.YES if packet.state in values or (packet.redirected_port and "dnat" in values) else _Match.NO
     if key == "ct direction":
         return _Match.YES if ("reply" in values) == (packet.state == "established") else _Match.NO
     if key == "ct status":
-        return _Match.NO if [*values] == ["dnat"] else _Match.MAYBE
-    return _Match.MAYBE if "tcp" in values or "6" in values else _Match.NO
+        return _Match.NO if [*values] == ["dnat"] and not packet.redirected_port else _Match.MAYBE
+    return _Match.MAYBE if packet.protocol in values or _PROTOCOL_NUMBERS[packet.protocol] in values else _Match.NO
+
+
+def _match_port(value: str, port: int) -> _Match:
+    """`value` is a port or a range. A `port` of 0 stands for all."""
+    if not port or not (found := re.fullmatch(r"(\d+)(?:[-:](\d+))?", value)):
+        return _Match.MAYBE
+    return _Match.YES if int(found[1]) <= port <= int(found[2] or found[1]) else _Match.NO
 
 
 def _match_addresses(value: str, addresses: Network) -> _Match:

@@ -12,18 +12,23 @@ from __future__ import annotations
 
 import fcntl
 import os
+import socket
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from ipaddress import ip_interface, ip_network
+from dataclasses import replace
+from ipaddress import ip_address, ip_interface, ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Network
+from privhelper.addressing import Address, Network
 from wesher.control.answers import InvitationData, NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.gateway import upkeep
 from wesher.gateway.exits import is_catch_all
-from wesher.gateway.guests import GUESTS_FILE, GUESTS_INTERFACE, GuestsLink, make_file
+from wesher.gateway.guests import GUESTS_INTERFACE, GuestsLink, make_file, read_guests, read_link
+from wesher.gateway.health import judge, read_plan_exits
+from wesher.gateway.names import service as names
+from wesher.gateway.rules import NAMES_PORT
 from wesher.gateway.settings import read_forwarding, read_overlays
 from wesher.host.bind_address import is_private
 from wesher.host.files import prepare_file, read_text
@@ -31,7 +36,7 @@ from wesher.host.programs import find_own_command, run_program
 from wesher.host.release import ROOT, find_release
 from wesher.host.systemd import has_systemd
 from wesher.messages import CommandError, UserError
-from wesher.options import parse_accepted_routes
+from wesher.options import GUESTS_FILE, parse_accepted_routes
 
 SERVICE: Final = f"wg-quick@{GUESTS_INTERFACE}"
 _DROP_IN_DIR: Final = f"/etc/systemd/system/{SERVICE}.service.d"
@@ -43,6 +48,9 @@ _DEFAULT_NETS: Final = {
 }
 """Candidates for the guests' network, by IP version. The first free one is used: clouds and Docker also take parts of
 172.16.0.0/12."""
+
+_NAMES_START_S: Final = 20.0
+_NAMES_TIMEOUT_S: Final = 2.0
 
 
 class GuestTunnel(NamedTuple):
@@ -83,6 +91,21 @@ def replace_file_and_apply(before: str, after: str) -> None:
         raise
 
 
+def await_name_server(address: Address, before: str, after: str) -> None:
+    """Wait until the name server answers. If it doesn't, go back to the file's text `before`, and raise UserError."""
+    deadline = time.monotonic() + _NAMES_START_S
+    while time.monotonic() < deadline:
+        if names.is_answering(address, _NAMES_TIMEOUT_S):
+            return
+        time.sleep(0.2)
+    if before:
+        replace_file_and_apply(after, before)
+    else:
+        tear_down()
+    see = f"sudo journalctl -u {names.SERVICE}" if has_systemd() else f"sudo ss -lntup sport = {NAMES_PORT}"
+    raise CommandError(f"the guests' name server does not answer, so nothing was changed; see: {see}")
+
+
 def tear_down() -> None:
     """Stop the link, disable its service, remove its file, and update the firewall. Raises UserError."""
     if has_systemd():
@@ -96,8 +119,8 @@ def tear_down() -> None:
 def _write_or_delete_file(text: str) -> None:
     try:
         if text:
-            with prepare_file(GUESTS_FILE, text, mode=0o600) as replace:
-                replace()
+            with prepare_file(GUESTS_FILE, text, mode=0o600) as commit:
+                commit()
         else:
             with suppress(FileNotFoundError):
                 os.unlink(GUESTS_FILE)
@@ -106,8 +129,8 @@ def _write_or_delete_file(text: str) -> None:
 
 
 def _update_firewall() -> None:
-    """Apply the configured forwarding, print any warnings, and start the watcher, as `wesher gateway` does."""
-    upkeep.warn_and_start_watcher(upkeep.apply(read_forwarding(None, None)))
+    """Apply the configured forwarding, print any warnings, and start the services, as `wesher gateway` does."""
+    upkeep.warn_and_start_services(upkeep.apply(read_forwarding(None, None)))
 
 
 def _update_link() -> None:
@@ -132,8 +155,8 @@ def _enable_service() -> None:
     lines += [f"Environment={name}={value}" for name, value in _list_wg_quick_variables().items()]
     try:
         os.makedirs(_DROP_IN_DIR, exist_ok=True)
-        with prepare_file(_DROP_IN, "\n".join([*lines, ""])) as replace:
-            replace()
+        with prepare_file(_DROP_IN, "\n".join([*lines, ""])) as commit:
+            commit()
     except OSError as error:
         raise UserError(f"{_DROP_IN} cannot be written: {error.strerror}; fix that and try again") from None
     _run("systemctl", "enable", "--quiet", SERVICE)  # this also makes systemd read the drop-in
@@ -162,6 +185,28 @@ def is_up() -> bool:
     return os.path.exists(f"/sys/class/net/{GUESTS_INTERFACE}")
 
 
+def describe_link_down() -> str:
+    start = f"systemctl start {SERVICE}" if has_systemd() else describe_manual_start()
+    return f"the guests have no access, because their link is down; run: sudo {start}"
+
+
+def find_problems(text: str) -> Iterator[str]:
+    """Yield what keeps the guests in the file's `text` from working, each with its fix."""
+    try:
+        if not is_up():
+            yield describe_link_down()
+            return
+        if any(guest.names for guest in read_guests(text)) and not names.is_answering(
+            read_link(text).address.ip, _NAMES_TIMEOUT_S
+        ):
+            yield "the guests' name server does not answer; run: sudo wesher gateway"
+        plan = read_forwarding(None, None)
+        exits = read_plan_exits(plan)
+        yield from judge(replace(plan, overlays=[one._replace(subnets=()) for one in plan.overlays]), exits)[1]
+    except (UserError, ValueError) as error:
+        yield str(error)
+
+
 def read_tunnels() -> dict[str, GuestTunnel]:
     """Return the tunnel of each guest by its public key. Raises CommandError."""
     if not is_up():
@@ -185,6 +230,15 @@ def find_public_host(daemon: Daemon) -> str:
             "--endpoint"
         )
     return f"[{address}]" if address.version == 6 else str(address)
+
+
+def list_outer_addresses(daemon: Daemon, host: str) -> tuple[Network, ...]:
+    """Return the public IPv4 addresses of this node and of the endpoint `host`. They may be those of a router, which
+    shows its settings to whoever asks from the inside. A lying agent could only leave its own address out."""
+    found = {daemon.get(NodeStatus).node.gossip_addr.ip}
+    with suppress(OSError, UnicodeError):
+        found |= {ip_address(info[4][0]) for info in socket.getaddrinfo(host, None, socket.AF_INET)}
+    return tuple(ip_network(one) for one in sorted(found, key=int) if one.version == 4 and not is_private(one))
 
 
 def list_mesh_networks(daemon: Daemon) -> tuple[Network, ...]:

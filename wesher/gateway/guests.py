@@ -1,11 +1,14 @@
 """Read and edit the guests' file, which lists the phones and laptops that this node serves.
 
-It is an ordinary wg-quick configuration for the link `wesher-guests`. wg-quick ignores comments, so two of them carry
+It is an ordinary wg-quick configuration for the link `wesher-guests`. wg-quick ignores comments, so these carry
 what only wesher needs:
 
     [Peer]
     # Name = phone
     # Reach = 10.0.0.0/8, 192.168.7.0/24
+    # Names = wgoverlay
+    # Exit = yes
+    # Except = 203.0.113.7/32
     PublicKey = …
     AllowedIPs = 172.31.87.2/32
 
@@ -21,9 +24,12 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
+from wesher.options import GUESTS_FILE
 
 GUESTS_INTERFACE: Final = "wesher-guests"
-GUESTS_FILE: Final = f"/etc/wireguard/{GUESTS_INTERFACE}.conf"
+
+DOMAIN: Final = "mesh"
+"""Guests with names know each node as NAME.mesh."""
 
 _MTU_BYTES: Final = 1280
 """Small enough to get through any mobile network, even with WireGuard's headers added."""
@@ -33,17 +39,24 @@ _KEEPALIVE_S: Final = 25
 
 _SECTION_START: Final = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
 _SETTING: Final = re.compile(
-    r"^[ \t]*(?:#[ \t]*(?=name|reach))?(\w+)[ \t]*=[ \t]*([^#\n]*)", re.MULTILINE | re.IGNORECASE
+    r"^[ \t]*(?:#[ \t]*(?=name|reach|exit|except))?(\w+)[ \t]*=[ \t]*([^#\n]*)", re.MULTILINE | re.IGNORECASE
 )
 
 
 class Guest(NamedTuple):
-    """A phone or laptop. `address` is on the guests' link, and `reach` lists everything it is allowed to reach."""
+    """A phone or laptop. `address` is on the guests' link, and `reach` lists the networks it is allowed to reach.
+
+    `names` is the interface of the mesh whose names it may look up, if any. With `has_exit`, it also reaches the
+    Internet, except for `excepted`, where the addresses are that a cloud or a router translates to this host.
+    """
 
     name: str
     public_key: str
     address: Address
     reach: tuple[Network, ...]
+    names: str = ""
+    has_exit: bool = False
+    excepted: tuple[Network, ...] = ()
 
 
 class GuestsLink(NamedTuple):
@@ -88,17 +101,23 @@ def read_port(text: str) -> int:
 def read_guests(text: str) -> list[Guest]:
     """Parse the [Peer] sections. Raises ValueError if an address or a network is invalid.
 
-    A peer that was added by hand without the two comments is named by its public key, and may reach nothing.
+    A peer that was added by hand without the comments is named by its public key, and may reach nothing.
     """
     return [guest for _, guest in _split_sections(text) if guest is not None]
 
 
 def add_guest(text: str, guest: Guest) -> str:
     """Return the text of the file with one more guest."""
-    return (
-        f"{text.rstrip()}\n\n[Peer]\n# Name = {guest.name}\n# Reach = {_format_networks(guest.reach)}\n"
-        f"PublicKey = {guest.public_key}\nAllowedIPs = {ip_network(guest.address)}\n"
-    )
+    settings = {
+        "# Name": guest.name,
+        "# Reach": _format_networks(guest.reach),
+        "# Names": guest.names,
+        "# Exit": "yes" if guest.has_exit else "",
+        "# Except": _format_networks(guest.excepted),
+        "PublicKey": guest.public_key,
+        "AllowedIPs": ip_network(guest.address),
+    }
+    return f"{text.rstrip()}\n\n[Peer]\n" + "".join(f"{name} = {value}\n" for name, value in settings.items() if value)
 
 
 def remove_guest(text: str, name: str) -> str:
@@ -112,17 +131,34 @@ def choose_address(link: GuestsLink, guests: Sequence[Guest]) -> Address | None:
     return next((address for address in link.address.network.hosts() if address not in taken), None)
 
 
-def make_app_settings(guest: Guest, private_key: str, link_public_key: str, endpoint: str) -> str:
+def make_app_settings(
+    guest: Guest, private_key: str, link_public_key: str, endpoint: str, link_address: Address
+) -> str:
     """Return the guest's own configuration, for the WireGuard app or for wg-quick."""
+    routed, dns = guest.reach, ""
+    if guest.names:
+        routed, dns = (*routed, ip_network(link_address)), f"DNS = {link_address}, {DOMAIN}\n"
+    if guest.has_exit:  # the exit carries no IPv6, but that must not go around the tunnel
+        routed = (ip_network("0.0.0.0/0"), ip_network("::/0"))
     return (
-        f"[Interface]\nPrivateKey = {private_key}\nAddress = {ip_network(guest.address)}\nMTU = {_MTU_BYTES}\n\n"
-        f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_format_networks(guest.reach)}\n"
+        f"[Interface]\nPrivateKey = {private_key}\nAddress = {ip_network(guest.address)}\nMTU = {_MTU_BYTES}\n{dns}\n"
+        f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_format_networks(routed)}\n"
         f"PersistentKeepalive = {_KEEPALIVE_S}\n"
     )
 
 
+def describe_reach(guest: Guest) -> str:
+    """Return a list such as `10.0.0.0/8, names, the Internet`."""
+    extras = {"names": guest.names, "the Internet": guest.has_exit}
+    return ", ".join([*map(str, guest.reach), *(text for text, is_allowed in extras.items() if is_allowed)])
+
+
 def _format_networks(networks: Sequence[Network]) -> str:
     return ", ".join(map(str, networks))
+
+
+def _parse_networks(text: str) -> tuple[Network, ...]:
+    return tuple(ip_network(network.strip(), strict=False) for network in text.split(",") if network.strip())
 
 
 def _split_sections(text: str) -> Iterator[tuple[str, Guest | None]]:
@@ -133,7 +169,7 @@ def _split_sections(text: str) -> Iterator[tuple[str, Guest | None]]:
 
 
 def _read_settings(section: str) -> dict[str, str]:
-    """Return a section's settings, including the two in comments, by their lower-case names."""
+    """Return a section's settings, including those in comments, by their lower-case names."""
     return {name.lower(): value.strip() for name, value in _SETTING.findall(section)}
 
 
@@ -142,9 +178,10 @@ def _read_guest(settings: dict[str, str]) -> Guest | None:
     if not key or not addresses:
         return None
     name = settings.get("name") or key
-    networks = filter(None, map(str.strip, settings.get("reach", "").split(",")))
     try:
-        reach = tuple(ip_network(network, strict=False) for network in networks)
-        return Guest(name, key, ip_interface(addresses.split(",")[0].strip()).ip, reach)
+        address = ip_interface(addresses.split(",")[0].strip()).ip
+        reach, excepted = (_parse_networks(settings.get(setting, "")) for setting in ("reach", "except"))
+        has_exit = settings.get("exit") == "yes" and address.version == 4
+        return Guest(name, key, address, reach, settings.get("names", ""), has_exit, excepted)
     except ValueError as error:
         raise ValueError(f"{GUESTS_FILE}, guest {name}: {error}; correct this line") from None

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from ipaddress import ip_network
+from typing import Final
 
 from privhelper.addressing import Network
 from wesher.faults import Fault
 from wesher.gateway.blockers import Flow, find_blockers
-from wesher.gateway.exits import Exit, Exits, read_exits
+from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import is_forwarding, is_kubernetes_node
+
+_INTERNET: Final = ip_network("0.0.0.0/0")
 
 
 def list_subnets(plan: Forwarding) -> list[tuple[str, Network]]:
@@ -64,3 +67,9 @@ def _list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
             behind = [found for subnet, found in names.items() if subnet.overlaps(target)]
             leaves_by = frozenset[str]().union(*behind, tunnels if is_mesh or not behind else ())
             yield Flow(GUESTS_INTERFACE, ip_network(guest.address), target, leaves_by)
+        if guest.has_exit and (uplinks := read_uplinks(4)):
+            yield Flow(GUESTS_INTERFACE, ip_network(guest.address), _INTERNET, frozenset(uplinks))
+        if guest.names and plan.guests_address:
+            yield Flow(
+                GUESTS_INTERFACE, ip_network(guest.address), ip_network(plan.guests_address), frozenset(), "input"
+            )

@@ -5,6 +5,7 @@
                something the guest may reach. Within the overlay net, a guest only reaches nodes, and whatever root has
                named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel,
                and marks the guests' traffic, which the kernel refuses otherwise (gateway/interlock.py).
+    naming     Redirects the guests' DNS queries to their name server.
     crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
                would leave for a subnet through the wrong interface. Also clamps the MSS.
     leaving    Masquerades, so that replies come back through this node.
@@ -27,6 +28,24 @@ TABLE: Final = "wesher"
 
 FILTERED_MARK: Final = 0x1000
 """The bit of a packet's mark that says it has passed `arriving`. Kubernetes, Podman and Tailscale use higher ones."""
+
+NAMES_PORT: Final = 653
+"""The port of the guests' name server. Port 53 may belong to dnsmasq, BIND or a container on every address of the host.
+This one is privileged too, so no user can take the server's place, and it is below those that NFS clients pick."""
+
+NOT_PUBLIC: Final = tuple(
+    IPv4Network(network)
+    for network in (
+        *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"),  # private
+        "100.64.0.0/10",  # carrier-grade NAT, Tailscale, and Alibaba Cloud's metadata service
+        "169.254.0.0/16",  # link-local, with most clouds' metadata services
+        "168.63.129.16/32",  # Azure's WireServer, which hands out the machine's configuration
+        "192.0.0.0/24",  # protocol assignments, with the metadata service of Oracle's older cloud
+        *("192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24", "198.18.0.0/15"),  # documentation and benchmarks
+        *("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3"),  # this host, multicast, and reserved
+    )
+)
+"""What an exit never leads to (RFC 6890)."""
 
 _MASQUERADE: Final = (
     ("tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } ", ""),
@@ -55,11 +74,13 @@ class Overlay(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Forwarding:
-    """The meshes and guests for which this host forwards packets. `guests_port` is the UDP port of the guests' link."""
+    """The meshes and guests for which this host forwards packets. `guests_port` is the UDP port of the guests' link,
+    and `guests_address` this host's address on it, which is only known if a guest has names."""
 
     overlays: Sequence[Overlay] = ()
     guests: Sequence[Guest] = ()
     guests_port: int = 0
+    guests_address: Address | None = None
 
     def select(self, version: int) -> Forwarding:
         """Return only the subnets and guests of this IP version."""
@@ -67,6 +88,7 @@ class Forwarding:
             [one._replace(subnets=[net for net in one.subnets if net.version == version]) for one in self.overlays],
             [guest for guest in self.guests if guest.address.version == version],
             self.guests_port,
+            self.guests_address,
         )
 
     def is_empty(self) -> bool:
@@ -91,6 +113,8 @@ def build_table(
         "crossing": ("filter hook forward priority filter", _list_crossing_rules(family, wanted, closed, exits)),
         "leaving": ("nat hook postrouting priority srcnat", _list_leaving_rules(family, wanted)),
     }
+    if queries := _match_queries(family, wanted):  # before Docker's rules, in case a container has port 53
+        chains["naming"] = ("nat hook prerouting priority dstnat - 5", iter([f"{queries} redirect to :{NAMES_PORT}"]))
     lines = [f"table {family} {TABLE} {{"]
     for name, (hook, rules) in chains.items():
         lines += [f"  chain {name} {{", f"    type {hook}", *(f"    {rule}" for rule in rules), "  }"]
@@ -125,6 +149,10 @@ def _list_arriving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
         yield f"iifname {name} fib daddr type != {{ local, broadcast, multicast }} {others}drop"
         if subnets:  # another node can have an address in one of them
             yield f"iifname {name} fib daddr type unicast fib daddr oifname {name} drop"
+    if queries := _match_queries(family, forwarding):
+        yield f"{queries} accept"
+    if any(guest.has_exit for guest in forwarding.guests):
+        yield _make_exit_rule(forwarding)
     yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
     if forwarding.guests:
         tunnels = _format_set([_quote(one.interface) for one in forwarding.overlays])
@@ -132,6 +160,31 @@ def _list_arriving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
         served = [subnet for one in forwarding.overlays for subnet in one.subnets]
         named = {one.address: [*served, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
         yield _make_reach_rule(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
+
+
+def _match_queries(family: str, forwarding: Forwarding) -> str:
+    """Return the match for DNS queries from the guests that have names, or "" if none has."""
+    if not (askers := [guest.address for guest in forwarding.guests if guest.names]):
+        return ""
+    addresses = f"{family} saddr {_format_set(askers)} {family} daddr {forwarding.guests_address}"
+    return f"iifname {_quote(GUESTS_INTERFACE)} {addresses} meta l4proto {{ tcp, udp }} th dport 53"
+
+
+def _make_exit_rule(forwarding: Forwarding) -> str:
+    """Return the rule that lets guests out to the Internet. Overlay nets and subnets may have public addresses too, and
+    so may this host and whatever lies behind a tunnel, which only the routes can tell."""
+    guests = [guest for guest in forwarding.guests if guest.has_exit]
+    closed = [
+        *NOT_PUBLIC,
+        *(network for overlay in forwarding.overlays for network in (overlay.net, *overlay.subnets)),
+        *(network for guest in guests for network in guest.excepted),
+    ]
+    return (
+        f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_set([guest.address for guest in guests])} "
+        f"ip daddr != {_format_set([network for network in _merge(closed) if network.version == 4])} "
+        "fib daddr type unicast fib daddr oif != 0 "
+        f"fib daddr oifname != {_format_set([*map(_quote, sorted(forwarding.list_interfaces()))])} accept"
+    )
 
 
 def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:

@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from privhelper.addressing import Network
-from wesher.gateway.guests import GUESTS_FILE, read_guests, read_port
+from wesher.gateway.guests import read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
 from wesher.host.programs import run_program
 from wesher.host.running_helper import find_helper
 from wesher.host.systemd import has_systemd, read_variables
 from wesher.messages import UserError
-from wesher.options import OPTIONS_BY_NAME, Route, parse_interface
+from wesher.options import GUESTS_FILE, OPTIONS_BY_NAME, Route, parse_interface
 
 SETTINGS_FILE: Final = "/etc/default/wesher"
 
@@ -40,7 +40,9 @@ def read_forwarding(
         overlays[given.interface] = given if routes is None else given._replace(subnets=_get_subnets(routes))
     try:
         text = _read_file(GUESTS_FILE)
-        return Forwarding([*overlays.values()], read_guests(text), read_port(text))
+        guests = read_guests(text)
+        address = read_link(text).address.ip if any(guest.names for guest in guests) else None
+        return Forwarding([*overlays.values()], guests, read_port(text), address)
     except ValueError as error:
         raise UserError(str(error)) from None
 

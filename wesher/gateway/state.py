@@ -2,6 +2,7 @@
 
 plan.json   what the latest run was asked to forward, which the watcher maintains
 ip, ip6     the interfaces that didn't forward before; the file exists as long as the table should
+names       see gateway/names/service.py
 verdicts    see gateway/verdicts.py
 """
 
@@ -57,17 +58,25 @@ def remove(path: str) -> None:
 
 
 def write_plan(plan: Forwarding) -> None:
-    write(PLAN_FILE, json.dumps([plan.overlays, plan.guests, plan.guests_port], default=str), 0o600)
+    write(
+        PLAN_FILE, json.dumps([plan.overlays, plan.guests, plan.guests_port, plan.guests_address], default=str), 0o600
+    )
 
 
 def read_plan() -> Forwarding | None:
     if (text := read(PLAN_FILE)) is None:
         return None
-    overlays, guests, port = json.loads(text)
+    overlays, guests, port, address = json.loads(text)
     return Forwarding(
         [Overlay(interface, ip_network(net), [*map(ip_network, subnets)]) for interface, net, subnets in overlays],
-        [Guest(name, key, ip_address(address), (*map(ip_network, reach),)) for name, key, address, reach in guests],
+        [
+            Guest(
+                name, key, ip_address(own), (*map(ip_network, reach),), names, has_exit, (*map(ip_network, excepted),)
+            )
+            for name, key, own, reach, names, has_exit, excepted in guests
+        ],
         port,
+        address and ip_address(address),
     )
 
 

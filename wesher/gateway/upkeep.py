@@ -17,6 +17,7 @@ from wesher import messages
 from wesher.faults import Fault
 from wesher.gateway import state
 from wesher.gateway.health import judge, list_subnets, read_plan_exits
+from wesher.gateway.names import service as names
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import Tables, apply_forwarding, has_tables
 from wesher.gateway.verdicts import VERDICTS_FILE, format_verdicts
@@ -46,15 +47,17 @@ def apply(plan: Forwarding) -> Outcome:
         return Outcome()
     with state.locked():
         state.write_plan(plan)
+        names.write_clients(plan)
         return _enforce(plan, Tables(), math.inf)
 
 
-def warn_and_start_watcher(outcome: Outcome) -> None:
-    """Finish a single run: print its warnings, and leave the plan, if there is one, to the watcher's service."""
+def warn_and_start_services(outcome: Outcome) -> None:
+    """Finish a single run: print its warnings, leave the plan to the watcher, and start the guests' name server."""
     for warning in outcome.warnings:
         messages.warn(warning)
     if has_systemd() and os.path.exists(state.PLAN_FILE):  # this fails harmlessly if wesher's units aren't installed
         run_program("systemctl", "start", "--no-block", "wesher-gateway-watch.service")
+    names.start_if_needed()
 
 
 def watch() -> None:

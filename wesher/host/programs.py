@@ -70,6 +70,14 @@ def run_program(
         raise TimeoutError(errno.ETIMEDOUT, f"{command[0]} did not finish within {timeout_s:g} s") from None
 
 
+def start_detached(*command: str) -> None:
+    """Start a program that outlives this process and its terminal, and discard its output. Raises OSError."""
+    nothing = subprocess.DEVNULL
+    subprocess.Popen(  # noqa: S603 - found in a fixed PATH
+        command, stdin=nothing, stdout=nothing, stderr=nothing, env=BASE_ENVIRONMENT, cwd="/", start_new_session=True
+    )
+
+
 def run_untrusted(*command: str, user: Credentials, given: bytes, timeout_s: float, max_output_bytes: int) -> bytes:
     """Run a program that an attacker might take over, and return its standard output. It gets a session of its own, or
     it could type commands into root's terminal. Raises OSError, or ValueError if the output is too long."""

@@ -29,6 +29,8 @@ SETGID: Final = 6  # CAP_SETGID
 SETUID: Final = 7  # CAP_SETUID
 SETPCAP: Final = 8  # CAP_SETPCAP
 
+_NOBODY: Final = 65534  # the kernel's overflow uid and gid, which need no entry in /etc/passwd
+
 # python-prctl has no ambient capabilities, no securebits for them, and no MDWE.
 _PR_SET_SECUREBITS: Final = 28
 _PR_GET_MDWE: Final = 66
@@ -74,6 +76,12 @@ class Credentials:
         _set_ambient(capabilities)
         check_libc_result(LIBC.prctl(_PR_SET_SECUREBITS, _SECUREBITS, 0, 0, 0))
         set_capabilities(capabilities, capabilities)
+
+
+def drop_all_privileges() -> None:
+    """Give up every capability for good, and become `nobody` if this is root. Raises OSError."""
+    (Credentials(_NOBODY, _NOBODY) if os.getuid() == 0 else Credentials(os.getuid(), os.getgid())).assume()
+    set_no_new_privs()
 
 
 def has_capability(capability: int) -> bool:

@@ -19,7 +19,14 @@ from wesher.settings.file import SettingsFile
 
 _AGENT: Final = re.compile(r"wesher(@.+)?\.service")
 _HELPERS: Final = ("wesher-privhelper*",)
-_OTHERS: Final = ("wesher@*", "wesher-wireguard-go*", "wesher-block*", "wesher-gateway*", "wg-quick@wesher-guests.*")
+_OTHERS: Final = (
+    "wesher@*",
+    "wesher-wireguard-go*",
+    "wesher-block*",
+    "wesher-gateway*",
+    "wesher-names*",
+    "wg-quick@wesher-guests.*",
+)
 
 
 def find_outdated(release: str) -> dict[str, str]:

@@ -28,6 +28,13 @@ def test_the_file_has_the_guests_that_were_added() -> None:
     assert read_guests(LINK) == read_guests("") == []
 
 
+def test_names_and_the_exit_are_read_as_they_were_written() -> None:
+    phone = PHONE._replace(names="wgoverlay", has_exit=True, excepted=(ip_network("45.33.1.10"),))
+
+    assert read_guests(add_guest(add_guest(LINK, phone), LAPTOP)) == [phone, LAPTOP]
+    assert not read_guests(add_guest(LINK, phone).replace("Exit = yes", "Exit = no"))[0].has_exit
+
+
 def test_the_other_guests_and_changes_by_hand_stay_when_one_is_removed() -> None:
     text = add_guest(add_guest(LINK + "MTU = 1300  # by hand\n", PHONE), LAPTOP)
 

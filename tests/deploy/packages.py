@@ -1,0 +1,30 @@
+"""Debian packages that only a few tests need, for installing on a running machine, which has no network."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.releases import Layers
+
+
+@contextmanager
+def boot_with_packages(
+    factory: MachineFactory, srv: Path, layers: Layers, names: Sequence[str], options: Sequence[str] = ()
+) -> Iterator[Machine]:
+    """Start a machine and install the packages, which starts their services. They come from this host's mirror, so
+    the machine must have the same release of Debian."""
+
+    def download(directory: Path) -> None:
+        (directory / "partial").mkdir()
+        settings = [f"-oDir::State::status={factory.root}/var/lib/dpkg/status", f"-oDir::Cache::archives={directory}"]
+        command = ["apt-get", "-qq", *settings, "-oDir::Cache::pkgcache=", "-oDebug::NoLocking=1", "install"]
+        subprocess.run([*command, "--download-only", "--no-install-recommends", *names], check=True)
+
+    directory = factory.get_cached_directory("+".join(("packages", *names)), b"", download)
+    with factory.machine(srv, layers, [*options, f"--bind-ro={directory}:/packages"]) as machine:
+        machine.run_ok("sh", "-c", "DEBIAN_FRONTEND=noninteractive apt-get -qq install /packages/*.deb")
+        yield machine

@@ -1,0 +1,125 @@
+"""`wesher guest add --exit`, and a guest who wants more than the Internet.
+
+The guest's datagrams count as soon as they arrive, because an attack may need no reply. No watcher runs here, so
+whatever removes wesher's rules removes them for good.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import pytest
+
+from tests.e2e.guests import connect
+from tests.e2e.mesh import overlay_addresses, start_mesh
+from tests.lab import Lab, Node, make_public, until
+from tests.lab.namespaces import inside
+
+pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
+
+PORT = 7777
+OVERLAY, SUBNET = "44.0.0.0/8", "45.44.0.0/24"  # public addresses, which no list of private ranges would cover
+WEBSITE, ROUTER, SECOND_ADDRESS, NAS = "45.33.80.80", "45.33.81.1", "45.33.82.1", "192.168.1.20"
+ELSEWHERE = (
+    *("10.9.9.9", "172.20.0.5", "192.168.1.1", "100.100.100.200", "169.254.169.254", "168.63.129.16", "192.0.0.192"),
+    *("198.18.0.1", "44.9.9.9", "45.44.0.5", ROUTER),
+)
+
+
+class Scene(NamedTuple):
+    """`send` has the laptop send to every address of every other machine, and returns those at which that arrives."""
+
+    server: Node
+    laptop: Node
+    send: Callable[[], set[str]]
+
+
+@pytest.fixture
+def scene(make_lab: Callable[[int], Lab]) -> Iterator[Scene]:
+    """Return a mesh whose guest has an exit, and may reach NAS too. One more machine has all other addresses."""
+    server, database, laptop, world = make_lab(4).nodes
+    for node in (server, database, laptop, world):
+        make_public(node)
+    world.inside.ip(*(f"address add {address}/32 dev eth0" for address in (WEBSITE, NAS, *ELSEWHERE)))
+    server.inside.ip(f"route add {SUBNET} dev eth0")
+    server.write("/etc/default/wesher", f"WESHER_OVERLAY_NET={OVERLAY}\nWESHER_ROUTES={SUBNET}\n".encode())
+    start_mesh([server, database], "--overlay-net", OVERLAY)
+    settings = server.wesher("guest", "add", "laptop", "--exit", "--reach", NAS, "--endpoint", ROUTER).stdout
+    assert "\nDNS = 172.31.87.1, mesh\n" in settings
+    assert "\nAllowedIPs = 0.0.0.0/0, ::/0\n" in settings
+    connect(laptop, settings.replace(ROUTER, server.address))
+    server.inside.ip(f"address add {SECOND_ADDRESS}/32 dev lo")
+    until(lambda: laptop.ping(WEBSITE), 10, "the laptop reaches the Internet")
+    own = (server.address, SECOND_ADDRESS, "172.31.87.1", "172.31.87.255", "255.255.255.255", "224.0.0.1")
+    targets = (WEBSITE, NAS, *ELSEWHERE, *own, *overlay_addresses(server), *overlay_addresses(database))
+
+    with ExitStack() as stack:
+
+        def open_socket(node: Node) -> socket.socket:
+            with inside(node.inside):
+                opened = stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+            opened.bind(("", PORT))
+            return opened
+
+        sender, *listeners = map(open_socket, (laptop, server, database, world))
+        sender.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"office")
+        sender.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+
+        def send() -> set[str]:
+            for target in targets * 3:
+                sender.sendto(target.encode(), (target, PORT))
+            arrived = set()
+            while readable := select.select(listeners, [], [], 1)[0]:
+                arrived |= {listener.recv(100).decode() for listener in readable}
+            return arrived
+
+        yield Scene(server, laptop, send)
+
+
+@pytest.mark.guards("T-91")
+def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene: Scene) -> None:
+    server, laptop, send = scene
+    assert send() == {WEBSITE, NAS}
+
+    for sabotage in (
+        "nft flush ruleset",
+        "nft flush chain ip wesher arriving",
+        "nft flush ruleset; sysctl -w net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.all.accept_local=1",
+        "nft flush ruleset; sysctl -w net.ipv4.conf.wesher-guests.src_valid_mark=0",
+    ):
+        server.run("sh", "-ec", sabotage)
+        assert send() == set(), sabotage
+        server.wesher("gateway")
+        assert send() == {WEBSITE, NAS}, sabotage
+
+    server.run("sh", "-ec", "nft list ruleset >/run/saved; nft flush ruleset; nft -f /run/saved")
+    assert send() == {WEBSITE, NAS}, "a saved ruleset loads, and is as strict"
+
+    # This is how wg-quick begins a full tunnel.
+    server.inside.ip("rule add table main suppress_prefixlength 0")
+    server.wesher("gateway")
+    assert laptop.ping(WEBSITE)
+    server.run("nft", "flush", "ruleset")
+    assert send() == set()
+
+    server.inside.ip("rule delete table 5787")
+    assert send() > {*ELSEWHERE, server.address, SECOND_ADDRESS}, "it takes the loss of both to let the guest in"
+
+
+def test_the_last_guest_takes_the_routing_rule_along(scene: Scene) -> None:
+    """Until then, the rule is there once, and a guest without --exit gains nothing from another's."""
+    server, laptop, _ = scene
+    settings = server.wesher("guest", "add", "tablet", "--reach", NAS).stdout
+    laptop.run("wg-quick", "down", "office")
+    connect(laptop, settings.replace(f"AllowedIPs = {NAS}/32", "AllowedIPs = 0.0.0.0/0"))
+    until(lambda: laptop.ping(NAS), 10, "the tablet reaches the NAS")
+    assert not laptop.ping(WEBSITE)
+    assert server.run("ip", "rule").stdout.count("5787") == 1
+
+    server.wesher("guest", "remove", "laptop")
+    server.wesher("guest", "remove", "tablet")
+    assert "5787" not in server.run("sh", "-c", "ip rule; ip route show table all").stdout

@@ -1,0 +1,79 @@
+"""What the guests' name server makes of the hosts file and of a query."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from privhelper.hosts import BANNER
+from wesher.gateway.names.answers import add_aliases, answer, encode_failure, encode_query, parse_hosts, parse_query
+
+DB, WEB = ip_address("10.0.0.1"), ip_address("10.0.0.2")
+NAMES = add_aliases({"db1": DB})
+QUERY = encode_query("db1.mesh")
+
+
+def ask(name: str, version: int = 4) -> tuple[int, int] | None:
+    """Return the response code and the number of records, or None if the query is for the resolvers."""
+    query = parse_query(encode_query(name, version))
+    assert query is not None
+    response = answer(query, NAMES)
+    return None if response is None else (response[3] & 0xF, response[7])
+
+
+def test_only_the_enabled_lines_of_this_mesh_are_nodes() -> None:
+    banner = BANNER.decode()
+    text = (
+        f"192.0.2.1 secret\n10.0.0.1\tDB1\t{banner}wg\n#0.0.0.2\tgone\t{banner}wg\n10.0.0.3\tother\t{banner}wg2\n"
+        f"10.0.0.4\thalf\t{banner[:20]}"
+    )
+    assert parse_hosts(text, "wg") == {"db1": DB}
+
+
+def test_a_node_cannot_take_the_name_of_another_with_a_longer_one() -> None:
+    names = add_aliases({"db1.a.corp.example": WEB, "db1.corp.example": DB})
+    assert names == {"db1": DB, "db1.mesh": DB, "db1.corp.example": DB, "db1.a.corp.example": WEB}
+
+
+def test_the_response_repeats_the_question_as_it_was_spelled() -> None:
+    """Some resolvers randomize the case, and check it."""
+    query = parse_query(bytes.fromhex("beef 0100 0001 0000 0000 0000") + b"\3Db1\4meSH\0\0\1\0\1")
+    assert query is not None
+    assert answer(query, NAMES) == (
+        bytes.fromhex("beef 8580 0001 0001 0000 0000")
+        + b"\3Db1\4meSH\0\0\1\0\1"
+        + bytes.fromhex("c00c 0001 0001 00000005 0004 0a000001")
+    )
+
+
+def test_only_foreign_names_with_a_domain_go_to_the_resolvers() -> None:
+    """A node without an IPv6 address must not be said not to exist, or the guest would discard the IPv4 one too."""
+    assert (ask("db1"), ask("db1.mesh"), ask("db1.mesh", 6), ask("mesh")) == ((0, 1), (0, 1), (0, 0), (0, 0))
+    assert ask("web1") == ask("web1.mesh") == ask("www.db1.mesh") == (3, 0)
+    assert ask("example.org") is ask("db1.mesh.example.org") is ask("db1.notmesh") is None
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        QUERY[:-1],
+        QUERY[:2] + b"\x81" + QUERY[3:],  # a response, which two servers would send back and forth
+        QUERY[:2] + b"\x28" + QUERY[3:],  # an update, which the host's resolver might accept from its own address
+        QUERY[:5] + b"\2" + QUERY[6:],
+        QUERY[:12] + b"\xc0\x0c\0\1\0\1",
+        encode_query(".".join(["a" * 63] * 4)),
+    ],
+)
+def test_anything_but_a_standard_query_is_ignored(message: bytes) -> None:
+    assert parse_query(message) is None
+
+
+@given(st.integers(0, len(QUERY)), st.binary(max_size=300), st.integers(0, len(QUERY)))
+def test_any_bytes_are_ignored_or_get_a_response_that_fits_into_512_bytes(head: int, middle: bytes, tail: int) -> None:
+    message = QUERY[:head] + middle + QUERY[tail:]
+    if (query := parse_query(message)) is not None:
+        response = answer(query, NAMES) or encode_failure(query)
+        assert (response[:2], len(response) <= 512, parse_query(response)) == (message[:2], True, None)

@@ -1,0 +1,118 @@
+"""Decide what to do with a guest's DNS query (RFC 1035): answer it here, or leave it to this host's resolvers."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from contextlib import suppress
+from ipaddress import ip_address
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+from wesher.gateway.guests import DOMAIN
+
+_TTL_S: Final = 5
+"""Short, because a node's address can change, and an answer costs next to nothing."""
+
+_HEADER: Final = struct.Struct("!6H")  # id, flags, and the number of entries in each of the four sections
+_TYPE_AND_CLASS: Final = struct.Struct("!2H")
+_RECORD: Final = struct.Struct("!3HIH")  # name, type, class, TTL, length of the data
+_NAME_OF_QUESTION: Final = 0xC000 | _HEADER.size
+_MAX_LABEL_BYTES: Final = 63
+_MAX_NAME_BYTES: Final = 255
+
+_RESPONSE: Final = 0x8000
+_OPCODE: Final = 0x7800
+_AUTHORITATIVE: Final = 0x0400
+_RECURSION_DESIRED: Final = 0x0100
+_RECURSION_AVAILABLE: Final = 0x0080
+_SERVFAIL: Final = 2
+_NXDOMAIN: Final = 3
+
+_CLASS_IN: Final = 1
+_ADDRESS_TYPES: Final = {4: 1, 6: 28}  # A and AAAA, by IP version
+
+Names = Mapping[str, Address]
+"""Overlay addresses by name, in lower case and without a final dot."""
+
+
+class Query(NamedTuple):
+    """A standard query. `name` is in lower case, and `question` is that section as the guest has sent it."""
+
+    id: int
+    flags: int
+    name: str
+    type: int
+    question: bytes
+
+
+def parse_hosts(text: str, interface: str) -> dict[str, Address]:
+    """Return the nodes that the helper of `interface` has written into a hosts file, and none of the other lines."""
+    nodes = {}
+    for line in text.split("\n"):
+        if line.endswith(f"\t# ! managed automatically by wesher interface {interface}"):
+            with suppress(ValueError):  # the helper has disabled the line with a `#`
+                address, name, _ = line.split("\t")
+                nodes[name.lower()] = ip_address(address)
+    return nodes
+
+
+def add_aliases(nodes: Names) -> Names:
+    """Also list each node as `db1` and `db1.mesh`, whatever domain its name has. If several have the same first label,
+    the one with the fewest labels gets these, and a node's full name always stays its own."""
+    names = dict(nodes)
+    for name in sorted(nodes, key=lambda name: (name.count("."), name)):
+        label, _, _ = name.partition(".")
+        for alias in (label, f"{label}.{DOMAIN}"):
+            names.setdefault(alias, nodes[name])
+    return names
+
+
+def parse_query(message: bytes) -> Query | None:
+    """Return the query, or None unless the message is a standard query with one well-formed question."""
+    labels, at = [], _HEADER.size
+    try:
+        number, flags, questions, *_ = _HEADER.unpack_from(message)
+        while 0 < (length := message[at]) <= _MAX_LABEL_BYTES:
+            labels.append(message[at + 1 : at + 1 + length].lower().decode("latin-1").replace(".", "\\."))
+            at += 1 + length
+        kind, _ = _TYPE_AND_CLASS.unpack_from(message, at + 1)
+    except (IndexError, struct.error):
+        return None
+    if flags & (_RESPONSE | _OPCODE) or questions != 1 or length != 0 or at - _HEADER.size >= _MAX_NAME_BYTES:
+        return None
+    return Query(number, flags, ".".join(labels), kind, message[_HEADER.size : at + 1 + _TYPE_AND_CLASS.size])
+
+
+def answer(query: Query, names: Names) -> bytes | None:
+    """Return the response, or None if the query is for the resolvers.
+
+    They get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the address of a
+    name without a domain, which systemd-resolved and dnsmasq would look up in the operator's own hosts lines.
+    """
+    address = names.get(query.name)
+    if address is not None and query.type == _ADDRESS_TYPES[address.version]:
+        record = _RECORD.pack(_NAME_OF_QUESTION, query.type, _CLASS_IN, _TTL_S, len(address.packed))
+        return _encode_response(query, _AUTHORITATIVE, record + address.packed)
+    if address is not None or query.name == DOMAIN:
+        return _encode_response(query, _AUTHORITATIVE)
+    if query.name.endswith(f".{DOMAIN}") or ("." not in query.name and query.type in _ADDRESS_TYPES.values()):
+        return _encode_response(query, _AUTHORITATIVE | _NXDOMAIN)
+    return None
+
+
+def encode_failure(query: Query) -> bytes:
+    """Return the response for when no resolver has answered."""
+    return _encode_response(query, _SERVFAIL)
+
+
+def encode_query(name: str, version: int = 4) -> bytes:
+    """Return a query for the address of `name`. Its id is fixed, so it is only fit for asking this host."""
+    labels = b"".join(bytes([len(label)]) + label for label in name.encode("ascii").split(b"."))
+    question = labels + b"\0" + _TYPE_AND_CLASS.pack(_ADDRESS_TYPES[version], _CLASS_IN)
+    return _HEADER.pack(0, _RECURSION_DESIRED, 1, 0, 0, 0) + question
+
+
+def _encode_response(query: Query, flags: int, *records: bytes) -> bytes:
+    flags |= _RESPONSE | _RECURSION_AVAILABLE | query.flags & _RECURSION_DESIRED
+    return b"".join((_HEADER.pack(query.id, flags, 1, len(records), 0, 0), query.question, *records))

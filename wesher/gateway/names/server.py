@@ -1,0 +1,162 @@
+"""The guests' name server. It listens on their link's address, over UDP and TCP, and gives each query a thread.
+
+Queries for other names are passed on unchanged, each from a new port. Nothing is cached, so no guest can plant an
+answer for another.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import struct
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache, partial
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+from privhelper.netlink import FAMILY
+from wesher.gateway.names.answers import Names, answer, encode_failure, parse_query
+from wesher.gateway.names.service import read_clients
+from wesher.gateway.names.sources import read_names, read_resolvers
+from wesher.gateway.rules import NAMES_PORT
+from wesher.host.users import drop_all_privileges
+from wesher.messages import UserError
+
+_DNS_PORT: Final = 53
+_IP_FREEBIND: Final = 15  # from ip(7); IPv6 sockets take it too
+_LENGTH: Final = struct.Struct("!H")  # precedes each message on a TCP connection
+_MAX_MESSAGE_BYTES: Final = 65535
+
+_IDLE_CHECK_S: Final = 2.0  # how soon an idle server notices that it is no longer needed
+_RESOLVER_TIMEOUT_S: Final = 2.0  # leaves time for a second resolver before a client gives up, usually after 5 s
+_CLIENT_TIMEOUT_S: Final = 10.0
+_MAX_THREADS_PER_GUEST: Final = 64  # a browser asks for dozens of names at once, but one guest must not starve the rest
+
+
+def serve() -> None:
+    """Answer until no guest has names any more. Raises UserError."""
+    if (clients := read_clients()) is None:
+        return
+    address = clients.server
+    slots: defaultdict[Address, threading.Semaphore] = defaultdict(lambda: threading.Semaphore(_MAX_THREADS_PER_GUEST))
+    with _listen(address, socket.SOCK_DGRAM) as udp, _listen(address, socket.SOCK_STREAM) as tcp:
+        drop_all_privileges()
+        while True:
+            readable, _, _ = select.select([udp, tcp], [], [], _IDLE_CHECK_S)
+            if (clients := read_clients()) is None:
+                return
+            if clients.server != address:
+                raise UserError("the guests' link has a new address; run: sudo wesher gateway")
+            meshes = {**clients.meshes, address: ""}  # this host may ask whether the server is up
+            if udp in readable:
+                with suppress(OSError):
+                    message, sender = udp.recvfrom(_MAX_MESSAGE_BYTES)
+                    if (guest := ip_address(sender[0])) in meshes:
+                        _start_thread(partial(_serve_datagram, udp, sender, message, meshes[guest]), slots[guest])
+            if tcp in readable:
+                with suppress(OSError):
+                    connection, sender = tcp.accept()
+                    guest = ip_address(sender[0])
+                    if guest not in meshes or not _start_thread(
+                        partial(_serve_connection, connection, meshes[guest]), slots[guest]
+                    ):
+                        connection.close()
+
+
+def _listen(address: Address, kind: socket.SocketKind) -> socket.socket:
+    """Open a socket that works whenever the link has the address, also after the link was recreated."""
+    listener = socket.socket(FAMILY[address.version], kind | socket.SOCK_NONBLOCK)
+    try:
+        listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
+        listener.bind((str(address), NAMES_PORT))
+        if kind == socket.SOCK_STREAM:
+            listener.listen()
+    except OSError as error:
+        listener.close()
+        raise UserError(
+            f"port {NAMES_PORT} cannot be used for the guests' names: {error.strerror}; "
+            f"see: sudo ss -lntup sport = {NAMES_PORT}"
+        ) from None
+    return listener
+
+
+def _start_thread(work: Callable[[], None], slots: threading.Semaphore) -> bool:
+    """Do `work` in the background and return True, unless the guest or the system has no thread to spare."""
+
+    def run() -> None:
+        try:
+            with suppress(OSError):
+                work()
+        finally:
+            slots.release()
+
+    if not slots.acquire(blocking=False):
+        return False
+    try:
+        threading.Thread(target=run, daemon=True).start()
+    except RuntimeError:
+        slots.release()
+        return False
+    return True
+
+
+def _serve_datagram(udp: socket.socket, sender: tuple[str, int], message: bytes, interface: str) -> None:
+    if response := _respond(message, interface, socket.SOCK_DGRAM):
+        udp.sendto(response, sender)
+
+
+def _serve_connection(connection: socket.socket, interface: str) -> None:
+    with connection:
+        connection.settimeout(_CLIENT_TIMEOUT_S)
+        while response := _respond(_receive(connection), interface, socket.SOCK_STREAM):
+            _send(connection, response)
+
+
+def _respond(message: bytes, interface: str, kind: socket.SocketKind) -> bytes | None:
+    """Return the response, or None for a malformed query. The resolvers are asked the way the guest has asked, so a
+    truncated answer makes the guest itself switch to TCP."""
+    if (query := parse_query(message)) is None:
+        return None
+    if response := answer(query, _read_names_once_a_second(interface, int(time.monotonic()))):
+        return response
+    for resolver in read_resolvers():
+        with suppress(OSError):
+            family, *_, address = socket.getaddrinfo(resolver, _DNS_PORT, flags=socket.AI_NUMERICHOST)[0]
+            with socket.socket(family, kind) as upstream:
+                upstream.settimeout(_RESOLVER_TIMEOUT_S)
+                upstream.connect(address)
+                _send(upstream, message)
+                return _receive(upstream)
+    return encode_failure(query)
+
+
+@lru_cache(maxsize=8)
+def _read_names_once_a_second(interface: str, _second: int) -> Names:
+    return read_names(interface) if interface else {}
+
+
+def _send(connection: socket.socket, message: bytes) -> None:
+    connection.sendall(message if connection.type == socket.SOCK_DGRAM else _LENGTH.pack(len(message)) + message)
+
+
+def _receive(connection: socket.socket) -> bytes:
+    """Return one message. Raises OSError."""
+    if connection.type == socket.SOCK_DGRAM:
+        return connection.recv(_MAX_MESSAGE_BYTES)
+    (length,) = _LENGTH.unpack(_receive_exactly(connection, _LENGTH.size))
+    return _receive_exactly(connection, length)
+
+
+def _receive_exactly(connection: socket.socket, length: int) -> bytes:
+    data = b""
+    while len(data) < length:
+        if not (piece := connection.recv(length - len(data))):
+            raise ConnectionResetError
+        data += piece
+    return data

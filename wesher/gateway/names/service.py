@@ -1,0 +1,77 @@
+"""Root's side of the name server: tell it whom to serve, start it, and see whether it answers.
+
+The server may not read the guests' file, which has a private key. `wesher gateway` writes what it needs to a file that
+everyone can read: the address to listen on, and then each guest that may ask, with the interface of its mesh. The
+server exits when that file is gone.
+
+    172.31.87.1
+    172.31.87.2 wgoverlay
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from ipaddress import ip_address
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Address
+from privhelper.netlink import FAMILY
+from wesher.gateway import state
+from wesher.gateway.guests import DOMAIN
+from wesher.gateway.names.answers import encode_query
+from wesher.gateway.rules import NAMES_PORT, Forwarding
+from wesher.gateway.verdicts import GATEWAY_DIR
+from wesher.host.programs import run_program, start_detached
+from wesher.host.systemd import has_systemd
+
+SERVICE: Final = "wesher-names"
+
+_CLIENTS_FILE: Final = f"{GATEWAY_DIR}/names"
+
+
+class Clients(NamedTuple):
+    """The address of the guests' link, and the interface of each guest's mesh by the guest's address."""
+
+    server: Address
+    meshes: Mapping[Address, str]
+
+
+def write_clients(plan: Forwarding) -> None:
+    """Write the server's file, or remove it if no guest has names. The caller holds the lock. Raises UserError."""
+    if lines := [f"{guest.address} {guest.names}\n" for guest in plan.guests if guest.names]:
+        state.write(_CLIENTS_FILE, "".join([f"{plan.guests_address}\n", *lines]))
+    else:
+        state.remove(_CLIENTS_FILE)
+
+
+def read_clients() -> Clients | None:
+    if (text := state.read(_CLIENTS_FILE)) is None:
+        return None
+    server, *lines = text.splitlines()
+    rows = (line.partition(" ") for line in lines)
+    return Clients(ip_address(server), {ip_address(guest): interface for guest, _, interface in rows})
+
+
+def start_if_needed() -> None:
+    """Start the server without waiting for it. If it is running already, a second one finds the port taken."""
+    if not os.path.exists(_CLIENTS_FILE):
+        return
+    if has_systemd():
+        run_program("systemctl", "start", "--no-block", f"{SERVICE}.service")
+    else:
+        start_detached(sys.executable, "-I", "-m", "wesher", "guest", "serve-names")
+
+
+def is_answering(server: Address, timeout_s: float) -> bool:
+    """Return whether the server answers a query from this host."""
+    try:
+        with socket.socket(FAMILY[server.version], socket.SOCK_DGRAM) as asking:
+            asking.settimeout(timeout_s)
+            asking.connect((str(server), NAMES_PORT))
+            asking.send(encode_query(DOMAIN))
+            return bool(asking.recv(1))
+    except OSError:
+        return False
