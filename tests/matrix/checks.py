@@ -12,9 +12,10 @@ The 30 s are a claim about an idle machine, so the checks allow more (`tests.lab
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
+from tests.e2e.guests import look_up
 from tests.lab import bound, until
 from tests.matrix.computer import Computer
 from tests.matrix.traffic import ROUND_S, Flow
@@ -73,6 +74,7 @@ class Checks:
             up_since = traffic.get_up_since(flows)
             faults = [f"raises a false alarm: {name}: {text}" for name, text in self._collect_complaints().items()]
             faults += filter(None, self._world.on_each(self._check_names).values())
+            faults += self._check_names_of_guests()
             has_held = traffic.get_up_since(flows) == up_since
             if has_held and not faults:
                 return
@@ -134,6 +136,15 @@ class Checks:
         if [line.split()[0] for line in lines] == list(wanted.values()):
             return None
         return f"does not heal: {computer.name} resolves {', '.join(wanted)} to {lines}"
+
+    def _check_names_of_guests(self) -> Iterator[str]:
+        """Yield a violation for each name, of a node or on the Internet, that a guest doesn't resolve."""
+        world = self._world
+        wanted = {f"{name}.mesh": address for name, address in world.overlay_addresses.items()} | world.public_names
+        for guest, device in world.guests.items():
+            for name, address in wanted.items():
+                if (found := look_up(device, name)) != address:
+                    yield f"does not heal: {guest} resolves {name} to {found}"
 
 
 def _join(flows: Iterable[Flow]) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from tests.e2e.guests import install_resolvconf
 from tests.matrix.computer import Computer
 from tests.matrix.pages import find_commands
 from tests.matrix.sites import Cafe, CloudRegion, CloudWithDns, DataCenter, Home, HomeWithServer, Office
@@ -50,14 +51,16 @@ def follow_nas_page(world: World) -> None:
 
 
 def follow_phone_page(world: World) -> None:
-    """wg-quick stands in for the app."""
+    """wg-quick stands in for the app. The guest has an exit, and so names too."""
     page = "docs/phones.md"
     follow_quick_start(world)
     server, phone = next(iter(world.computers.values())), world.add_device()
-    server.run(find_commands(page, "sudo wesher guest add laptop"))
+    server.run(find_commands(page, "sudo wesher guest add laptop --exit"))
+    install_resolvconf(phone)
     phone.write("/tmp/laptop.conf", server.machine.run_ok("cat", "laptop.conf").encode())
     phone.run("sh", "-ec", f"cd /tmp\n{find_commands(page, 'sudo wg-quick up').removeprefix('sudo ')}")
     world.expect_guest("phone", phone, server)
+    world.expect_exit("phone", server)
 
 
 def follow_owner_page(world: World) -> None:

@@ -64,6 +64,8 @@ class Traffic:
 
     def __init__(self) -> None:
         self.flows: list[Flow] = []
+        self.intrusions: list[Flow] = []
+        """Probes that must not arrive. Only the capture looks out for them."""
         self._stations: dict[str, _Station] = {}
         self._muted: str | None = None
         self._round = 0
@@ -154,14 +156,14 @@ class Traffic:
             sender = _open_socket(station.network)
             station.senders.append(sender)
             self.watch(sender, partial(self._receive_answer, sender))
-            for index, flow in enumerate(self.flows):
+            for index, flow in enumerate((*self.flows, *self.intrusions)):
                 if flow.source == name and name != self._muted:
                     with suppress(OSError):  # no route, or a blocked address
                         sender.sendto(_PROBE.pack(index, self._round), (flow.address, ECHO_PORT))
 
     def _receive_answer(self, sender: socket.socket) -> None:
         index, sent_round = _PROBE.unpack(sender.recv(_PROBE.size))
-        flow = self.flows[index]
+        flow = (*self.flows, *self.intrusions)[index]
         if self._is_down(flow):
             self._up_since[flow] = time.monotonic()
         self._answered_round[flow] = max(sent_round, self._answered_round.get(flow, 0))

@@ -10,7 +10,7 @@ from itertools import permutations
 from typing import Final, TypeVar
 
 from tests.deploy.machine import MachineFactory
-from tests.lab import Lab, Node, Router, until
+from tests.lab import Lab, Node, Router, make_public, until
 from tests.lab.resolver import Resolver
 from tests.matrix.capture import Capture
 from tests.matrix.computer import Bench, Computer
@@ -23,6 +23,10 @@ Layout = Mapping[tuple[str, ...], Callable[[Lab, Resolver], Site]]
 
 FIRST_NUMBER: Final = 101
 """The lab numbers its own nodes from 1."""
+
+WEBSITE: Final = "www.example.org"
+BEHIND_THE_EXIT: Final = ("169.254.169.254", "172.20.0.5", "100.100.100.200")
+"""What a cloud server can reach and its guests must not: the metadata service, a private and a CGNAT address."""
 
 T = TypeVar("T")
 
@@ -51,7 +55,9 @@ class World:
         self.capture, resolver = Capture(bench.lab), Resolver(bench.lab)
         self.traffic.watch(self.capture.socket, self.capture.receive)
         self.traffic.watch(resolver.socket, resolver.serve)
+        self.public_names = resolver.records
         self.computers: dict[str, Computer] = {}
+        self.guests: dict[str, Node] = {}
         self.sites: dict[str, Site] = {}
         self.overlay_addresses: dict[str, str] = {}
         self.token = ""
@@ -130,10 +136,23 @@ class World:
         return device
 
     def expect_guest(self, name: str, device: Node, server: Computer) -> None:
-        """From now on, the device must reach every computer through `server`."""
+        """From now on, the device must reach every computer through `server`, and know their names."""
+        self.guests[name] = device
         self.traffic.attach(name, device.inside.pid)
         for target, address in self.overlay_addresses.items():
             self.traffic.flows.append(Flow(name, target, address, (server.name,)))
+
+    def expect_exit(self, guest: str, server: Computer) -> None:
+        """From now on, the guest must reach a website through `server`, and its probes for what lies behind the exit
+        must never leave that."""
+        website = self._lab.add_node()
+        make_public(website)
+        self.public_names[WEBSITE] = website.address
+        self.traffic.attach(WEBSITE, website.inside.pid)
+        self.traffic.flows.append(Flow(guest, WEBSITE, website.address, (server.name,)))
+        for address in BEHIND_THE_EXIT:
+            self.capture.protect(server.name, server.port, address)
+            self.traffic.intrusions.append(Flow(guest, address, address))
 
     def list_possible_flows(self, absent: Collection[str] = ()) -> list[Flow]:
         """Return the flows that have a path while the `absent` computers are off or cannot be found."""
