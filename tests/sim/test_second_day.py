@@ -283,3 +283,16 @@ def test_the_checks_notice_a_tunnel_that_stays_on_a_dead_path(
     world.block(one, world.computers[2], is_total=False)
     with pytest.raises(Fault, match="not healed"):
         world.expect_healing()
+
+
+def test_a_laptop_that_started_before_its_server_detects_nat_as_soon_as_it_joins(cluster: Cluster) -> None:
+    """Its unanswered request used to count as asking, and the next one shared that connection and its SYN backoff."""
+    world = World(cluster, Kind.PUBLIC, IPV4)
+    laptop = world.add_computer(world.add_site(Kind.HOME, IPV4))
+    world.hub.power_off()
+    laptop.take_token(world.hub.name, world.hub.host.addresses[4])
+    laptop.power_on()
+    cluster.run(3.3)
+    world.hub.power_on()
+    cluster.until(lambda: world.hub.resolve(laptop.name) is not None, within=10, what="the join")
+    cluster.until(lambda: laptop.node.identity.is_hidden, within=2.5, what="NAT detection")

@@ -59,6 +59,7 @@ _MAX_UNSENT_BYTES: Final = 64 * 1024 * 1024
 
 _PKTINFO_SIZE: Final = socket.CMSG_SPACE(20)  # for the address at which a datagram arrived (launcher/sockets.py)
 
+_ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None]
 _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
 
 
@@ -78,7 +79,8 @@ class GossipTransport:
         self._timer: asyncio.TimerHandle | None = None
         self._dials: dict[int, asyncio.Task[None]] = {}
         self._is_running = False
-        self._exchanges: dict[tuple[type[Event], Endpoint, ReportRequest | None], asyncio.Future[Any]] = {}
+        self._exchanges: dict[_ExchangeKey, asyncio.Future[Any]] = {}
+        self._abandoned: set[_ExchangeKey] = set()
         self.failed_dials: Counter[Endpoint] = Counter()
         """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
         self._timer_ran = asyncio.Event()
@@ -180,13 +182,21 @@ class GossipTransport:
     async def _exchange(
         self, kind: type[_Result], to: Endpoint, request: ReportRequest | None, start: Callable[[float], None]
     ) -> _Result:
-        """Call `start`, and wait for the exchange with `to` to finish. Identical concurrent exchanges share one run."""
-        result = self._exchanges.get((kind, to, request))
-        if result is None:
-            result = self._exchanges[kind, to, request] = self._loop.create_future()
+        """Call `start`, and wait for the exchange with `to` to finish. Identical concurrent exchanges share one run,
+        unless a caller has given up on it: the kernel may by now be waiting many seconds to repeat its SYN."""
+        key = kind, to, request
+        is_shared = key in self._exchanges and key not in self._abandoned
+        result = self._exchanges.setdefault(key, self._loop.create_future())
+        if not is_shared:
+            self._abandoned.discard(key)
             start(monotonic())
             self.process_output()
-        finished: _Result = await asyncio.shield(result)  # another caller may be waiting for it too
+        try:
+            finished: _Result = await asyncio.shield(result)  # another caller may be waiting for it too
+        except asyncio.CancelledError:
+            if self._exchanges.get(key) is result:
+                self._abandoned.add(key)
+            raise
         return finished
 
     def _record_exchange_result(self, event: Event) -> None:
@@ -204,9 +214,10 @@ class GossipTransport:
                     self.failed_dials[event.endpoint] += 1
                 is_regular = isinstance(event, PushPullFinished) and not event.join
                 request = event.request if isinstance(event, ViewQueryFinished) else None
-                result = None if is_regular else self._exchanges.pop((type(event), event.endpoint, request), None)
-                if result is not None:
-                    result.set_result(event)
+                key = type(event), event.endpoint, request
+                if not is_regular and key in self._exchanges:
+                    self._abandoned.discard(key)
+                    self._exchanges.pop(key).set_result(event)
 
     # --- input
 

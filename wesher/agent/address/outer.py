@@ -212,7 +212,7 @@ class OuterAddress:
         self._asked_at, identity, port = monotonic(), self._node.identity, self._config.cluster_port
         if not members:
             return []
-        self._asked.update(members)
+        self._asked.update(filter(self._is_advertised_by_member, members))  # a contact may not be up yet
         self._has_asked_unsigned = not self._local_node.ownership.chain
         farthest = max(map(self._measure_distance, members))
         queries = [self._gossip.query_view(Endpoint(ip, port), AddressRequest(ip, identity.name)) for ip in members]
