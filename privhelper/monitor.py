@@ -103,9 +103,8 @@ class Monitor:
         """Enter the phase GREETED, and reply with the pinned options and the state of the device."""
         self.phase = Phase.GREETED
         tunnels = self._tunnels
-        pinned = replace(tunnels.pinned, hosts_file="", peers=())  # the agent has no use for these two
+        pinned = replace(tunnels.pinned, hosts_file="")  # the agent has no use for it
         values = asdict(pinned) | {
-            "chooses_peers": bool(tunnels.pinned.peers),
             "backend": tunnels.device.backend,
             "public_key": tunnels.public_key,
             "private_gossip_key": tunnels.private_gossip_key,

@@ -16,7 +16,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
-from privhelper.certificates import get_prefix_length, is_certified, list_revocable_keys
+from privhelper.certificates import is_certified, list_revocable_keys
 from privhelper.protocol import LEARNED, Peer
 
 
@@ -37,7 +37,6 @@ class PeerVerdict(IntEnum):
     ENDPOINT_TUNNELLED = 11  # the route to its endpoint goes through the mesh's own interface
     NOT_SIGNED = 12  # no owner has approved it
     REVOKED = 13  # an owner has revoked its key, or the token that admitted it
-    NOT_IN_PEERS = 14  # its name doesn't match --peers
 
 
 class HostsVerdict(IntEnum):
@@ -139,7 +138,6 @@ class Pinned:
     owners: tuple[bytes, ...] = ()  # their public Ed25519 keys; without an owner, no peer needs a certificate
     unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
     accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways
-    peers: tuple[str, ...] = ()  # patterns for `matches_name`; other nodes get no tunnel
 
     @property
     def accepted_subnets(self) -> list[Network]:
@@ -165,7 +163,6 @@ def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
         "accept_routes": tuple(
             AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
         ),
-        "peers": tuple(values["peers"]),
     }
 
 
@@ -328,10 +325,8 @@ def _find_bad_overlay_endpoints(peers: Sequence[Peer]) -> list[Peer]:
 
 
 def admission_verdict(pinned: Pinned, revoked: Collection[bytes], peer: Peer) -> PeerVerdict:
-    """Return whether this host's --peers and the mesh's owners admit `peer`: ACCEPTED, NOT_IN_PEERS, REVOKED or
-    NOT_SIGNED. `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
-    if not matches_name(pinned.peers, peer.name, get_prefix_length(peer)):
-        return PeerVerdict.NOT_IN_PEERS
+    """Return whether the mesh's owners admit `peer`: ACCEPTED, REVOKED or NOT_SIGNED. `revoked` holds the keys of the
+    nodes and tokens that an owner has revoked."""
     if any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
     if not needs_certificate(pinned, peer.name) or is_certified(pinned.owners, pinned.overlay_net, peer):

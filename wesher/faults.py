@@ -105,8 +105,6 @@ class Fault(Enum):
         "run `sudo wesher status --check` to see why")
     NO_PUBLIC_MEMBER = ("no public node answers, so nodes behind NAT in different networks cannot reach each other",
         f"start one, or check this host's network; if the public node has a new ADDRESS, {_JOIN_AGAIN}")
-    NO_PUBLIC_PEER = ("this node is behind NAT and --peers names no public node, so gossip cannot reach it",
-        "add the names of the public nodes to the LIST in --peers, then [--peers LIST]")
     NO_RELAY = ("{names} and {other_name} are behind NAT, and no public node relays",
         "on a public node that is not a Go node, [without --no-relay --bind-addr]")
     CLOCK_AHEAD = "this node ignores {names}, whose clock is more than a day ahead", "correct whichever clock is wrong"
@@ -239,8 +237,6 @@ class Fault(Enum):
         "to let it back in, run `sudo wesher status` on that node, which shows how to get a new one")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
         "to let it back in, get a new token from the owner, and run there: sudo wesher join")
-    PEER_NOT_IN_PEERS = ("name is not in --peers",
-        "if the two may talk, add the name to --peers of the node that has no tunnel: with that LIST, [--peers LIST]")
     IN_ACCEPTED_NETWORK = ("overlay address lies in a subnet of --accept-routes",
         "on that node, [--accept-routes LIST], using the same LIST as here, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay's own link", "remove that route"

@@ -37,7 +37,6 @@ MAX_UNSIGNED: Final = 100  # names; they must fit into the helper's reply to HEL
 
 MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
 MAX_GATEWAYS: Final = 8  # names per subnet; they must fit into the helper's reply to HELLO
-MAX_PEER_PATTERNS: Final = 100
 MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
 
 GUESTS_FILE: Final = "/etc/wireguard/wesher-guests.conf"
@@ -399,13 +398,6 @@ def _parse_name_pattern(text: str) -> str:
     return parse_node_name(text)
 
 
-def parse_peer_patterns(text: str) -> tuple[str, ...]:
-    patterns = tuple(dict.fromkeys(_parse_name_pattern(name.strip()) for name in text.split(",")))
-    if len(patterns) > MAX_PEER_PATTERNS:
-        raise ValueError(f"{len(patterns)} names are too many; list at most {MAX_PEER_PATTERNS}")
-    return patterns
-
-
 # The formatter would write each argument on its own line.
 # fmt: off
 NODE_NAME_OPTION: Final = Option("node-name", "NAME", "", parse_node_name, OptionGroup.NAMES,
@@ -446,8 +438,6 @@ PINNED_OPTIONS: Final = (
         "Route these subnets through the nodes that advertise them. Each must exactly match a subnet in a gateway's "
         "--routes."),
     OWNER_OPTION,
-    Option("peers", "NAME,...", "", parse_peer_patterns, OptionGroup.OWNER,
-        "With --owner, set up tunnels only to the nodes with these names. `*` is a wildcard, as in `db1,web*`."),
     Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
         "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
         "node."),

@@ -13,7 +13,7 @@ from typing import Final
 import pytest
 
 from tests.deploy.machine import Machine, MachineFactory
-from tests.deploy.quick_start import NETWORKS, SUDO, has_members, pings, read_quick_start, run
+from tests.deploy.quick_start import SUDO, has_members, pings, run
 from tests.deploy.releases import RUN, Layers, Way
 from tests.lab import Lab, Router, until
 
@@ -128,45 +128,6 @@ def test_the_page_about_an_office_leads_a_laptop_there_through_two_gateways(
         run(second, end_office)
         assert not reaches(laptop, DESK)
         assert "nothing" in second.run_ok("wesher", "gateway")
-
-
-def test_the_page_about_groups_of_servers_keeps_two_groups_apart(
-    factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]
-) -> None:
-    """The page needs a mesh with an owner, so this also follows the page about that. The servers have a second network
-    and IPv6 addresses."""
-    *_, make_key, begin = read_blocks("owner.md")
-    limit_web, limit_databases, look = read_blocks("server-groups.md")
-    names = ("db1", "db2", "web1", "web2")
-    with Lab(1) as lab, ExitStack() as stack:
-        servers = {name: stack.enter_context(factory.machine(releases, layers(RUN))) for name in names}
-        for number, (name, server) in enumerate(servers.items(), start=11):
-            lab.lan.ip(
-                f"link add name {name} type veth peer name host0 netns {server.pid}", f"link set {name} master lan up"
-            )
-            server.run_ok("sh", "-ec", NETWORKS.format(name=name, number=number))
-            server.write("/usr/local/bin/sudo", SUDO, "755")
-        first, *others = servers.values()
-        run(first, read_quick_start()[1])
-        run(first, make_key, typed="\n\n")  # no passphrase
-        run(first, begin)
-        token = first.run_ok("wesher", "invite").splitlines()[-1]
-        for server in others:
-            run(first, run(server, "sudo wesher join", typed=f"{token}\n").splitlines()[-1])
-        for name, server in servers.items():
-            for other in set(names) - {name}:
-                until(partial(pings, server, other), 30, f"{name} reaches {other}")
-
-        for name, server in servers.items():
-            run(server, limit_web if name.startswith("web") else limit_databases)
-        web1 = servers["web1"]
-        reach_friend, reach_stranger = look.splitlines()
-        until(lambda: web1.run("sh", "-c", reach_friend).status == 0, 30, "web1 reaches web2")
-        assert "db1 has no tunnel here" in web1.run("sh", "-c", reach_stranger).err
-        assert "name is not in --peers" in web1.run("wesher", "why", "db1").out
-        for name, server in servers.items():
-            until(partial(has_members, server, len(names) - 1), 30, f"{name} still knows all members")
-            until(partial(has_no_problem, server), 30, f"{name} has no problem")
 
 
 def has_no_problem(machine: Machine) -> bool:

@@ -18,7 +18,7 @@ import pytest
 from tests.deploy.lan import await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory, Result
 from tests.deploy.mesh import AGENT, HELPER, count_lost_packets, main_pid, start_pair, status
-from tests.deploy.quick_start import has_members, join, pings
+from tests.deploy.quick_start import has_members, join
 from tests.deploy.releases import RUN, Layers, Way
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, start
 from tests.lab import Lab, until
@@ -151,7 +151,6 @@ def test_a_good_change_loses_no_packet_and_can_be_read_back(mesh: Mesh) -> None:
         ("node-name=renamed", ""),
         ("max-peers=1", "there is a new problem: no tunnel to "),
         ("accept-routes=172.20.99.0/24", "there is a new problem: 172.20.99.0/24: no node advertises this subnet"),
-        ("peers=other", " to port 22 is cut off"),
     ],
 )
 def test_a_login_through_the_mesh_survives_a_wrong_setting_and_shows_the_error(
@@ -166,20 +165,6 @@ def test_a_login_through_the_mesh_survives_a_wrong_setting_and_shows_the_error(
     assert mesh.server.run_ok("cat", SETTINGS) == text
     assert status(mesh.server)["node"]["gossip_addr"] == f"{SERVER_ADDRESS}:7946"
     mesh.laptop.run_ok(*SSH, "server", "true")
-
-
-def test_a_change_at_the_console_spares_the_login_of_someone_else_unless_it_is_forced(mesh: Mesh) -> None:
-    with running(mesh.laptop, *SSH, "server", "cat") as login:
-        assert login.stdin is not None
-        assert login.stdout is not None
-        print("hello", file=login.stdin, flush=True)
-        assert login.stdout.readline() == "hello\n"
-        assert "to port 22 is cut off" in mesh.server.run("wesher", "set", "peers=other").err
-
-        assert mesh.server.run_ok("wesher", "set", "--force", "peers=other") == "done\n"
-        until(lambda: not pings(mesh.laptop, "server"), 30, "the laptop is locked out")
-        assert mesh.server.run_ok("wesher", "set", "peers=") == DONE
-        until(partial(pings, mesh.laptop, "server"), 30, "the laptop is back")
 
 
 def test_an_mtu_that_the_network_cannot_carry_is_taken_back(mesh: Mesh) -> None:

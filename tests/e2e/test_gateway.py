@@ -596,7 +596,7 @@ def test_an_ipv6_host_keeps_the_address_that_its_router_announces(router: Router
 
 @pytest.mark.guards("F-109")
 def test_a_member_does_not_reach_another_one_through_the_gateway(lab: Lab) -> None:
-    """The other member has an address in the network behind the gateway. With --peers, it may have no tunnel to the
+    """The other member has an address in the network behind the gateway. It may have no tunnel to the
     first one, but to the gateway."""
     gateway, member, other = lab.nodes
     _, helper, _ = start_mesh(lab.nodes)

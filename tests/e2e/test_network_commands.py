@@ -1,4 +1,4 @@
-"""The commands name the gateways of networks behind members, and the members that --peers leaves out."""
+"""The commands name the gateways of networks behind members."""
 
 from __future__ import annotations
 
@@ -109,34 +109,23 @@ def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> Non
     assert set(why(member, address).links.values()) == {"ok"}
 
 
-@pytest.mark.cures("PEER_NOT_IN_PEERS", "NETWORK_NOT_TRUSTED")
-def test_a_member_that_peers_leaves_out_is_no_problem_at_either_end(lab: Lab) -> None:
-    """Only `wesher why` names the reason, at both ends."""
+@pytest.mark.cures("NETWORK_NOT_TRUSTED")
+def test_a_gateway_that_accept_routes_does_not_name_is_reported(lab: Lab) -> None:
     first, second, third = lab.nodes
-    chosen = "--peers", second.name, "--accept-routes", f"{NETWORK}={second.name}"
-    (found,) = check_networks(first, *OWNED, "--peers", second.name, "--accept-routes", f"{NETWORK}={third.name}")
-    assert found == ("warning", f"{NETWORK}: --accept-routes names {third.name}, but --peers leaves them out")
-    daemon = start(first, *OWNED, *chosen)
+    daemon = start(first, *OWNED, "--accept-routes", f"{NETWORK}={second.name}")
     start(second, *OWNED, "--join", first.address)
     third.inside.ip(f"route add {NETWORK} dev eth0")
     third.wesher("gateway", "--routes", NETWORK)
     start(third, *OWNED, "--join", first.address, "--routes", NETWORK)
     approve(first, *lab.nodes)
-    until(lambda: [*managed_names(first)] == [second.name], 20, "the first node has the chosen peer")
     until(lambda: len(managed_names(third)) == 2, 20, "the third one knows all")
 
     until(lambda: findings(third) == [], 20, "nothing is wrong at the other end")
     distrust = f"{NETWORK}: the route through {third.name} is not used, because --accept-routes names other gateways"
     until(lambda: [line.partition(";")[0] for line in findings(first)] == [distrust], 30, "only the gateway is named")
-    assert "--peers excludes 1 of the other nodes" in first.wesher("status").stdout
-    assert third.wesher("graph").stdout.startswith("3 nodes, 3 answered; 3 of 3 pairs see each other")
-    for node, other in ((first, third), (third, first)):
-        found = why(node, other.name)
-        assert found.text == f"{first.name} has no tunnel to {third.name}: name is not in --peers"
-        assert "add the name to --peers of the node that has no tunnel" in found.remedy
 
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(20) == 0
-    start(first, *OWNED, "--join", second.address, "--peers", "node*", "--accept-routes", f"{NETWORK}={third.name}")
+    start(first, *OWNED, "--join", second.address, "--accept-routes", f"{NETWORK}={third.name}")
     until(lambda: first.ping(third.name), 30, "there is a tunnel")
     until(lambda: findings(first) == [], 30, "nothing is wrong")

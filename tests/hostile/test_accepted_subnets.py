@@ -78,19 +78,3 @@ def test_only_named_members_lead_to_a_network(machine: HelperMachine) -> None:
         assert [OK, OK] == agent.set([leads(SIGNED_ALPHA, 1), leads(SIGNED_GAMMA, 2)])
         assert [OK, OK] == agent.set([leads(SIGNED_BETA, 3), SIGNED_GAMMA])
     machine.assert_at_rest()
-
-
-@pytest.mark.guards("T-66")
-def test_an_agent_cannot_make_a_tunnel_to_a_member_that_is_not_in_peers(machine: HelperMachine) -> None:
-    """The member is signed, and the agent wants the tunnel. There is none, and no route and no name either."""
-    machine.ensure_helper(*OWNED, "--peers", f"{ALPHA.name.upper()},{BETA.name[:-1]}*")
-    with closing(machine.connect(At.ADDRESSED)) as agent:
-        assert [OK, OK, (PeerVerdict.NOT_IN_PEERS, HostsVerdict.NO_PEER)] == agent.set(
-            [SIGNED_ALPHA, SIGNED_BETA, SIGNED_GAMMA]
-        )
-        agent.write()
-        assert {ALPHA.name, BETA.name} == machine.mesh_state().lines.keys()
-        assert not machine.has_peer(GAMMA)
-        renamed = replace(SIGNED_GAMMA, name=ALPHA.name, overlay_addr=ALPHA.overlay_addr)
-        assert [(PeerVerdict.NOT_SIGNED, HostsVerdict.NO_PEER)] == agent.set([renamed])
-    machine.assert_at_rest()

@@ -35,7 +35,6 @@ def forge(peer: Peer, **fields: object) -> Peer:
         P.NOT_SIGNED,
     ),
     Row("a static address", STATIC, P.NOT_SIGNED, options=("--static-addresses",)),
-    Row("a rule for the rest of its name", WEB, P.NOT_IN_PEERS, options=(f"--peers={ALPHA.name},{BETA.name},*-admin",)),
 )
 def test_a_token_vouches_only_for_its_prefix(machine: HelperMachine, row: Row) -> None:
     check_verdict(machine, replace(row, options=(*OWNED, *row.options)), active=[*map(OWNER.certify, (ALPHA, BETA))])

@@ -85,7 +85,6 @@ OWNED = "--owner", Owner().option
         ("routes", "fd00:7::/64=fd00:7::1", (Route(CLUSTER, ip_address("fd00:7::1")),)),
         ("accept-routes", "192.168.7.0/24,192.168.1.20", (AcceptedSubnet(OFFICE), AcceptedSubnet(HOME))),
         ("accept-routes", "192.168.7.0/24=gw1+gw2", (AcceptedSubnet(OFFICE, ("gw1", "gw2")),)),
-        ("peers", "db1, web*", ("db1", "web*")),
     ],
 )
 def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> None:
@@ -139,8 +138,6 @@ def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> No
         ),
         *(("routes", f"192.168.7.0/24={text}") for text in ("x", "192.168.8.1", "192.168.7.1:0", "fd00::1", "gw:80")),
         *(("accept-routes", f"192.168.7.0/24={text}") for text in ("+", "gw 1", "gw1+", "****", "+".join("abcdefghi"))),
-        ("peers", "a*b*c*d*"),
-        *(("peers", text) for text in ("", ",", "a b", ",".join(f"node{number}" for number in range(101)))),
         *(("hosts-file", text) for text in ("", "hosts", "./hosts", "../etc/hosts", "~/hosts")),
     ],
 )  # fmt: skip
@@ -197,8 +194,6 @@ def test_a_host_name_that_cannot_name_a_node_is_an_error(
         ["--accept-routes=fd00:7::/64"],
         ["--accept-routes=8.0.0.0/6"],
         ["--accept-routes=192.168.7.0/24=gw1"],
-        ["--peers=db1"],
-        ["--peers=db1", *OWNED, "--unsigned=all"],
         ["--accept-routes=192.168.7.0/24=gw1", *OWNED, "--unsigned=all"],
         ["--accept-routes=192.168.7.0/24=gw*", *OWNED, "--unsigned=db1,GW1"],
         ["--accept-routes=10.42.0.0/16", "--static-addresses", "--address=10.42.0.5"],
@@ -272,7 +267,7 @@ def test_all_pinned_options_fit_into_the_reply_to_hello(value: Pinned) -> None:
     """So no option accepts a value that the protocol cannot send."""
     reply = Helper(value).send(Hello("test"))
     assert isinstance(reply, PinnedPolicy)
-    assert replace(value, hosts_file="", peers=()) == Pinned(*(getattr(reply, field.name) for field in fields(Pinned)))
+    assert replace(value, hosts_file="") == Pinned(*(getattr(reply, field.name) for field in fields(Pinned)))
 
 
 def test_each_pinned_option_has_its_own_variable() -> None:
@@ -284,9 +279,9 @@ def test_each_pinned_option_has_its_own_variable() -> None:
 
 def test_names_that_are_signed_can_choose_peers_and_gateways() -> None:
     """Other names can still be unsigned."""
-    argv = ["--node-name=node-a", *OWNED, "--unsigned=go1", "--peers=db*,go1", "--accept-routes=192.168.7.0/24=gw1"]
+    argv = ["--node-name=node-a", *OWNED, "--unsigned=go1", "--accept-routes=192.168.7.0/24=gw1"]
     pinned = parse_arguments(argv, {}).pinned
-    assert (("db*", "go1"), (AcceptedSubnet(OFFICE, ("gw1",)),)) == (pinned.peers, pinned.accept_routes)
+    assert pinned.accept_routes == (AcceptedSubnet(OFFICE, ("gw1",)),)
 
 
 def test_every_option_has_a_field_in_the_typed_record() -> None:

@@ -248,7 +248,7 @@ class Agent:
             monitor.name_problem,
             tunnels.conflicts.problem,
             self.addresses.advertiser.problem,
-            *monitor.list_reachability_problems(peer_sync.active_peers if peer_sync.synced.is_set() else None),
+            *monitor.list_reachability_problems(),
             monitor.clock_skew_problem,
             monitor.clock_lag_problem,
             keys.rotation.problem,

@@ -87,17 +87,14 @@ class ProblemMonitor:
     def clock_lag_problem(self) -> str:
         return describe_lag(self._last_run, seconds_since_2020())
 
-    def list_reachability_problems(self, peer_names: Collection[str] | None) -> list[str]:
-        """Return encoded faults, some empty. `peer_names` have a tunnel; it is None until the first peer sync."""
+    def list_reachability_problems(self) -> list[str]:
+        """Return encoded faults, some empty."""
         identity, members = self._node.identity, self._node.members()
         neighbours = [member.name for member in members if self._node.locate(member) != member.endpoint]
-        problems = [
+        return [
             self._reachability.describe_problem(identity, monotonic()),
             describe_missing_relay(identity, members, neighbours, monotonic()),
         ]
-        if self._pinned.chooses_peers and peer_names is not None:
-            problems.append(describe_missing_public_peer(identity, members, peer_names))
-        return problems
 
     def on_event(self, event: Event) -> None:
         """Track and log the suspicions, name conflicts and clock skew that `event` reveals."""
@@ -176,17 +173,6 @@ def _with_occurrence(times: list[float], now: float) -> list[float]:
 def _is_recurring(times: list[float], now: float) -> bool:
     recent = [at for at in times if now - at < SUSPICION_EXPIRY_S]
     return len(recent) >= MIN_SUSPICIONS and recent[-1] - recent[0] >= MIN_SUSPICION_SPAN_S
-
-
-def describe_missing_public_peer(identity: Identity, members: Iterable[Member], active_names: Collection[str]) -> str:
-    """Return an encoded fault if this node is hidden and --peers excludes every public member, else "".
-
-    Gossip reaches a hidden node only through its tunnels. `active_names` are the members that have one.
-    """
-    others = [member for member in members if member.is_live and member.name != identity.name]
-    public = {member.name for member in others if not is_hidden(member.endpoint.ip, member.meta)}
-    is_cut_off = identity.is_hidden and bool(public) and public.isdisjoint(active_names)
-    return Fault.NO_PUBLIC_PEER.encode() if is_cut_off else ""
 
 
 def describe_missing_relay(

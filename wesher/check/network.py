@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
-from privhelper.policy import Pinned, matches_name
+from privhelper.policy import Pinned
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault
 from wesher.diagnosis.firewall import suggest_firewall_commands
@@ -259,18 +259,12 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
         network = accepted.network
         with closing(Preflight(start.pinned)) as preflight:
             local = preflight.find_local_networks(network)
-        left_out = [name for name in accepted.gateways if not matches_name(start.pinned.peers, name)]
         if any(network.overlaps(one) for one in own):
             yield ok(f"{network} is not accepted from other nodes, because this node advertises it itself")
         elif local:
             yield warning(
                 f"{network}: this host has its own route to {abbreviate_list(local)}, which it uses instead of a "
                 "gateway; if that is a different network, renumber one of the two"
-            )
-        elif left_out:
-            yield warning(
-                f"{network}: --accept-routes names {abbreviate_list(left_out)}, but --peers leaves them out; add them "
-                "to --peers"
             )
         else:
             yield ok(f"{network} is accepted from {_describe_gateways(accepted.gateways)}")

@@ -203,8 +203,7 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
 
 
 def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer) -> Iterator[str]:
-    """Test the tunnel to the first live peer, and yield its first fault, if any. This catches a peer whose --peers
-    excludes us, which the status doesn't count as a problem."""
+    """Test the tunnel to the first live peer, and yield its first fault, if any."""
     status = service.read_status()
     names = [peer.name for peer in status.peers if peer.state == "alive"] if status else []
     steps = examiner.examine_tunnel(examiner.own_name, names[0]) if names else {}

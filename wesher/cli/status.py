@@ -32,7 +32,7 @@ from wesher.control.answers import (
 )
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.health import is_peer_degraded, is_unused_by_choice, list_stale_tunnels
+from wesher.diagnosis.health import is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Fault, use_service
 from wesher.messages import UserError
@@ -306,20 +306,13 @@ def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[
         yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
     for text in _describe_refusals(status, max_names=None if max_width is None else 8):
         yield from colour_lines(fold(_split_words(text), max_width), Colour.WRONG)
-    left_out = status.names_not_in_peers
-    if left_out:
-        yield f"--peers excludes {len(left_out)} of the other nodes"
     if status.routes:
         routes = [_make_route_row(route) for route in status.routes]
         yield from _format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
     if status.networks:
         networks = [_make_subnet_row(network, status) for network in status.networks]
         yield from _format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, networks, max_width)
-    rows = [
-        (_rank_peer(peer, status), _make_peer_row(peer, status))
-        for peer in status.peers
-        if peer.name not in left_out or is_peer_degraded(peer)
-    ]
+    rows = [(_rank_peer(peer, status), _make_peer_row(peer, status)) for peer in status.peers]
     yield from _format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
 
 
@@ -363,10 +356,9 @@ def _format_ranked_table(
 
 
 def _describe_refusals(status: NodeStatus, max_names: int | None) -> Iterator[str]:
-    """Yield a line per reason for denying nodes a tunnel or a hosts entry, except for those that --peers excludes."""
+    """Yield a line per reason for denying nodes a tunnel or a hosts entry."""
     names: dict[tuple[str, str], list[Name]] = {}
-    left_out = status.names_not_in_peers
-    for refusal in (one for one in status.refused if one.name not in left_out):
+    for refusal in status.refused:
         what = "tunnel to" if refusal.peer_reason else "hosts line for"
         reason = str(refusal.peer_reason or refusal.hosts_reason)
         names.setdefault((what, reason), []).append(refusal.name)
@@ -422,11 +414,11 @@ def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
 
     idle     nothing has been sent to this live peer
     never    the peer didn't answer
-    -        there is no tunnel, or only the peer may open it
+    -        there is no tunnel
     """
     if peer.last_handshake_s is not None:
         return f"{format_duration(peer.last_handshake_s)} ago"
-    if peer.endpoint is None or is_unused_by_choice(peer):
+    if peer.endpoint is None:
         return "-"
     is_unused = peer.state == "alive" and peer.tx_bytes == 0 and status.node.keepalive_s == 0
     return "idle" if is_unused else "never"

@@ -10,11 +10,10 @@ import click
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.status import EXIT_DEGRADED
 from wesher.cli.terminal import show_text, style_line
-from wesher.control.answers import ListedPeer, NodeStatus
+from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.echo import measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer
-from wesher.diagnosis.health import is_unused_by_choice
 from wesher.diagnosis.paths import describe_path, try_direct_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import StepState, find_cause, format_steps
@@ -72,7 +71,7 @@ def ping(node: str | None, daemon: Daemon) -> None:
         status = try_direct_path(daemon, status, wanted)
     refused = {one.name for one in status.refused if one.peer_reason}
     named = [peer for peer in status.peers if peer.name == wanted and wanted not in refused]
-    peers = named if wanted else _list_expected_peers(status)
+    peers = named if wanted else [peer for peer in status.peers if peer.state != "left"]
     if wanted and not peers:
         raise CommandError(f"{wanted} has no tunnel here; to see why, run: sudo wesher why {wanted.argument}")
     if not peers:
@@ -93,13 +92,6 @@ def ping(node: str | None, daemon: Daemon) -> None:
             f"the tunnel to {abbreviate_list(broken)} does not work; to see why, run: sudo wesher why "
             f"{broken[0].argument}"
         )
-
-
-def _list_expected_peers(status: NodeStatus) -> list[ListedPeer]:
-    """Return the peers to test, including failed ones: all but those that left, or that --peers at one end excludes."""
-    left_out = status.names_not_in_peers
-    there = [peer for peer in status.peers if peer.state != "left" and peer.name not in left_out]
-    return [peer for peer in there if not is_unused_by_choice(peer)]
 
 
 def _describe_proof(proof: Proof | None) -> str:

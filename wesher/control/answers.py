@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
-from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
+from wesher.faults import Diagnosis, Explanation, read_fault, read_reason
 from wesher.options import is_dns_name, parse_cluster_key, parse_overlay_net, parse_owners
 from wesher.swim.io import Endpoint
 from wesher.text import Name
@@ -163,7 +163,6 @@ class _KnownMember:
     meta_format: Version | None
     version: Version | None
     signed: bool | None  # None without an owner
-    chooses_peers: bool
 
     @property
     def is_hidden(self) -> bool:
@@ -230,11 +229,6 @@ class NodeStatus:
     routes: tuple[ListedRoute, ...]
     peers: tuple[ListedPeer, ...]
 
-    @property
-    def names_not_in_peers(self) -> set[Name]:
-        """The members that this node's --peers excludes, which doesn't count as a problem."""
-        return {one.name for one in self.refused if one.peer_reason.fault is Fault.PEER_NOT_IN_PEERS}
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusAfterTraversal(NodeStatus):
@@ -285,7 +279,6 @@ class GraphReport:
     observers: tuple[Observer, ...]
     not_asked: int
     names_left_out: int
-    choosing: tuple[MemberName, ...]
 
     def __post_init__(self) -> None:
         rows = (row for observer in self.observers for row in (observer.sees, observer.handshakes) if row is not None)

@@ -27,7 +27,6 @@ from wesher.diagnosis.health import (
     find_admission_fault,
     find_broken_tunnels,
     find_faults,
-    is_excluded_by_peer,
     list_expected_tunnels,
 )
 from wesher.diagnosis.paths import describe_path
@@ -102,7 +101,6 @@ class TunnelExaminer:
             fault.explain(find_cause(chain))
             for fault, chain in explained
             if not _is_superseded_by_tests(fault.fault.fault, chain, has_broken_tunnels=bool(found))
-            if not is_excluded_by_peer(self._status, fault.examined, find_cause(chain))
         ]
 
     def _refresh_status(self) -> None:

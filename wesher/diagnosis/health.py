@@ -122,8 +122,7 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
     for peer in status.peers:
         if (silent := _find_gossip_fault(peer)) is not None:
             yield StatusFault(silent, examined=peer.name)
-    left_out = status.names_not_in_peers
-    for refusal in (one for one in status.refused if one.name not in left_out):
+    for refusal in status.refused:
         if refusal.peer_reason:
             yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ")
         elif refusal.hosts_reason.fault is not Fault.HOSTS_DISABLED:
@@ -157,7 +156,7 @@ def list_expected_tunnels(status: NodeStatus) -> dict[Name, ListedPeer]:
         for peer in status.peers
         if peer.state == "alive" or (peer.state == "suspect" and (peer.is_hidden or _find_gossip_fault(peer) is None))
         if peer.endpoint or peer.is_hidden
-        if peer.name not in unreached and not is_unused_by_choice(peer)
+        if peer.name not in unreached
     }
 
 
@@ -175,18 +174,6 @@ def list_stale_tunnels(status: NodeStatus) -> list[Name]:
     return [peer.name for peer in kept_open if is_stale(peer)]
 
 
-def is_unused_by_choice(peer: ListedPeer) -> bool:
-    """Return whether the peer's --peers probably excludes this node: it has the option, and never had a handshake."""
-    return peer.chooses_peers and peer.last_handshake_s is None
-
-
-def is_excluded_by_peer(status: NodeStatus, examined: Name | None, cause: Diagnosis | None) -> bool:
-    """Return whether `cause` is just that the `examined` peer's --peers excludes this node, which is not a fault. If
-    both nodes are behind NAT, only a relay's report can show this."""
-    is_left_out = cause is not None and cause.fault is Fault.PEER_NOT_IN_PEERS
-    return is_left_out and any(peer.name == examined and peer.chooses_peers for peer in status.peers)
-
-
 def find_broken_tunnels(
     status: NodeStatus, proofs: Mapping[Name, Proof], port: int, open_ports: str
 ) -> Iterator[StatusFault]:
@@ -196,8 +183,6 @@ def find_broken_tunnels(
     is_port_open = any(proof.works for name, proof in proofs.items() if name in tunnels and tunnels[name].is_hidden)
     hidden_fault = Fault.HIDDEN_SOME_SILENT if is_port_open else Fault.HIDDEN_ALL_SILENT
     for name, proof in proofs.items():
-        if proof.refusal and proof.refusal.fault is Fault.PEER_NOT_IN_PEERS:
-            continue
         if name in tunnels and proof.refusal:
             yield StatusFault(proof.refusal, f"{name} reports: no tunnel to {status.node.name}: ")
         elif name in tunnels and not proof.works:

@@ -56,7 +56,6 @@ class StartOptions:
     no_etc_hosts: bool = False
     accept_routes: tuple[AcceptedSubnet, ...] = ()
     owner: tuple[bytes, ...] = ()
-    peers: tuple[str, ...] = ()
     unsigned: tuple[str, ...] = ()
 
     # Only wesher-privhelper
@@ -119,23 +118,16 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         owners=options.owner,
         unsigned=options.unsigned,
         accept_routes=accepted,
-        peers=options.peers,
     )
 
 
 def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str]) -> None:
     """Raise ValueError if an unapproved node could take the name of an allowed peer or gateway."""
     unsigned = options.unsigned
-    for name, value in (("unsigned", unsigned), ("peers", options.peers)):
-        if value and not options.owner:
-            raise ValueError(f"--{name} requires --owner; set both or neither")
+    if unsigned and not options.owner:
+        raise ValueError("--unsigned requires --owner; set both or neither")
     if gateways and not options.owner:
         raise ValueError("naming gateways in --accept-routes requires --owner; remove the names")
-    if options.peers and "" in unsigned:
-        raise ValueError(
-            "--peers protects nothing with --unsigned all, because any node could take such a name; set only one of "
-            "them"
-        )
     if gateways and any(not name or matches_name(gateways, name) for name in unsigned):
         raise ValueError(
             "a gateway in --accept-routes is also in --unsigned, so any node could take its place; remove it from one "

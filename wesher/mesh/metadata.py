@@ -23,8 +23,7 @@ that use the other. This module reads both, and writes whichever the caller choo
     kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
-Flag bit 0 means that the node relays packets between hidden members (agent/relay.py), and bit 1 that it has tunnels to
-only some members (--peers).
+Flag bit 0 means that the node relays packets between hidden members (agent/relay.py).
 
 The fingerprints are those of the cluster keys on the node's disk, primary first. During a rotation, they tell the
 operator which members are ready. If the list is truncated, the member counts as having no keys.
@@ -64,7 +63,7 @@ MAX_ANNOUNCED_KEYS = 4  # a reader ignores all fingerprints if there are more
 
 MAX_VERSION_CHARS = 16
 
-RELAY_FLAG, CHOOSY_FLAG = 1, 2  # in the flags of a claim
+RELAY_FLAG = 1  # in the flags of a claim
 
 _EXTENSION_VERSION = 1
 _EXTENSION = struct.Struct(">BBBI")
@@ -188,11 +187,6 @@ class NodeMeta:
     def is_relay(self) -> bool:
         """Whether the node relays packets between hidden members."""
         return self.claim is not None and bool(self.claim.flags & RELAY_FLAG)
-
-    @property
-    def chooses_peers(self) -> bool:
-        """Whether the node limits its tunnels to some members, with --peers."""
-        return self.claim is not None and bool(self.claim.flags & CHOOSY_FLAG)
 
 
 def _is_proof(field: bytes) -> bool:

@@ -47,8 +47,8 @@ class Refusal:
 
     @property
     def is_expected(self) -> bool:
-        """Whether this is routine: a joining Go node has no metadata at first, and --peers excludes members."""
-        return self.peer_reason in (Fault.NO_METADATA.encode(), Fault.PEER_NOT_IN_PEERS.encode())
+        """Whether this is routine: a joining Go node has no metadata at first."""
+        return self.peer_reason == Fault.NO_METADATA.encode()
 
 
 @dataclass(frozen=True, slots=True)

@@ -102,11 +102,11 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
 
 
 def _list_problems(status: NodeStatus) -> dict[Fault, str]:
-    """Include the nodes that get no tunnel against the settings' intent, and the subnets without a gateway, which the
+    """Include the nodes that get no tunnel, and the subnets without a gateway, which the
     agent only reports after a while."""
     problems = {problem.fault: problem.cause for problem in status.problems}
     for one in status.refused:
-        if one.peer_reason and one.peer_reason.fault is not Fault.PEER_NOT_IN_PEERS:
+        if one.peer_reason:
             problems.setdefault(one.peer_reason.fault, f"no tunnel to {one.name}: {one.peer_reason}")
     for subnet in status.networks:
         if subnet.gateway is None and not any(subnet.network.overlaps(own.network) for own in status.routes):

@@ -71,7 +71,6 @@ def make_session(address: str = "10.0.0.7", owner: Owner | None = None) -> Any:
         unsigned=("go",),
         overlay_net=NET,
         max_peers=10,
-        chooses_peers=False,
     )
     return SimpleNamespace(pinned=pinned, address=IPv4Address(address), claim=AddressClaim(0, TODAY), active_peers={})
 

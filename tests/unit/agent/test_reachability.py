@@ -13,7 +13,6 @@ from wesher.agent.problems import (
     MIN_SUSPICIONS,
     SUSPICION_EXPIRY_S,
     ReachabilityMonitor,
-    describe_missing_public_peer,
     describe_missing_relay,
 )
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim, MetaFormat, NodeMeta, encode
@@ -109,25 +108,6 @@ def test_hidden_nodes_miss_a_public_member_or_a_relay(
     """Neighbours need neither of them."""
     assert describe_missing_relay(HIDDEN, members, neighbours, MIN_ABSENCE_S) == problem
     assert describe_missing_relay(PUBLIC, members, neighbours, MIN_ABSENCE_S) == ""
-
-
-@pytest.mark.parametrize(
-    ("members", "active", "is_cut_off"),
-    [
-        ([WEB, DESK], {"d"}, True),
-        ([WEB, DESK], {"w"}, False),
-        ([WEB, member("r")], {"r"}, False),
-        ([WEB, member("r", state=NodeState.DEAD)], {"r"}, True),
-        ([DESK], {"d"}, False),
-        ([], set(), False),
-    ],
-)
-def test_a_hidden_node_needs_a_tunnel_to_a_public_member(
-    members: list[Member], active: set[str], is_cut_off: bool
-) -> None:
-    """If there is none at all, another problem says so."""
-    assert describe_missing_public_peer(HIDDEN, members, active) == "NO_PUBLIC_PEER" * is_cut_off
-    assert describe_missing_public_peer(PUBLIC, members, active) == ""
 
 
 @pytest.mark.parametrize(

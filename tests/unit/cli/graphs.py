@@ -20,9 +20,7 @@ def row(
     }
 
 
-def graph(
-    names: Sequence[str], *rows: Mapping[str, Any], not_asked: int = 0, left_out: int = 0, choosing: Sequence[str] = ()
-) -> dict[str, Any]:
+def graph(names: Sequence[str], *rows: Mapping[str, Any], not_asked: int = 0, left_out: int = 0) -> dict[str, Any]:
     """Return a whole answer."""
     return {
         "from": names[0],
@@ -30,7 +28,6 @@ def graph(
         "observers": [dict(row) for row in rows],
         "not_asked": not_asked,
         "names_left_out": left_out,
-        "choosing": list(choosing),
     }
 
 

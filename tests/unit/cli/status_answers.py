@@ -30,7 +30,6 @@ def peer(**changes: object) -> dict[str, Any]:
         "meta_format": "0.3",
         "version": "0.1.0",
         "signed": None,
-        "chooses_peers": False,
     }
     return values | changes
 
@@ -94,7 +93,6 @@ def member(**changes: object) -> dict[str, Any]:
         "certificate": None,
         "token": None,
         "signed": None,
-        "chooses_peers": False,
         "networks": [],
         "incarnation": 7,
         "last_seen_s": 0.0,

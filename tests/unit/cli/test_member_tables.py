@@ -77,18 +77,6 @@ def test_the_status_shows_the_gateways_of_networks_before_the_members():
     ]
 
 
-def test_the_status_stays_short_if_peers_leaves_out_most_members():
-    """They are still there if gossip has a problem with them."""
-    names = [f"web{number}" for number in range(900)]
-    refused = tuple(refusal(name, "PEER_NOT_IN_PEERS", "HOSTS_NO_PEER") for name in names)
-    left_out = [
-        peer(name=name, endpoint=None, last_handshake_s=None, missed_pings=9 * (name == "web7")) for name in names
-    ]
-    _, _, line, _, *rows = show(format_status, status(peer(), *left_out, refused=refused))
-    assert line == "--peers excludes 900 of the other nodes"
-    assert [row.split()[0] for row in rows] == ["web7", "node-b"]
-
-
 def test_members_with_a_problem_are_the_first():
     """This includes alive members that `status --check` names, and tunnels without an answer. Members with the same
     state are sorted by name."""

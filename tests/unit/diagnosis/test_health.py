@@ -30,24 +30,6 @@ def test_an_ignored_node_is_not_reported_as_failed():
     assert failed.startswith("b failed")
 
 
-def test_no_tunnel_is_expected_if_one_end_leaves_the_other_one_out():
-    """A member with --peers that has had a handshake has chosen this node."""
-    chosen, other = peer(name="a", chooses_peers=True), peer(name="b", chooses_peers=True, last_handshake_s=None)
-    refused = peer(**DESK | {"name": "c"})
-    answer = read(NodeStatus, status(chosen, other, refused, refused=(refusal("c", "PEER_NOT_IN_PEERS"),)))
-    assert [*health.list_expected_tunnels(answer)] == [Name("a")]
-    late = {Name("a"): Proof(refusal=Fault.PEER_NOT_IN_PEERS())}
-    assert [*health.find_broken_tunnels(answer, late, 51820, "")] == []
-
-
-def test_a_hidden_member_may_leave_out_this_node_or_its_relay():
-    """A member without --peers has chosen nobody, so its missing tunnel stays a problem."""
-    answer = read(NodeStatus, status(peer(name="a", chooses_peers=True), peer(name="b")))
-    left_out = Fault.PEER_NOT_IN_PEERS()
-    assert [health.is_excluded_by_peer(answer, Name(name), left_out) for name in "ab"] == [True, False]
-    assert not health.is_excluded_by_peer(answer, Name("a"), Fault.HIDDEN_SILENT(name="a", other="b"))
-
-
 def find_degraded(answer: dict[str, Any]) -> list[str]:
     """Return the findings about an answer of the daemon."""
     return [fault.explain() for fault in health.find_faults(read(NodeStatus, answer))]
@@ -69,7 +51,6 @@ def find_degraded(answer: dict[str, Any]) -> list[str]:
         status(peer(), peer(name="node-c", gossip_addr="192.0.2.3:7946")),
         status(peer(state="suspect", since_s=2.9)),
         status(peer(**DESK, missed_pings=9, failed_dials=9)),
-        status(peer(), refused=(refusal("node-b", "PEER_NOT_IN_PEERS", "HOSTS_NO_PEER"),)),
     ],
 )
 def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):

@@ -8,8 +8,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.certificates import PROOF
-from privhelper.policy import AcceptedSubnet, HostsVerdict, PeerVerdict, matches_name
+from privhelper.policy import AcceptedSubnet, matches_name
 from privhelper.protocol import MAX_MESSAGE, Peer
 from tests.lab.helper_protocol import GetActivePeers, Hello, SetPeers, Verdicts, encode_request
 from tests.unit.privhelper.helper_with_fakes import OK, OWNED, OWNER, PINNED, A, B, C, Helper, signed
@@ -125,17 +124,6 @@ def test_a_pattern_fits_whole_names(
     assert not any(matches_name(patterns, name) for name in others)
 
 
-def test_only_members_in_peers_get_a_tunnel() -> None:
-    """The others get no name either. A member that is revoked or not signed stays out, even if it is named."""
-    helper = Helper(replace(OWNED, peers=(A.name.upper(), "node-c"))).addressed()
-    refused = (PeerVerdict.NOT_IN_PEERS, HostsVerdict.NO_PEER)
-    not_signed = replace(C, certificate=bytes(PROOF.size))
-    assert Verdicts((OK, refused, (PeerVerdict.NOT_SIGNED, HostsVerdict.NO_PEER))) == helper.send(
-        SetPeers((signed(A), signed(B), not_signed))
-    )
-    assert {A.overlay_addr} == helper.device.allowed.keys() == helper.link.routes
-
-
 def test_only_named_gateways_lead_to_their_network() -> None:
     """The names are signed. Other networks can still have any gateway."""
     first, second, other = map(signed, (A, B, C))
@@ -145,14 +133,13 @@ def test_only_named_gateways_lead_to_their_network() -> None:
         assert "subnets" == Helper(CHOOSY).addressed().violation(SetPeers((first, leads(other, bits))))
 
 
-def test_the_agent_learns_the_networks_with_their_gateways_but_not_the_names_in_peers() -> None:
-    """It only learns that there are some, so that it can announce this to the others."""
-    reply = Helper(replace(CHOOSY, peers=("db1",))).send(Hello("test"))
+def test_the_agent_learns_the_networks_with_their_gateways() -> None:
+    reply = Helper(CHOOSY).send(Hello("test"))
     assert isinstance(reply, PinnedPolicy)
-    assert (CHOOSY.accept_routes, True, ()) == (reply.accept_routes, reply.chooses_peers, reply.peers)
+    assert CHOOSY.accept_routes == reply.accept_routes
     plain = Helper(OWNED).send(Hello("test"))
     assert isinstance(plain, PinnedPolicy)
-    assert ((), False) == (plain.accept_routes, plain.chooses_peers)
+    assert plain.accept_routes == ()
 
 
 def test_the_reply_to_hello_has_room_for_all_names() -> None:

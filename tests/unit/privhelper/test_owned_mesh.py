@@ -182,7 +182,7 @@ def test_the_reply_to_hello_has_the_gossip_key_and_no_other_secret() -> None:
     helper.tunnels.private_gossip_key = KEY
     reply = json.loads(helper.monitor.receive(encode_request(1, Hello("test")))[10:])
     assert reply.keys() - {field.name for field in fields(Pinned)} == {
-        *("active_peer_count", "backend", "chooses_peers", "public_key", "private_gossip_key")
+        *("active_peer_count", "backend", "public_key", "private_gossip_key")
     }
     assert (reply["public_key"], reply["private_gossip_key"]) == (OWN_KEY.hex(), KEY.hex())
     assert repr(KEY) not in repr(helper.tunnels) + repr(PinnedPolicy.from_json(json.dumps(reply).encode()))

@@ -122,10 +122,6 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
         ),
         (changed(OWNED, unsigned=("node-b", "node-a")), GOOD),
         (changed(OWNED, unsigned=("",)), GOOD),
-        *(
-            (changed(OWNED, peers=("other", pattern)), SIGNED)
-            for pattern in ("node-a", "NODE-A", "*", "no*a", "*de-a*")
-        ),
         (replace(OWNED, revoked=frozenset((key(2),))), SIGNED),
     ],
     PeerVerdict.NOT_SIGNED: [
@@ -152,10 +148,6 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
         (replace(OWNED, revoked=frozenset((GOOD.public_key,))), SIGNED),
         (replace(OWNED, revoked=frozenset((GOOD.public_key,))), GOOD),
         (replace(changed(OWNED, unsigned=("",)), revoked=frozenset((GOOD.public_key,))), GOOD),
-    ],
-    PeerVerdict.NOT_IN_PEERS: [
-        (changed(OWNED, peers=("node-b", "node")), SIGNED),
-        (changed(OWNED, peers=("*-b", "a*", "node.a")), SIGNED),
     ],
     PeerVerdict.OUTSIDE_NET: [
         (POLICY, peer("node-a", overlay_addr=ip_address("11.224.124.195"))),
@@ -236,13 +228,13 @@ def test_the_numbers_of_the_verdicts_never_change() -> None:
     """An agent of another version has the same reasons for them. A new verdict gets the next number."""
     assert [verdict.name for verdict in PeerVerdict] == (
         "ACCEPTED OUTSIDE_NET OWN_ADDRESS NOT_DERIVED LOCAL_NETWORK ENDPOINT_CLASS ENDPOINT_LOCAL ENDPOINT_OVERLAY"
-        " OWN_KEY WEAK_KEY TOO_MANY ENDPOINT_TUNNELLED NOT_SIGNED REVOKED NOT_IN_PEERS"
+        " OWN_KEY WEAK_KEY TOO_MANY ENDPOINT_TUNNELLED NOT_SIGNED REVOKED"
     ).split()
     assert [verdict.name for verdict in HostsVerdict] == (
         "ACCEPTED NO_PEER NOT_A_HOST_NAME ADDRESS_LITERAL RESERVED OWN_NAME TAKEN DISABLED UNREADABLE OTHER_DOMAIN"
         " DOUBLE"
     ).split()
-    assert [*map(int, PeerVerdict)] == [*range(15)]
+    assert [*map(int, PeerVerdict)] == [*range(14)]
     assert [*map(int, HostsVerdict)] == [*range(11)]
 
 

@@ -22,7 +22,7 @@ from wesher.settings.changes import SETTABLE, apply_changes, check_settings, lis
         (["join=a", "join=b"], "join is given twice"),
         (["mtu=large"], "mtu: 'large' is out of range"),
         (["no-relay=maybe"], "no-relay: 'maybe' is not a valid boolean"),
-        (["peers=db*"], "--peers requires --owner"),
+        (["unsigned=go1"], "--unsigned requires --owner"),
         (["address=10.0.0.7"], "set --static-addresses"),
         (["overlay-net=fd00::/64", "mtu=1000"], "too small for the IPv6 overlay"),
         (["routes=fd00:7::/64"], "differ in IP version"),
@@ -48,10 +48,10 @@ def test_keys_users_sockets_and_files_are_refused_without_repeating_the_value() 
 
 
 def test_the_printed_settings_are_those_that_differ_from_the_defaults_and_can_be_pasted() -> None:
-    kept = {"WESHER_JOIN": "a,[fd00::1]:7946", "WESHER_NO_RELAY": "yes", "WESHER_PEERS": "db*"}
+    kept = {"WESHER_JOIN": "a,[fd00::1]:7946", "WESHER_NO_RELAY": "yes", "WESHER_UNSIGNED": "db*"}
     defaults = {"WESHER_MTU": "1420", "WESHER_STATIC_ADDRESSES": "0", "WESHER_ROUTES": ""}
     words = [*list_settings(kept | defaults | {"WESHER_JOIN": "a, [fd00::1]:7946", "WESHER_CLUSTER_KEY": "secret"})]
-    assert words == ["join='a,[fd00::1]:7946'", "no-relay=yes", "peers='db*'"]
+    assert words == ["join='a,[fd00::1]:7946'", "no-relay=yes", "unsigned='db*'"]
     assert parse_changes(shlex.split(" ".join(words))) == kept
 
 

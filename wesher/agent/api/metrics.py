@@ -18,7 +18,7 @@ from math import inf
 from typing import Any, Final
 
 from wesher.agent.api.status import STATE_NAMES
-from wesher.faults import Fault, read_fault
+from wesher.faults import read_fault
 from wesher.host.clock import monotonic
 from wesher.mesh.peer_selection import is_valid_peer_name
 
@@ -74,12 +74,7 @@ def format_metrics(
     cluster = status["cluster"]
     names = [peer for peer in status["peers"] if is_valid_peer_name(peer["name"])]
     peers = sorted(names, key=lambda peer: peer["name"] not in active_names)[:max_peers]
-    # A member with --peers may have left this node out, in which case a missing handshake is not a fault.
-    tunnels = [
-        peer
-        for peer in peers
-        if peer["name"] in active_names and not (peer["chooses_peers"] and peer["last_handshake_s"] is None)
-    ]
+    tunnels = [peer for peer in peers if peer["name"] in active_names]
     # fmt: off
     metrics: tuple[_Metric, ...] = (
         ("wesher_info", "gauge", "Name and version of this node.",
@@ -149,7 +144,7 @@ def format_metrics(
 
 
 def _count_refusals(refused: Iterable[Mapping[str, str]]) -> list[_Sample]:
-    """Count the refusals by reason, except those due to --peers.
+    """Count the refusals by reason.
 
     A member without a tunnel isn't counted a second time for its missing hosts entry.
     """
@@ -159,7 +154,6 @@ def _count_refusals(refused: Iterable[Mapping[str, str]]) -> list[_Sample]:
             _describe_reason(refusal["peer_reason"] or refusal["hosts_reason"]),
         )
         for refusal in refused
-        if refusal["peer_reason"] != Fault.PEER_NOT_IN_PEERS.name
     )
     return [({"part": part, "reason": reason}, count) for (part, reason), count in sorted(found.items())]
 

@@ -52,7 +52,6 @@ _PEER_FIELDS: Final = (
     "meta_format",
     "version",
     "signed",
-    "chooses_peers",
 )
 """The fields that a member in `build_members` and a peer in `build_status` have in common."""
 
@@ -192,7 +191,6 @@ def build_members(
             "gossip_addr": None if endpoint is None else str(endpoint),
             **_build_meta_fields(found, approved[name].as_peer() if is_absent else peer),
             "signed": None if ownership is None else is_signed,
-            "chooses_peers": found is not None and found.chooses_peers,
             "networks": [] if found is None else [str(one.network) for one in found.networks],
             "certificate": _encode_certificate(found),
             "token": _describe_token(name, meta, peer),

@@ -18,7 +18,6 @@ from wesher.agent.api.status import STATE_NAMES
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.reports import TunnelReporter
 from wesher.faults import Fault
-from wesher.mesh.metadata import decode_or_none
 from wesher.swim.event import ViewQueryFinished
 from wesher.swim.member import Member
 from wesher.swim.node import Node
@@ -134,7 +133,6 @@ def build_graph(
         observers           {name, failure, sees, handshakes} for this node and each member that was asked
         not_asked           the number of members that weren't asked
         names_left_out      the number of names beyond MAX_UNKNOWN_NAMES
-        choosing            the members with --peers, which may have no tunnel to some others
 
     `sees` and `handshakes` have one value for each of `names`. In `sees` it is a state, or None if the observer doesn't
     know that node. In `handshakes` it is an age in seconds, or None if there is no tunnel or no handshake yet. Either
@@ -146,7 +144,6 @@ def build_graph(
     )
     rows = dict(views) | {me.name: mine}
     present = {member.name for member in known if member.state is not NodeState.LEFT}
-    choosing = {one.name for one in known if (meta := decode_or_none(one.meta)) is not None and meta.chooses_peers}
     expected = present | rows.keys()
     seen = {entry.name for view in rows.values() for entry in view.nodes if entry.state in _LIVE_STATES}
     strangers = sorted(seen - expected)
@@ -157,7 +154,6 @@ def build_graph(
         "observers": [_build_observer_entry(name, rows[name], names) for name in sorted(rows)],
         "not_asked": len(present - rows.keys()),
         "names_left_out": len(strangers[MAX_UNKNOWN_NAMES:]),
-        "choosing": sorted(present & choosing),
     }
 
 

@@ -45,13 +45,12 @@ class HelperRefused(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PinnedPolicy(Pinned):
-    """The reply to HELLO: the pinned options, and the state of the WireGuard device. The helper keeps `hosts_file` and
-    `peers` to itself, so they are empty here."""
+    """The reply to HELLO: the pinned options, and the state of the WireGuard device. The helper keeps `hosts_file` to
+    itself, so that is empty here."""
 
     backend: Backend
     public_key: bytes
     active_peer_count: int
-    chooses_peers: bool = False  # whether the helper has --peers
     private_gossip_key: bytes = field(default=b"", repr=False)  # empty in a mesh without an owner
 
     @classmethod

@@ -29,7 +29,6 @@ class Pair:
     other_sees: bool | None  # None if `other` has not reported
     has_handshake_report: bool  # at least one of the two has reported its handshakes
     handshake_age_s: float | None  # None if there was no handshake
-    may_be_left_out: bool  # one of the two has --peers
 
     @property
     def has_recent_handshake(self) -> bool:
@@ -38,14 +37,13 @@ class Pair:
 
     @property
     def has_no_handshake(self) -> bool:
-        """Whether the two see each other but have never had a handshake, and neither has --peers. wesher sends a packet
-        into every new tunnel, so after a few seconds this means that the tunnel is broken."""
+        """Whether the two see each other but have never had a handshake. wesher sends a packet into every new tunnel,
+        so after a few seconds this means that the tunnel is broken."""
         return (
             self.one_sees
             and self.other_sees is not False
             and self.has_handshake_report
             and self.handshake_age_s is None
-            and not self.may_be_left_out
         )
 
 
@@ -54,7 +52,6 @@ class Graph:
 
     def __init__(self, report: GraphReport) -> None:
         self.names = report.names
-        self._choosing = {*report.choosing}
         self.views = {observer.name: observer for observer in report.observers}
         self.reporting_names = [name for name in self.names if name in self.views and self.views[name].sees is not None]
 
@@ -80,7 +77,6 @@ class Graph:
                     self.get_reported_state(other, here) in _LIVE if other in reporting_set else None,
                     bool(ages),
                     min((age for age in ages if age is not None), default=None),
-                    not self._choosing.isdisjoint((one, other)),
                 )
 
     def find_partitions(self) -> list[set[Name]]:

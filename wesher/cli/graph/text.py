@@ -35,7 +35,6 @@ _SYMBOL_MEANINGS: Final[Mapping[str, str]] = {
     ":": "sees it, older handshake",
     "+": "sees it, handshake unknown",
     "!": "sees it, no handshake yet",
-    "o": "sees it, no handshake, perhaps because of --peers",
     "?": "suspects it",
     "x": "considers it failed",
     "l": "knows that it left",
@@ -102,8 +101,6 @@ def _draw_matrix(graph: Graph, pairs: Iterable[Pair], max_width: int | None) -> 
             return _SYMBOL_BY_STATE.get(state, "-")
         if not pair.has_handshake_report:
             return "+"
-        if pair.handshake_age_s is None and pair.may_be_left_out:
-            return "o"
         return "!" if pair.handshake_age_s is None else "." if pair.has_recent_handshake else ":"
 
     size = len(graph.names)

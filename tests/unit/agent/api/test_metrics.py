@@ -81,13 +81,6 @@ def test_a_page_has_the_gateway_of_each_accepted_network_and_whether_own_network
     }
 
 
-def test_members_that_peers_leaves_out_raise_no_alert():
-    """Neither the node with --peers counts a refusal, nor the other end a tunnel without an answer."""
-    refused = (refusal("node-c", "PEER_NOT_IN_PEERS", "HOSTS_NO_PEER"),)
-    found = parse(status(peer(chooses_peers=True, last_handshake_s=None), refused=refused))
-    assert [name for name, _ in found if "refused" in name or "handshake" in name or "sent" in name] == []
-
-
 def test_a_page_has_the_facts_of_the_status_and_the_counters():
     """Units are seconds and bytes. A time is a Unix time. docs/metrics.md has each metric."""
     known = peer(name="node-b", state="suspect", last_handshake_s=42, rx_bytes=1, tx_bytes=2048, rtt_ms=1.25)

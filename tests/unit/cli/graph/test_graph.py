@@ -108,14 +108,6 @@ def test_the_text_of_a_complete_mesh_is_only_a_matrix():
     assert show_text(complete_mesh(1)) == ["this node knows no other nodes"]
 
 
-def test_a_tunnel_that_peers_may_forbid_is_no_difference():
-    """The second member has --peers, and no tunnel to the third one."""
-    rows = row("a", [A, A, A], [None, 3, 4]), row("b", [A, A, A], [3, None, None]), row("c", [A, A, A], [4, None, None])
-    lines = show_text(graph(["a", "b", "c"], *rows, choosing=["b"]))
-    assert lines[0] == "3 nodes, 3 answered; 3 of 3 pairs see each other"
-    assert lines[3:5] == ["2  b  . \\ o", "3  c  . o \\"]
-
-
 @pytest.mark.parametrize("width", [None, 80])
 def test_a_missing_link_among_30_members_is_the_first_thing_that_one_reads(width):
     """In the matrix, it is the only sign that is no dot. On a terminal, both are red."""
