@@ -28,6 +28,10 @@ from privhelper.wireguard_userspace import UserspaceDevice
 CHILDREN_TIMEOUT_S: Final = 1.0
 """How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
 
+RESTART_STATUS: Final = 75
+"""The exit status of a helper that hands over access rules. It makes systemd start the next helper by itself, because
+an idle unit would lose its stored socket, and before Linux 6.9 the rules with it."""
+
 log = logging.getLogger("helper")
 
 
@@ -66,6 +70,11 @@ def _build_server(config: Configuration) -> Server:
     if "hosts" in fds:
         hosts = HostsFile(fds["hosts"], pinned, alone=config.is_alone, host_name=config.host_name)
     record = BlockedRecord(fds["blocked"]) if "blocked" in fds else None
+    access = None
+    if pinned.allow:
+        from privhelper.access import AccessSets  # noqa: PLC0415 - other helpers don't need it
+
+        access = AccessSets(Netlink(socket.socket(fileno=fds["netfilter"])), pinned)
     tunnels = Tunnels(
         pinned=pinned,
         public_key=config.public_key,
@@ -77,6 +86,7 @@ def _build_server(config: Configuration) -> Server:
         revoked=config.revoked,
         private_gossip_key=config.private_gossip_key,
         transient=set() if record is None else set(record.transient),
+        access=access,
     )
     return Server(
         tunnels=tunnels,
@@ -134,6 +144,8 @@ def _serve(server: Server) -> int:
         log.log(logging.ERROR if status else logging.WARNING, "%s", reason)
     for failure in server.tunnels.failures:
         log.error("cannot remove everything: %s", failure.strerror)
+    if hands_over and server.tunnels.access is not None:
+        status = RESTART_STATUS
     if server.agent is not None:
         server.agent.close()  # tells the agent to exit, while it still has time to
     return status

@@ -30,6 +30,7 @@ class Configuration:
 
     routing, changes   rtnetlink sockets, for requests and for notifications
     wireguard          a generic netlink socket, or the connection to wireguard-go
+    netfilter          the socket that owns the nftables table, only with --allow
     agent or listener  the connection to the agent that the launcher started, or the socket that agents connect to
     hosts              the hosts file, if it is managed
     revoked            the file of revoked keys, in a mesh with an owner

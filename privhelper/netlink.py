@@ -12,6 +12,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 FAMILY: Final = {4: int(socket.AF_INET), 6: int(socket.AF_INET6)}  # the address family of each IP version
@@ -54,6 +55,12 @@ class NetlinkMessage(NamedTuple):
     sequence: int
     port: int  # in a notification, the socket that made the change
     body: bytes
+
+
+class Change(NamedTuple):
+    kind: int
+    body: bytes
+    flags: int = 0
 
 
 def aligned(length: int) -> int:
@@ -124,6 +131,10 @@ def raise_for_errno(code: int) -> None:
         raise OSError(code, os.strerror(code))
 
 
+def _pack_request(kind: int, flags: int, sequence: int, body: bytes) -> bytes:
+    return _HEADER.pack(_HEADER.size + len(body), kind, flags | _REQUEST, sequence, 0) + _pad(body)
+
+
 def _unpack_errno(message: NetlinkMessage) -> int:
     (negative,) = _ERRNO.unpack_from(message.body)
     return -int(negative)
@@ -148,6 +159,14 @@ class Netlink:
     def attempt(self, kind: int, bodies: Sequence[bytes], flags: int = 0) -> list[int]:
         """Request one change for each of `bodies`, and return the errno of each, or 0 for success."""
         return [code for code, _ in self._exchange(kind, bodies, flags)]
+
+    def change_together(self, changes: Sequence[Change]) -> None:
+        """Request `changes` in one datagram, as nftables needs it for a transaction. Raises OSError for the first that
+        the kernel refuses. It answers only those, and does so before `send` returns."""
+        self._read_errors()  # a previous process may have left some in the socket
+        self.socket.send(b"".join(_pack_request(change.kind, change.flags, 0, change.body) for change in changes))
+        for code in self._read_errors():
+            raise_for_errno(code)
 
     def ask(self, kind: int, bodies: Sequence[bytes]) -> list[bytes | None]:
         """Return the single answer to each of `bodies`, or None where the kernel answers with an error."""
@@ -209,9 +228,17 @@ class Netlink:
         self._sequence += len(bodies)
         datagram = b""
         for sequence, body in zip(sequences, bodies, strict=True):
-            datagram += _HEADER.pack(_HEADER.size + len(body), kind, flags | _REQUEST, sequence, 0) + _pad(body)
+            datagram += _pack_request(kind, flags, sequence, body)
         self.socket.send(datagram)
         return sequences
+
+    def _read_errors(self) -> list[int]:
+        """Return the errno of each answer that is waiting in the socket."""
+        codes: list[int] = []
+        with suppress(BlockingIOError):
+            while True:
+                codes += map(_unpack_errno, messages(self.socket.recv(MAX_DATAGRAM, socket.MSG_DONTWAIT)))
+        return codes
 
     def _receive(self) -> Iterator[NetlinkMessage]:
         return messages(self.socket.recv(MAX_DATAGRAM))

@@ -16,7 +16,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
-from privhelper.certificates import is_certified, list_revocable_keys
+from privhelper.certificates import get_prefix_length, is_certified, list_revocable_keys
 from privhelper.protocol import LEARNED, Peer
 
 
@@ -117,6 +117,17 @@ class AcceptedSubnet(NamedTuple):
     gateways: Sequence[str] = ()
 
 
+class AccessRule(NamedTuple):
+    """A rule of --allow. Nodes whose names match `pattern` (see `matches_name`) may connect to `ports`, which are
+    ranges of TCP and UDP ports, each as its first and last. Without any, they may send everything."""
+
+    pattern: str
+    ports: tuple[tuple[int, int], ...] = ()
+
+    def covers(self, port: int) -> bool:
+        return not self.ports or any(first <= port <= last for first, last in self.ports)
+
+
 @dataclass(frozen=True, slots=True)
 class Pinned:
     """The options that the administrator fixed before the agent started. No message can change any of them."""
@@ -138,6 +149,7 @@ class Pinned:
     owners: tuple[bytes, ...] = ()  # their public Ed25519 keys; without an owner, no peer needs a certificate
     unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
     accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways
+    allow: tuple[AccessRule, ...] = ()  # without any, nothing that comes from a tunnel is filtered
 
     @property
     def accepted_subnets(self) -> list[Network]:
@@ -163,6 +175,7 @@ def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
         "accept_routes": tuple(
             AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
         ),
+        "allow": tuple(AccessRule(pattern, tuple(map(tuple, ports))) for pattern, ports in values["allow"]),
     }
 
 
@@ -354,6 +367,12 @@ def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -
         if re.fullmatch(expression, vouched, re.IGNORECASE):
             return True
     return False
+
+
+def select_access_rules(rules: Iterable[AccessRule], peer: Peer) -> list[AccessRule]:
+    """Return the rules that name `peer`, which must have been admitted."""
+    prefix_length = get_prefix_length(peer)
+    return [rule for rule in rules if matches_name([rule.pattern], peer.name, prefix_length)]
 
 
 def is_low_order(public_key: bytes) -> bool:

@@ -32,6 +32,7 @@ from privhelper.policy import AllowedIps, HostsVerdict, PeerVerdict, Pinned, Pol
 from privhelper.protocol import LEARNED, HostsResult, Peer, PeerStatus
 
 if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
+    from privhelper.access import AccessSets
     from privhelper.hosts import HostsFile
     from privhelper.link import Link
     from privhelper.wireguard_kernel import KernelDevice
@@ -63,6 +64,7 @@ class Tunnels:
     revoked: frozenset[bytes] = frozenset()  # the public keys that an owner has revoked
     private_gossip_key: bytes = field(default=b"", repr=False)  # only passed on to the agent
     transient: set[Address] = field(default_factory=set)  # the blocked addresses that only tokens' nodes have had
+    access: "AccessSets | None" = None  # None without --allow
     failures: list[OSError] = field(default_factory=list)  # the errors of the last `take_down`
 
     # What the agent has asked for.
@@ -169,6 +171,7 @@ class Tunnels:
 
     def take_down(self, *, unblock: bool = False) -> None:
         """Remove the hosts lines, then the peers and the key, then the link, and with `unblock` the blocking routes.
+        The access rules go last, and only if nothing has failed.
 
         Errors are stored in `failures`, not raised. A second call repeats the first three steps only after a failure.
         """
@@ -189,6 +192,9 @@ class Tunnels:
             except OSError as error:
                 if error.errno != errno.ENODEV:  # a link that is gone has no peers to remove
                     self.failures.append(error)
+        if self.access is not None and not self.failures:
+            with suppress(OSError):  # without tunnels, the table does no harm
+                self.access.delete_table()
 
     # --- making the host match the wanted set
 
@@ -271,11 +277,15 @@ class Tunnels:
         # Routes come first, or packets for a new relay's overlay address could leave outside its tunnel.
         self.link.route(self._active_addresses())
         if removed or changed:
+            if self.access is not None:  # an address loses its rights before another peer can send from it
+                self.access.admit([peer for peer in accepted if _has_its_address(peer, on_device)])
             self._on_device = None  # unknown if the next line fails
             self.device.apply(removed, changed, keep_endpoint)
             self._on_device = allowed
         self._resets = ()
         self._given_endpoints = {peer.public_key: (peer.endpoint, peer.port) for peer in accepted}
+        if self.access is not None:
+            self.access.admit(accepted)
 
     def _needs_reading(self, allowed: Mapping[bytes, AllowedIps]) -> bool:
         """Return whether to read the device before its peers get the IPs in `allowed`: if we don't know what it has, or
@@ -486,6 +496,10 @@ class Tunnels:
             return []
         result = self.hosts.write(lines)
         return ["names"] if result is HostsResult.WRITTEN else []
+
+
+def _has_its_address(peer: Peer, on_device: Mapping[bytes, AllowedIps]) -> bool:
+    return (peer.overlay_addr, peer.overlay_addr.max_prefixlen) in on_device.get(peer.public_key, ())
 
 
 def _find_cycles(successors: Mapping[bytes, bytes]) -> set[bytes]:

@@ -10,6 +10,7 @@ import base64
 import binascii
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
@@ -17,7 +18,7 @@ from itertools import combinations
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import NOT_HOSTS, AcceptedSubnet, is_foreign_unicast
+from privhelper.policy import NOT_HOSTS, AcceptedSubnet, AccessRule, is_foreign_unicast
 from privhelper.protocol import MAX_INTERFACE, MAX_NAME, MAX_PEERS_LIMIT
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
@@ -37,6 +38,8 @@ MAX_UNSIGNED: Final = 100  # names; they must fit into the helper's reply to HEL
 
 MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
 MAX_GATEWAYS: Final = 8  # names per subnet; they must fit into the helper's reply to HELLO
+MAX_ACCESS_RULES: Final = 16
+MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
 MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
 
 GUESTS_FILE: Final = "/etc/wireguard/wesher-guests.conf"
@@ -318,6 +321,9 @@ def _describe_part(part: object) -> str:
             return _encode_owner_key(part)
         case AcceptedSubnet(network, gateways):
             return f"{network}={'+'.join(gateways)}" if gateways else str(network)
+        case AccessRule(pattern, ports):
+            ranges = "+".join(str(first) if first == last else f"{first}-{last}" for first, last in ports)
+            return f"{pattern}:{ranges}" if ports else pattern
         case _:
             return str(part) or "all"
 
@@ -398,6 +404,33 @@ def _parse_name_pattern(text: str) -> str:
     return parse_node_name(text)
 
 
+def parse_access_rules(text: str) -> tuple[AccessRule, ...]:
+    """Parse rules such as `web*:5432,admin*:22+8000-8099,backup1`."""
+    rules = tuple(dict.fromkeys(_parse_access_rule(part.strip()) for part in text.split(",")))
+    if len(rules) > MAX_ACCESS_RULES:
+        raise ValueError(f"{len(rules)} rules are too many; list at most {MAX_ACCESS_RULES}")
+    return rules
+
+
+def _parse_access_rule(text: str) -> AccessRule:
+    pattern, colon, ports = text.partition(":")
+    if re.fullmatch(r"[0-9+-]+", pattern):  # `web*:80,443` would otherwise open everything to a node named 443
+        raise ValueError(f"'{text}' names no node; use NAME:PORT, and + between ports, as in web*:80+443")
+    ranges = tuple(map(_parse_port_range, ports.split("+"))) if colon else ()
+    if len(ranges) > MAX_PORT_RANGES:
+        raise ValueError(f"'{text}' has more than {MAX_PORT_RANGES} ports; use ranges, or a second rule for that name")
+    return AccessRule(_parse_name_pattern(pattern).lower(), ranges)
+
+
+def _parse_port_range(text: str) -> tuple[int, int]:
+    first, dash, last = text.partition("-")
+    with suppress(ValueError):
+        ends = parse_port(first), parse_port(last if dash else first)
+        if ends[0] <= ends[1]:
+            return ends
+    raise ValueError(f"'{text}' is not a valid port or range; use 1 to 65535, as in 22 or 8000-8099")
+
+
 # The formatter would write each argument on its own line.
 # fmt: off
 NODE_NAME_OPTION: Final = Option("node-name", "NAME", "", parse_node_name, OptionGroup.NAMES,
@@ -438,6 +471,9 @@ PINNED_OPTIONS: Final = (
         "Route these subnets through the nodes that advertise them. Each must exactly match a subnet in a gateway's "
         "--routes."),
     OWNER_OPTION,
+    Option("allow", "NAME[:PORTS],...", "", parse_access_rules, OptionGroup.OWNER,
+        "With --owner, accept connections through the tunnels only from these nodes, to these TCP and UDP ports, as in "
+        "`web*:5432,admin*:22+8000-8099,backup1`. A name without ports may send anything."),
     Option("unsigned", "NAME,...", "", parse_unsigned, OptionGroup.OWNER,
         "With --owner, accept the nodes with these names without approval, for example Go nodes. `all` accepts every "
         "node."),

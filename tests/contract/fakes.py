@@ -12,8 +12,9 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_network
 
+from privhelper.access import AccessSets, name_set
 from privhelper.addressing import Address, Network
-from privhelper.policy import AllowedIps, PeerVerdict, Surroundings
+from privhelper.policy import AllowedIps, PeerVerdict, Pinned, Surroundings
 from privhelper.protocol import LEARNED, Backend, HostsResult, Peer, PeerStatus
 from tests.lab.keys import public_key_of
 
@@ -305,3 +306,20 @@ class FakeHosts:
     def clear(self) -> None:
         """Remove all lines of the helper."""
         self.write(())
+
+
+class FakeAccess(AccessSets):
+    """The real choice of addresses, with `sets` in place of the kernel's. They outlive a helper, as those do."""
+
+    def __init__(self, kernel: Kernel, pinned: Pinned, sets: dict[str, set[Address]] | None = None) -> None:
+        self._kernel, self._pinned, self._written = kernel, pinned, {}
+        self._patterns = {name_set(pinned, rule.pattern): rule.pattern for rule in pinned.allow}
+        self.sets = sets or {rule.pattern: set() for rule in pinned.allow}
+        self.is_deleted = False
+
+    def delete_table(self) -> None:
+        self.is_deleted = True
+
+    def _replace_elements(self, name: str, addresses: Collection[Address]) -> None:
+        self._kernel.step("admit", name)
+        self.sets[self._patterns[name]] = set(addresses)

@@ -29,7 +29,7 @@ from typing import Final
 
 from privhelper.addressing import Address, Network
 from privhelper.certificates import PROOF, list_revocable_keys
-from privhelper.policy import HostsVerdict, name_verdict
+from privhelper.policy import AccessRule, HostsVerdict, name_verdict, select_access_rules
 from privhelper.protocol import Peer
 from tests.sim.machine import Life, Machine
 from wesher.mesh.metadata import is_revoked
@@ -78,6 +78,9 @@ def view(machine: Machine) -> Iterator[str]:
     for address, key in helper.device.allowed.items():
         if allowed.get(address) != key:
             yield f"WireGuard gives {address} to a peer that has no right to it"
+    for pattern, addresses in helper.access.sets.items() if helper.access else ():
+        if addresses != {peer.overlay_addr for peer in peers if select_access_rules([AccessRule(pattern)], peer)}:
+            yield f"the access rule {pattern} applies to other addresses than those of the peers that it names"
     if strays := helper.link.routes - owners.keys():
         yield f"routes to nobody in force: {sorted(map(str, strays))}"
     if opened := helper.link.routes - helper.link.blocked_in_kernel.keys():

@@ -18,7 +18,7 @@ from privhelper.policy import AllowedIps, Pinned
 from privhelper.protocol import Event, Op, PeerStatus, Violation, encode_event
 from privhelper.server import CHECK_INTERVAL_S, FIRST_PAUSE_S, LONGEST_PAUSE_S
 from privhelper.tunnels import Tunnels, TunnelsLost
-from tests.contract.fakes import FakeDevice, FakeHosts, FakeLink, Kernel, public_half
+from tests.contract.fakes import FakeAccess, FakeDevice, FakeHosts, FakeLink, Kernel, public_half
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay
 from wesher.host.clock import EPOCH_2020
@@ -77,6 +77,7 @@ class Helper:
         self.link = FakeLink(self.kernel)
         self.hosts = FakeHosts(self.kernel)
         hosts = self.hosts if pinned.etc_hosts else None
+        self.access = FakeAccess(self.kernel, pinned) if pinned.allow else None
         self.tunnels = Tunnels(
             pinned,
             public_half(life.encode()),
@@ -87,6 +88,7 @@ class Helper:
             revoked=frozenset(map(bytes.fromhex, revocations.decode().split()[::2])),
             append_revoked=lambda lines: revocations.extend(lines) or len(lines),
             private_gossip_key=private_gossip_key,
+            access=self.access,
         )
         self.is_up = True
         self.is_half_applied = False

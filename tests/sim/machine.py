@@ -25,7 +25,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedSubnet, Pinned, Surroundings
+from privhelper.policy import AcceptedSubnet, AccessRule, Pinned, Surroundings
 from privhelper.protocol import Violation
 from privhelper.service_manager import ServiceManager
 from tests.contract.fakes import FakeDevice, Kernel, public_half
@@ -52,6 +52,9 @@ from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.wire.envelope import GossipKey
 from wesher.wire.extensions import SignedStatement
+
+ACCESS_RULES: Final = (AccessRule("*1"), AccessRule("*2"), AccessRule("*-*"))
+"""For every machine with an owner. No packet is filtered, but checkers.py watches which addresses have which rights."""
 
 OVERLAY_NET: Final = IPv4Network("10.77.0.0/20")
 RETAIN_FAILED: Final = 300.0
@@ -344,6 +347,7 @@ class Machine:
             *(self.name, self._overlay_net, "wgoverlay", 51820, 1420, self.max_peers, 0, True, "/etc/hosts", ""),
             owners=() if self.owner is None else (self.owner.public_key,),
             accept_routes=tuple(self.accepted),
+            allow=() if self.owner is None else ACCESS_RULES,
         )
         self.helper = helper = Helper(
             self._underlay,

@@ -85,6 +85,7 @@ OWNED = "--owner", Owner().option
         ("routes", "fd00:7::/64=fd00:7::1", (Route(CLUSTER, ip_address("fd00:7::1")),)),
         ("accept-routes", "192.168.7.0/24,192.168.1.20", (AcceptedSubnet(OFFICE), AcceptedSubnet(HOME))),
         ("accept-routes", "192.168.7.0/24=gw1+gw2", (AcceptedSubnet(OFFICE, ("gw1", "gw2")),)),
+        ("allow", "Web*:22+80-89, db1", (("web*", ((22, 22), (80, 89))), ("db1", ()))),
     ],
 )
 def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> None:
@@ -138,6 +139,9 @@ def test_an_option_converts_valid_values(name: str, text: str, value: Any) -> No
         ),
         *(("routes", f"192.168.7.0/24={text}") for text in ("x", "192.168.8.1", "192.168.7.1:0", "fd00::1", "gw:80")),
         *(("accept-routes", f"192.168.7.0/24={text}") for text in ("+", "gw 1", "gw1+", "****", "+".join("abcdefghi"))),
+        *(("allow", text) for text in ("", ",", "a b", "a*b*c*d*", ":22", "a:", "a:0", "a:65536", "a:ssh", "a:9-1")),
+        *(("allow", text) for text in ("a:1-", "a:1+", "a:1:2", "a:80,443", "a:1+2+3+4+5+6+7+8+9")),
+        ("allow", ",".join(f"node{number}" for number in range(17))),
         *(("hosts-file", text) for text in ("", "hosts", "./hosts", "../etc/hosts", "~/hosts")),
     ],
 )  # fmt: skip
@@ -186,6 +190,8 @@ def test_a_host_name_that_cannot_name_a_node_is_an_error(
         ["--wireguard-port=0"],
         ["--mtu=1"],
         ["--max-peers=4001"],
+        ["--allow=db1"],
+        ["--allow=db1", *OWNED, "--unsigned=all"],
         ["--hosts-file=hosts"],
         ["--overlay-net=fd00::/8", "--mtu=1279"],
         ["--node-nam=x"],

@@ -28,6 +28,7 @@ from wesher.options import (
     Option,
     OptionGroup,
     find_unknown_variables,
+    parse_port,
     unquote_variables,
 )
 from wesher.version import VERSION
@@ -53,6 +54,7 @@ class HelperArguments:
     key_dir: str
     log_level: str
     log_format: str
+    allowed_cluster_port: str = ""  # with --allow, the agent's variable, so that a change of it changes the digest
 
     @property
     def digest(self) -> str:
@@ -78,6 +80,9 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
     options = StartOptions.from_values(vars(parser.parse_args(argv)))
     try:
         pinned = build_pinned(options.node_name or NODE_NAME_OPTION.parse(socket.gethostname()), options)
+        cluster_port = environment.get("WESHER_CLUSTER_PORT", "") if pinned.allow else ""
+        if cluster_port:  # the rules keep it open
+            parse_port(cluster_port)
     except ValueError as error:
         parser.error(str(error))
     unknown = find_unknown_variables(environment)
@@ -95,6 +100,7 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         key_dir=options.key_dir,
         log_level=options.log_level,
         log_format=options.log_format,
+        allowed_cluster_port=cluster_port,
     )
 
 

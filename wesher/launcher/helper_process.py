@@ -30,7 +30,8 @@ from wesher.launcher.sandbox.prepare import (
     prepare_sandbox,
 )
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
-from wesher.launcher.spawn import install_fds, open_dev_null, reopen_for_append
+from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
+from wesher.launcher.wireguard.access_table import open_access_table
 from wesher.launcher.wireguard.blocking import restore_blocks_and_open_record
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
@@ -41,7 +42,7 @@ from wesher.launcher.wireguard.link import (
 )
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
-from wesher.options import SANDBOX_OFF, describe_value
+from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, describe_value
 
 HELPER_MODULE: Final = "privhelper"
 
@@ -81,14 +82,15 @@ class HelperConfig:
     child_pids: tuple[int, ...] = ()
     kept_open_fds: tuple[int, ...] = ()
     cluster_port: str = ""
+    stored_netfilter: socket.socket | None = None  # the previous helper's, which the service manager has kept
     digest: str = ""  # of a separate helper's options
 
 
 def exec_helper(config: HelperConfig) -> NoReturn:
-    """Run `_set_up_and_exec`. If it raises NoSandbox or OSError, delete the kernel link and re-raise."""
+    """Run `_set_up_and_exec`. If it raises LaunchError, NoSandbox or OSError, delete the kernel link and re-raise."""
     try:
         _set_up_and_exec(config)
-    except (OSError, NoSandbox):
+    except (LaunchError, OSError, NoSandbox):
         if config.link.backend is Backend.KERNEL:
             with closing(open_rtnetlink()) as routing:
                 delete_link(routing, config.link.index)
@@ -96,8 +98,8 @@ def exec_helper(config: HelperConfig) -> NoReturn:
 
 
 def _set_up_and_exec(config: HelperConfig) -> NoReturn:
-    """Update the blocking routes and the loop filter, open everything that the helper needs, publish its settings, drop
-    privileges, and exec it."""
+    """Update the blocking routes, the loop filter and the access rules, open everything that the helper needs, publish
+    its settings, drop privileges, and exec it."""
     # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
     routing, changes = open_rtnetlink(), _subscribe_to_changes()
@@ -108,7 +110,12 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     record = restore_blocks_and_open_record(routing, config.pinned, config.key_dir, config.user)
     others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]
     generic = open_generic_netlink() if config.link.uapi is None else None
+    cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default) if config.pinned.allow else 0
+    netfilter = open_access_table(
+        config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor
+    )
     opened = {
+        "netfilter": _get_fileno(netfilter),
         "routing": routing.socket.detach(),
         "changes": changes.detach(),
         "wireguard": generic.socket.detach() if generic is not None else _get_fileno(config.link.uapi),

@@ -40,6 +40,7 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
+from wesher.launcher.wireguard.access_table import STORED_FD_NAME
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
 from wesher.messages import fill_standard_descriptors
 from wesher.options import unquote_variables
@@ -70,7 +71,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
     check_kernel_support(arguments.sandbox)
     agent, user = _resolve_agent_and_helper_users(arguments)
     pinned = arguments.pinned
-    listener, hosts = _take_inherited_fds()
+    listener, hosts, netfilter = _take_inherited_fds()
     has_lent_capability = user.uid == os.getuid() != 0 and has_capability(DAC_OVERRIDE)
     if has_lent_capability:
         hosts = hosts or _open_hosts_file(pinned)
@@ -114,6 +115,7 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
             linger=arguments.linger,
             has_successor=has_successor,
             cluster_port=unquote_variables(os.environ).get("WESHER_CLUSTER_PORT", ""),
+            stored_netfilter=netfilter,
         )
     )
 
@@ -165,10 +167,14 @@ def _resolve_agent_and_helper_users(arguments: HelperArguments) -> tuple[Credent
         raise LaunchError(str(error)) from None
 
 
-def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
-    """Return the listening socket and the hosts file if the service manager has opened them. Raises LaunchError."""
-    listener, hosts = None, None
+def _take_inherited_fds() -> tuple[socket.socket | None, int | None, socket.socket | None]:
+    """Return the listening socket, the hosts file and the previous helper's netfilter socket, as far as the service
+    manager has passed them. Raises LaunchError."""
+    listener, hosts, netfilter = None, None, None
     for name, fd in sockets.take_listen_fds(os.environ, os.getpid()):
+        if name == STORED_FD_NAME:
+            netfilter = socket.socket(fileno=fd)
+            continue
         if name == "hosts" or stat.S_ISREG(os.fstat(fd).st_mode):
             hosts = fd
             continue
@@ -176,7 +182,7 @@ def _take_inherited_fds() -> tuple[socket.socket | None, int | None]:
         if listener.family != socket.AF_UNIX or listener.type != socket.SOCK_SEQPACKET:
             raise LaunchError("the service manager's socket has the wrong type; use ListenSequentialPacket=")
         refuse_passed_fds(listener)
-    return listener, hosts
+    return listener, hosts, netfilter
 
 
 def _open_hosts_file(pinned: Pinned) -> int | None:

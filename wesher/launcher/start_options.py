@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from privhelper.addressing import Address, Network, is_edge
-from privhelper.policy import AcceptedSubnet, Pinned, matches_name
+from privhelper.policy import AcceptedSubnet, AccessRule, Pinned, matches_name
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, MIN_MTU_IPV6, Contact, MetricsEndpoint, Route, check_subnets
 
 
@@ -56,6 +56,7 @@ class StartOptions:
     no_etc_hosts: bool = False
     accept_routes: tuple[AcceptedSubnet, ...] = ()
     owner: tuple[bytes, ...] = ()
+    allow: tuple[AccessRule, ...] = ()
     unsigned: tuple[str, ...] = ()
 
     # Only wesher-privhelper
@@ -118,6 +119,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         owners=options.owner,
         unsigned=options.unsigned,
         accept_routes=accepted,
+        allow=options.allow,
     )
 
 
@@ -126,6 +128,13 @@ def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str
     unsigned = options.unsigned
     if unsigned and not options.owner:
         raise ValueError("--unsigned requires --owner; set both or neither")
+    if options.allow and not options.owner:
+        raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/owner.md")
+    if options.allow and "" in unsigned:
+        raise ValueError(
+            "--allow protects nothing with --unsigned all, because any node could take an allowed name; set only one "
+            "of them"
+        )
     if gateways and not options.owner:
         raise ValueError("naming gateways in --accept-routes requires --owner; remove the names")
     if gateways and any(not name or matches_name(gateways, name) for name in unsigned):

@@ -13,7 +13,7 @@ from privhelper.monitor import Monitor
 from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Surroundings
 from privhelper.protocol import LEARNED, Event, Peer, Violation
 from privhelper.tunnels import Tunnels
-from tests.contract.fakes import FakeDevice, FakeHosts, FakeLink, Kernel, public_half
+from tests.contract.fakes import FakeAccess, FakeDevice, FakeHosts, FakeLink, Kernel, public_half
 from tests.lab.helper_protocol import Hello, Reply, Request, SetAddr, SetPeers, decode_reply, encode_request
 from tests.lab.owner import Owner
 
@@ -72,6 +72,7 @@ class Helper:
         self.hosts = FakeHosts(self.kernel)
         hosts = self.hosts if pinned.etc_hosts else None
         self.tunnels = Tunnels(pinned, OWN_KEY, self.device, self.link, hosts, lambda: 0.0, append_revoked=len)
+        self.tunnels.access = FakeAccess(self.kernel, pinned) if pinned.allow else None
         self.tunnels.check()  # as the server does at its start
         self.kernel.forget()
         self.next_agent()
@@ -84,11 +85,13 @@ class Helper:
 
     def restarted(self) -> Helper:
         """Start the next helper on the same machine. The last one has left everything as it was."""
-        link = self.link
+        link, access = self.link, self.tunnels.access
         self.link = FakeLink(self.kernel, link.address, link.routes, blocked_in_kernel=link.blocked_in_kernel)
         self.tunnels = Tunnels(
             self.tunnels.pinned, OWN_KEY, self.device, self.link, self.tunnels.hosts, lambda: 0.0, append_revoked=len
         )
+        if isinstance(access, FakeAccess):
+            self.tunnels.access = FakeAccess(self.kernel, self.tunnels.pinned, access.sets)
         assert [] == self.tunnels.check()
         return self.next_agent()
 

@@ -1,0 +1,216 @@
+"""The nftables table that enforces --allow. This writes its rules; the helper fills its sets (privhelper/access.py).
+
+    a packet from a tunnel that is                                        is
+    a reply, according to connection tracking                             accepted
+    ICMP, gossip, relayed WireGuard or a tunnel test, for this host       accepted
+    from a node that a rule names, for one of the rule's ports if any     accepted
+    anything else, including packets for containers and subnets           dropped
+
+The table belongs to one netlink socket, so `nft flush ruleset` leaves it alone. It must also outlive the helper, as the
+tunnels do. For that, systemd keeps the socket in its file descriptor store, and from Linux 6.9 on, the kernel keeps the
+table even without its socket. With neither, the start is refused.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import Final
+
+from privhelper.access import DELETE_TABLE, commit, encode_table, encode_text, name_set, name_table
+from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
+from privhelper.policy import Pinned
+from privhelper.service_manager import ServiceManager
+from wesher.host.files import read_text
+from wesher.launcher.spawn import LaunchError
+from wesher.options import DISCARD_PORT
+
+STORED_FD_NAME: Final = "access"
+
+NETLINK_NETFILTER: Final = 12
+
+# <linux/netfilter/nf_tables.h>. The numbers of the attributes are in the functions that encode them.
+_NEW_TABLE: Final = 0xA00
+_GET_TABLE: Final = 0xA01
+_NEW_CHAIN: Final = 0xA03
+_NEW_RULE: Final = 0xA06
+_DELETE_RULES: Final = 0xA08
+_NEW_SET: Final = 0xA09
+_GET_SET: Final = 0xA0A
+_DELETE_SET: Final = 0xA0B
+_OWNER, _PERSIST = 2, 4  # flags of a table
+_META_IIFNAME, _META_NFPROTO, _META_L4PROTO = 6, 15, 16
+_NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
+_EQUAL, _NOT_EQUAL, _AT_MOST, _AT_LEAST = 0, 1, 3, 5
+_DROP, _ACCEPT = 0, 1
+_VERDICT_REGISTER, _REGISTER = 0, 1
+
+_CHAIN: Final = "from_tunnels"
+_PREROUTING: Final = 0
+_PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated
+
+_UDP_HEADER_BYTES: Final = 8
+
+
+def open_access_table(
+    pinned: Pinned, cluster_port: int, stored: socket.socket | None, *, has_successor: bool
+) -> socket.socket | None:
+    """Write the table, and return the socket that owns it, which is `stored` if the service manager has kept the
+    previous helper's. Without --allow, remove what an earlier run has left, and return None. Raises LaunchError."""
+    manager = ServiceManager(os.environ)
+    # A saved ruleset may have brought back an outdated copy of the table; see `name_table`.
+    _delete_if_present(name_table(pinned.interface).rstrip())
+    if not pinned.allow:
+        _delete_if_present(name_table(pinned.interface), stored)
+        if stored is not None:
+            manager.send(f"FDSTOREREMOVE=1\nFDNAME={STORED_FD_NAME}")
+        return None
+    has_store = has_successor and "NOTIFY_SOCKET" in os.environ
+    flags = choose_table_flags(has_store=has_store)
+    try:
+        owner = stored or connect(NETLINK_NETFILTER)
+        if has_store and stored is None:
+            manager.send(f"FDSTORE=1\nFDNAME={STORED_FD_NAME}\nFDPOLL=0", [owner.fileno()])
+        commit(Netlink(owner), _list_changes(pinned, cluster_port, flags))
+    except OSError as error:
+        raise _make_nftables_error(error) from None
+    return owner
+
+
+def choose_table_flags(*, has_store: bool) -> int:
+    """Return the flags that make a table outlive the helper on this kernel, by trying them. Raises LaunchError."""
+    table = encode_table(f"wesher-probe-{os.getpid()}")
+    for flags in (_OWNER | _PERSIST, _OWNER) if has_store else (_OWNER | _PERSIST,):
+        try:
+            with closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
+                commit(netfilter, [_encode_new_table(table, flags), Change(DELETE_TABLE, table)])
+        except OSError as error:
+            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                raise _make_nftables_error(error) from None
+        else:
+            return flags
+    raise LaunchError(
+        "--allow needs nftables in Linux 6.9, or in Linux 5.12 with wesher's systemd units, because its rules would "
+        "otherwise vanish in a crash; upgrade the kernel, or run wesher as a service"
+    )
+
+
+def _make_nftables_error(error: OSError) -> LaunchError:
+    return LaunchError(
+        f"the kernel refuses the rules of --allow: {error.strerror}; it needs the modules nf_tables, nft_ct and "
+        "nft_fib_inet"
+    )
+
+
+def _delete_if_present(name: str, owner: socket.socket | None = None) -> None:
+    """Delete a table, unless another process owns it."""
+    with suppress(OSError):
+        if not _is_nftables_loaded():  # asking would load it
+            return
+        with closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
+            if any(netfilter.ask(_GET_TABLE, [encode_table(name)])):  # asking is much faster than a failed change
+                commit(netfilter if owner is None else Netlink(owner), [Change(DELETE_TABLE, encode_table(name))])
+
+
+def _is_nftables_loaded() -> bool:
+    """A part that is built into the kernel is not among the modules, but nfnetlink always has a socket."""
+    protocols = {line.split()[1] for line in read_text("/proc/net/netlink").splitlines()}
+    modules = {line.split()[0] for line in read_text("/proc/modules").splitlines()}
+    return "nf_tables" in modules or (str(NETLINK_NETFILTER) in protocols and "nfnetlink" not in modules)
+
+
+def _list_changes(pinned: Pinned, cluster_port: int, flags: int) -> Iterator[Change]:
+    """Yield the changes that create the table, or replace the rules of an existing one. A pattern that stays keeps the
+    addresses in its set, so that a restart loses none of their packets."""
+    table = encode_table(name_table(pinned.interface))
+    chain = table + encode_text(2, _CHAIN)
+    hook = nested(4, _number(1, _PREROUTING), _number(2, _PRIORITY))
+    yield _encode_new_table(table, flags)
+    yield Change(_NEW_CHAIN, table + encode_text(3, _CHAIN) + hook + encode_text(7, "filter"), CREATE)
+    yield Change(_DELETE_RULES, chain)
+
+    wanted = {name_set(pinned, rule.pattern) for rule in pinned.allow}
+    present = _read_set_names(table)
+    key_type, key_bytes = (7, 4) if pinned.overlay_net.version == 4 else (8, 16)  # ipv4_addr or ipv6_addr
+    for name in present - wanted:
+        yield Change(_DELETE_SET, table + encode_text(2, name))
+    for number, name in enumerate(sorted(wanted - present)):
+        fields = encode_text(2, name) + _number(4, key_type) + _number(5, key_bytes) + _number(10, number)
+        yield Change(_NEW_SET, table + fields, CREATE)
+
+    rules = [conditions + _decide(_ACCEPT) for conditions in _list_accepted(pinned, cluster_port)]
+    for rule in (*rules, _expression("counter") + _decide(_DROP)):
+        yield Change(_NEW_RULE, chain + nested(4, rule), CREATE | APPEND)
+
+
+def _encode_new_table(table: bytes, flags: int) -> Change:
+    return Change(_NEW_TABLE, table + _number(2, flags), CREATE)
+
+
+def _read_set_names(table: bytes) -> set[str]:
+    with suppress(FileNotFoundError), closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
+        return set(netfilter.dump(_GET_SET, table, lambda body: attributes(body, 4)[2].rstrip(b"\0").decode()))
+    return set()
+
+
+def _list_accepted(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
+    """Yield the conditions of each rule that accepts a packet. The comments say how nft shows them."""
+    is_ipv4 = pinned.overlay_net.version == 4
+    yield _match_meta(_META_IIFNAME, pinned.interface.encode().ljust(16, b"\0"), _NOT_EQUAL)
+    yield _expression("ct", _number(1, _REGISTER), _number(2, 1)) + _compare(b"\1")  # ct direction reply
+
+    # fib daddr type local
+    local = _expression("fib", _number(1, _REGISTER), _number(2, 3), _number(3, 2)) + _compare(struct.pack("=I", 2))
+    yield local + _match_meta(_META_L4PROTO, bytes([socket.IPPROTO_ICMP if is_ipv4 else socket.IPPROTO_ICMPV6]))
+    yield local + _match_ports(socket.IPPROTO_TCP, cluster_port, cluster_port)
+    yield local + _match_ports(socket.IPPROTO_UDP, cluster_port, cluster_port)
+    yield local + _match_ports(socket.IPPROTO_UDP, pinned.wireguard_port, pinned.wireguard_port)
+    # Other nodes test their tunnel with an empty datagram, and reset it unless the kernel answers (tunnel_silence.py).
+    is_empty = _load(_TRANSPORT_HEADER, 4, 2) + _compare(_UDP_HEADER_BYTES.to_bytes(2, "big"))  # udp length 8
+    yield local + _match_ports(socket.IPPROTO_UDP, DISCARD_PORT, DISCARD_PORT) + is_empty
+
+    family = _match_meta(_META_NFPROTO, bytes([socket.AF_INET if is_ipv4 else socket.AF_INET6]))
+    source = _load(_NETWORK_HEADER, 12, 4) if is_ipv4 else _load(_NETWORK_HEADER, 8, 16)
+    for rule in pinned.allow:
+        lookup = _expression("lookup", encode_text(1, name_set(pinned, rule.pattern)), _number(2, _REGISTER))
+        named = family + source + lookup  # ip saddr @SET
+        if not rule.ports:
+            yield named
+        for first, last in rule.ports:
+            yield named + _match_ports(socket.IPPROTO_TCP, first, last)
+            yield named + _match_ports(socket.IPPROTO_UDP, first, last)
+
+
+def _match_ports(protocol: int, first: int, last: int) -> bytes:
+    port = _match_meta(_META_L4PROTO, bytes([protocol])) + _load(_TRANSPORT_HEADER, 2, 2)
+    if first == last:
+        return port + _compare(first.to_bytes(2, "big"))
+    return port + _compare(first.to_bytes(2, "big"), _AT_LEAST) + _compare(last.to_bytes(2, "big"), _AT_MOST)
+
+
+def _match_meta(key: int, value: bytes, comparison: int = _EQUAL) -> bytes:
+    return _expression("meta", _number(1, _REGISTER), _number(2, key)) + _compare(value, comparison)
+
+
+def _load(header: int, offset: int, length: int) -> bytes:
+    return _expression("payload", _number(1, _REGISTER), _number(2, header), _number(3, offset), _number(4, length))
+
+
+def _compare(value: bytes, comparison: int = _EQUAL) -> bytes:
+    return _expression("cmp", _number(1, _REGISTER), _number(2, comparison), nested(3, attribute(1, value)))
+
+
+def _decide(verdict: int) -> bytes:
+    return _expression("immediate", _number(1, _VERDICT_REGISTER), nested(2, nested(2, _number(1, verdict))))
+
+
+def _expression(name: str, *fields: bytes) -> bytes:
+    return nested(1, encode_text(1, name), nested(2, *fields))
+
+
+def _number(kind: int, number: int) -> bytes:
+    return attribute(kind, number.to_bytes(4, "big", signed=True))
