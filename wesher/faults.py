@@ -343,11 +343,15 @@ class Fault(Enum):
     SERVICE_REFUSES = ("{name} refuses connections to TCP port {port}",
         "on {name}, make the service listen on {address}, and allow the port in the firewall")
     SERVICE_SILENT = "{name} does not answer on TCP port {port} ({error})", "on {name}, allow the port in the firewall"
+    NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
+        "on {name}, look up the LIST in its allow setting, and [--allow LIST,{rule}]")
     LARGE_PACKETS_LOST = "small packets get through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
     PATH_TOO_NARROW = ("the path MTU to {name} is too small for tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")
 
     # `wesher status --check`
+    SAVED_ACCESS_RULES = ("{path} has a copy of the access rules, which blocks newer nodes after a firewall reload",
+        "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")
     ACCEPTS_UNSIGNED = ("unsigned=all lets anyone with the cluster key in, even without the owner's approval",
         "repeat the `wesher-owner init` that was interrupted, or if all nodes are approved, [without --unsigned]")
     FEW_ANSWERS = ("this node gets too few answers (health score {number})",

@@ -69,9 +69,9 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
         "signatures",
     },
     "wesher.owner": {"addressing", "certificates", "policy", "protocol", "signatures"},
-    "wesher.diagnosis": {"addressing", "sandbox"},
+    "wesher.diagnosis": {"access", "addressing", "sandbox"},
     "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
-    "wesher.settings": {"addressing"},
+    "wesher.settings": {"addressing", "netlink", "policy"},
     "wesher.cli": {"addressing", "certificates", "policy"},
     "wesher.joining": {"addressing", "certificates", "policy"},
 }

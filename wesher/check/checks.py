@@ -36,6 +36,7 @@ CHECKS: Final = (
     Check("overlay", Component.LAUNCHER | Component.HELPER, network.check_overlay),
     Check("networks", Component.LAUNCHER | Component.AGENT, network.check_routes),
     Check("networks", Component.LAUNCHER | Component.HELPER, network.check_accepted_subnets),
+    Check("access rules", Component.LAUNCHER | Component.HELPER, network.check_access_rules),
     Check("hosts file", Component.LAUNCHER | Component.HELPER, machine.check_hosts_file),
     Check("node key", Component.LAUNCHER | Component.HELPER, machine.check_node_key),
     Check("state directory", Component.LAUNCHER | Component.AGENT, machine.check_state_directory),

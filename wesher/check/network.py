@@ -9,25 +9,29 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
-from privhelper.policy import Pinned
+from privhelper.policy import Pinned, matches_name
+from privhelper.sandbox import NET_ADMIN
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault
 from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
+from wesher.diagnosis.saved_ruleset import find_saved_access_rules
 from wesher.faults import Fault
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.settings import read_overlays
 from wesher.gateway.system import has_rule_for, is_forwarding
 from wesher.host.addresses import is_of_this_host
-from wesher.host.users import Credentials
+from wesher.host.systemd import can_run_services
+from wesher.host.users import Credentials, has_capability
 from wesher.launcher.preflight import Preflight
 from wesher.launcher.sockets import check_cluster_port, open_metrics_socket
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard import wireguard_go
+from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error, predict_kernel_wireguard
-from wesher.options import Route
+from wesher.options import Route, describe_value
 from wesher.text import abbreviate_list, escape_name
 
 _KERNEL_WIREGUARD_UNKNOWN: Final = "cannot tell whether the kernel has WireGuard, because its modules are hidden here"
@@ -268,6 +272,21 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
             )
         else:
             yield ok(f"{network} is accepted from {_describe_gateways(accepted.gateways)}")
+
+
+def check_access_rules(start: PlannedStart) -> CheckOutput:
+    """Check that the kernel can keep the rules of --allow, and that each of them names a node that this one knows."""
+    for fault in find_saved_access_rules(start.pinned.interface):
+        yield warning(str(fault))
+    if not start.pinned.allow:
+        return
+    if has_capability(NET_ADMIN):
+        choose_table_flags(has_store=start.options.has_separate_helper and can_run_services())
+    names = [node.name for node in start.known_state.nodes]
+    for rule in start.pinned.allow:
+        text = describe_value((rule,))
+        named = [name for name in names if matches_name([rule.pattern], name)]
+        yield ok(f"{text} applies to {abbreviate_list(named)}") if named else warning(f"{text} matches no known node")
 
 
 def _describe_gateways(names: Sequence[str]) -> str:

@@ -9,11 +9,14 @@ from functools import partial
 
 import click
 
+from privhelper.policy import AccessRule
 from wesher.agent.state import StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service
+from wesher.control.answers import MemberList, NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
+from wesher.host.addresses import find_source_address
 from wesher.host.files import read_text
 from wesher.host.signals import ignore_signals
 from wesher.host.systemd import (
@@ -30,10 +33,11 @@ from wesher.launcher.start_options import StartOptions
 from wesher.mesh.metadata import check_room_for_token
 from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import StateError
-from wesher.messages import CommandError, warn
-from wesher.options import OPTIONS_BY_NAME
+from wesher.messages import CommandError, UserError, warn
+from wesher.options import OPTIONS_BY_NAME, describe_value
+from wesher.settings.access import describe_forbidden, find_unmatched_rules
 from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
-from wesher.settings.clients import list_clients
+from wesher.settings.clients import list_clients, list_tracked_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import GATEWAY_UNIT, list_units, read_messages, restart, undo_abandoned_trial
 from wesher.settings.trial import Trial, observe_baseline
@@ -106,6 +110,8 @@ def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force:
     else:
         has_new_routes, began = "WESHER_ROUTES" in changed, time.time()
         other_units = [GATEWAY_UNIT] if has_new_routes else []
+        if "WESHER_ALLOW" in changed and options.allow:
+            _review_access_rules(options.allow, settings, force=force)
         if force:
             _force(unit, file, text, other_units)
         else:
@@ -127,6 +133,34 @@ def _is_admitted_by_token(settings: Mapping[str, str], options: StartOptions) ->
     return saved is not None and has_token_certificate(saved.statements, options.overlay_net)
 
 
+def _review_access_rules(rules: Sequence[AccessRule], old: Mapping[str, str], *, force: bool) -> None:
+    """Warn about rules that name no node. Unless forced, raise CommandError if the rules cut off a connection."""
+    daemon = Daemon(_get_setting(old, "runtime-dir"), _get_setting(old, "interface"))
+    try:
+        overlay_addr, members = daemon.get(NodeStatus).node.overlay_addr, daemon.get(MemberList).members
+    except UserError as error:
+        if force:
+            return
+        raise CommandError(f"cannot tell whom these rules would cut off, so they need --force: {error}") from None
+    for rule in find_unmatched_rules(rules, members):
+        warn(f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names")
+    through_tunnels = [
+        client
+        for client in (*list_clients(), *list_tracked_clients())
+        if str(client.port) != _get_setting(old, "cluster-port") and client.address != overlay_addr
+        if find_source_address(client.address) == overlay_addr
+    ]
+    forbidden = ", ".join(describe_forbidden(rules, members, through_tunnels))
+    if forbidden and not force:
+        raise CommandError(f"these rules would cut off open connections: {forbidden}; allow them, or add --force")
+    if forbidden:
+        warn(f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}")
+
+
+def _get_setting(settings: Mapping[str, str], name: str) -> str:
+    return settings.get(OPTIONS_BY_NAME[name].env_var) or OPTIONS_BY_NAME[name].default
+
+
 def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:
     ignore_signals()
     file.write(text)
@@ -138,9 +172,7 @@ def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str])
 def _try(
     unit: str, file: SettingsFile, text: str, other_units: Sequence[str], old: Mapping[str, str], new: StartOptions
 ) -> None:
-    def get_old(name: str) -> str:
-        return old.get(OPTIONS_BY_NAME[name].env_var) or OPTIONS_BY_NAME[name].default
-
+    get_old = partial(_get_setting, old)
     daemon = Daemon(get_old("runtime-dir"), get_old("interface"))
     use_interface(daemon.interface)
     use_service(unit)

@@ -157,6 +157,7 @@ def _read_status(daemon: Daemon) -> NodeStatus:
 def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
     """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+    from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
     findings = TunnelExaminer(daemon, answer).explain_status()
@@ -168,6 +169,7 @@ def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> N
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
 
         findings += find_problems(text)
+    findings += map(str, find_saved_access_rules(daemon.interface))
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:

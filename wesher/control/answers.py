@@ -420,6 +420,7 @@ class Tunnel:
     is_tcp_open: bool | None
     source_ip: Address | None
     refusal: Reason
+    open_ports: tuple[tuple[Port, Port], ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

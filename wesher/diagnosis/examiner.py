@@ -142,6 +142,15 @@ class TunnelExaminer:
             facts = replace(facts, relay_fault=self._find_relay_fault(relay, far))
         return examine(facts)
 
+    def find_forbidding_rule(self, far: Name, port: int, target: str) -> Diagnosis | None:
+        """Ask `far` whether its access rules keep this node from `port`, where 0 stands for a ping that it would have
+        to forward. `target` describes the destination."""
+        report = self._daemon.post(TunnelEnds, {"name": far.raw}).ends[1].tunnel
+        if report is None or report.open_ports is None or any(low <= port <= high for low, high in report.open_ports):
+            return None
+        rule = f"{self.own_name}:{port}" if port else self.own_name
+        return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=rule)
+
     def _guess_relay(self, facts: TunnelFacts) -> Name | None:
         """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""
         is_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)

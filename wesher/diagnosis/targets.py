@@ -55,6 +55,8 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     steps = examine_pair(examiner, examiner.own_name, far)
     if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
         steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
+        if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
+            steps["connection"] = broken(examiner.find_forbidding_rule(far, port, f"port {port}") or silence)
     return far, steps
 
 
@@ -148,8 +150,10 @@ def _examine_accepted_subnet(
     else:
         path = f"packets leave from {source}" if source else "there is no route"
         steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
-    silence = Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway)
-    return steps | {"connection": broken(silence) if answer is None else good(answer)}
+    if answer is not None:
+        return steps | {"connection": good(answer)}
+    forbidden = examiner.find_forbidding_rule(gateway, target.port, str(target if target.port else target.ip))
+    return steps | {"connection": broken(forbidden or Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
 
 
 def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:

@@ -8,15 +8,21 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from ipaddress import IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
+from privhelper.netlink import Netlink, attributes, connect
 from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.files import read_text
+from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER
 
 _ESTABLISHED: Final = "01"
 _LISTEN: Final = "0A"
+
+_GET_CONNECTIONS: Final = 0x101
+_TRACKED_AS_ESTABLISHED: Final = b"\3"
 
 
 class Client(NamedTuple):
@@ -32,6 +38,33 @@ class Client(NamedTuple):
 
 def list_clients() -> list[Client]:
     return parse_clients(read_text("/proc/net/tcp") + read_text("/proc/net/tcp6"))
+
+
+def list_tracked_clients() -> list[Client]:
+    """Return the clients of TCP connections that this host forwards, to containers or to hosts in a subnet, from the
+    kernel's connection tracking. The list is empty if that can't be read.
+
+    Connections to this host itself are left out. The table of sockets knows better, because tracking stops with the
+    last firewall rule that needs it, and then never sees them end."""
+    with suppress(OSError), closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
+        return netfilter.dump(_GET_CONNECTIONS, bytes(4), _parse_tracked_client)
+    return []
+
+
+def _parse_tracked_client(message: bytes) -> Client | None:
+    """The numbers are those of <linux/netfilter/nfnetlink_conntrack.h>."""
+    fields = attributes(message, 4)
+    tcp_state = attributes(attributes(fields.get(4, b"")).get(1, b"")).get(1)
+    if tcp_state != _TRACKED_AS_ESTABLISHED:
+        return None
+    original, reply = _parse_tuple(fields[1]), _parse_tuple(fields[2])
+    return None if is_of_this_host(reply.address) else original
+
+
+def _parse_tuple(value: bytes) -> Client:
+    parts = attributes(value)
+    source, destination = (ip_address(packed) for _, packed in sorted(attributes(parts[1]).items()))
+    return Client(source, destination, int.from_bytes(attributes(parts[2])[3], "big"))
 
 
 def parse_clients(table: str) -> list[Client]:

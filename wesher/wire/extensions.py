@@ -14,10 +14,12 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
     certificate digest  kind 6: 32 bytes                           a hash of the sender's certificates and tokens
     member digest       kind 7: 32 bytes                           a hash of the sender's members, in place of the list
     tunnel request      kind 9: name                               report in the answer how you reach the member `name`
-    tunnel report       kind 10: age u32 | received u64 | sent u64 | missed pings u8 | TCP u8 | source | refusal
+    tunnel report       kind 10: age u32 | received u64 | sent u64 | missed pings u8 | TCP u8 | source |
+                                 count u8 | (first port u16 | last port u16) … | refusal
                                                                    the tunnel to that member, as `TunnelReport` explains
                                                                    TCP: 0 closed, 1 open, 2 unknown
                                                                    source: an address; zeros: none
+                                                                   count: of port ranges; 255: nothing is filtered
                                                                    refusal: the remaining bytes, ASCII
     address request     kind 11: 16 bytes | name               I, `name`, have reached you at this address. From which
                                                                    one do I come, and do you reach me there?
@@ -70,7 +72,9 @@ _INCARNATION: Final = struct.Struct(">I")
 _KEY_RECORD: Final = struct.Struct(">IIB32s")
 _HANDSHAKE: Final = struct.Struct(">IB")
 _NO_HANDSHAKE: Final = 0xFFFF_FFFF
-_TUNNEL: Final = struct.Struct(">IQQBB16s")
+_TUNNEL: Final = struct.Struct(">IQQBB16sB")
+_PORT_RANGE: Final = struct.Struct(">HH")
+_UNFILTERED: Final = 0xFF  # in place of the number of port ranges
 _TCP_RESULTS: Final = (False, True, None)
 _ADDRESS_REPORT_BODY: Final = struct.Struct(">16sB")
 MAX_REFUSAL_BYTES: Final = 100  # bytes of the fault that explains why a member has no tunnel
@@ -188,6 +192,7 @@ class TunnelReport:
     is_tcp_open      whether the member's gossip port has just accepted a connection; None if that is unknown
     source_ip        the address from which the tunnel's packets come, if that is not the announced one
     refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty string
+    open_ports       the ranges of ports that the sender's --allow opens to the member; None if it may send anything
     """
 
     handshake_age: int | None = None
@@ -197,6 +202,7 @@ class TunnelReport:
     is_tcp_open: bool | None = None
     source_ip: IPv4Address | IPv6Address | None = None
     refusal: str = ""
+    open_ports: tuple[tuple[int, int], ...] | None = None  # fewer than 255
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,7 +344,9 @@ def _encode_tunnel_report(report: TunnelReport) -> bytes:
             min(report.missed_pings, 0xFF),
             _TCP_RESULTS.index(report.is_tcp_open),
             b"" if report.source_ip is None else encode_ip(report.source_ip),
+            _UNFILTERED if report.open_ports is None else len(report.open_ports),
         )
+        + b"".join(_PORT_RANGE.pack(*ports) for ports in report.open_ports or ())
         + report.refusal.encode("ascii", "replace")[:MAX_REFUSAL_BYTES]
     )
 
@@ -405,8 +413,10 @@ def _decode_phase(phase: int) -> KeyPhase:
 
 
 def _decode_tunnel_report(body: bytes) -> TunnelReport:
-    age, received, sent, missed_pings, tcp, source = _TUNNEL.unpack_from(body)
-    refusal = body[_TUNNEL.size :]
+    age, received, sent, missed_pings, tcp, source, count = _TUNNEL.unpack_from(body)
+    end = _TUNNEL.size + (0 if count == _UNFILTERED else count * _PORT_RANGE.size)
+    open_ports = tuple(_PORT_RANGE.unpack_from(body, at) for at in range(_TUNNEL.size, end, _PORT_RANGE.size))
+    refusal = body[end:]
     if len(refusal) > MAX_REFUSAL_BYTES or not all(0x20 <= byte < 0x7F for byte in refusal) or tcp >= len(_TCP_RESULTS):
         raise WireError(Reason.MALFORMED, "a tunnel report with invalid values")
     return TunnelReport(
@@ -417,6 +427,7 @@ def _decode_tunnel_report(body: bytes) -> TunnelReport:
         _TCP_RESULTS[tcp],
         decode_ip(source) if any(source) else None,
         refusal.decode("ascii"),
+        None if count == _UNFILTERED else open_ports,
     )
 
 

@@ -149,9 +149,9 @@ def test_handshake_messages_have_a_fixed_format():
 
 def test_tunnel_messages_have_a_fixed_format():
     """An IPv4 address is sent in its mapped form."""
-    report = TunnelReport(5, 0x10203, 7, 255, None, ip_address("192.0.2.1"), "weak key")
+    report = TunnelReport(5, 0x10203, 7, 255, None, ip_address("192.0.2.1"), "weak key", ((22, 0x102),))
     body = b"\0\0\0\x05" + b"\0\0\0\0\0\x01\x02\x03" + b"\0\0\0\0\0\0\0\x07" + b"\xff\x02"
-    body += bytes(10) + b"\xff\xff\xc0\x00\x02\x01" + b"weak key"
+    body += bytes(10) + b"\xff\xff\xc0\x00\x02\x01" + b"\x01\0\x16\x01\x02" + b"weak key"
     data = b"wesher\x01" + b"\x09\x00\x06node-b" + b"\x0a\x00" + bytes([len(body)]) + body
     assert encode_extensions([TunnelRequest("node-b"), report]) == data
     assert decode_extensions(data) == (TunnelRequest("node-b"), report)
@@ -252,9 +252,10 @@ def test_without_extension_messages_the_encoding_is_empty():
         (b"wesher\x01\x05\x00\x43\x01" + SIGNATURE + b"xy", "truncated"),
         (b"wesher\x01\x06\x01\x44\x00\x00\x00\x00" + SIGNATURE + 256 * b"x", "malformed"),
         (b"wesher\x01\x09\x00\x00", "bad_name"),
-        (b"wesher\x01\x0a\x00\x25" + bytes(37), "truncated"),
-        (b"wesher\x01\x0a\x00\x26" + bytes(21) + b"\x03" + bytes(16), "malformed"),
-        (b"wesher\x01\x0a\x00\x8b" + bytes(38) + 101 * b"x", "malformed"),
+        (b"wesher\x01\x0a\x00\x26" + bytes(38), "truncated"),
+        (b"wesher\x01\x0a\x00\x2a" + bytes(38) + b"\x01" + bytes(3), "truncated"),
+        (b"wesher\x01\x0a\x00\x27" + bytes(21) + b"\x03" + bytes(17), "malformed"),
+        (b"wesher\x01\x0a\x00\x8c" + bytes(39) + 101 * b"x", "malformed"),
         (b"wesher\x01\x01\x00\x04\x00\x00\x00\x00", "bad_name"),
         (FORGET_BYTES + b"\x01\x01\x04\x00\x00\x00\x00" + 256 * b"n", "bad_name"),
         (b"wesher\x01\x02\x00\x28" + b"\x01" * 40, "truncated"),

@@ -177,6 +177,7 @@ def _tunnel_report_to_json(report: TunnelReport) -> dict[str, Any]:
         "is_tcp_open": report.is_tcp_open,
         "source_ip": None if report.source_ip is None else str(report.source_ip),
         "refusal": report.refusal,
+        "open_ports": None if report.open_ports is None else [*map(list, report.open_ports)],
     }
 
 

@@ -12,6 +12,7 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
+from privhelper.policy import AccessRule, select_access_rules
 from privhelper.protocol import LEARNED, Peer, PeerStatus
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -120,6 +121,7 @@ class TunnelReporter:
             is_tcp_open=is_tcp_open,
             source_ip=None if peer is None or tunnel is None else _find_unexpected_source(peer, tunnel),
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
+            open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned.allow, peer),
         )
 
     def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
@@ -146,6 +148,14 @@ class TunnelReporter:
         if name in self._local_node.members_unable_to_read:
             return Fault.METADATA_UNREAD.encode()
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
+
+
+def _list_open_ports(rules: Sequence[AccessRule], peer: Peer) -> tuple[tuple[int, int], ...] | None:
+    """Return the ranges of ports that `rules` open to `peer`, or None if it may send anything."""
+    own = select_access_rules(rules, peer)
+    if not rules or any(not rule.ports for rule in own):
+        return None
+    return tuple(ports for rule in own for ports in rule.ports)
 
 
 def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:

@@ -1,0 +1,36 @@
+"""What new access rules would do to a running node: which connections they cut off, and which of them name nobody.
+
+This is worked out beforehand, because trying the rules proves nothing. A connection that is older than connection
+tracking may survive them, and its owner would only find out at the next login.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from privhelper.policy import AccessRule, matches_name
+from wesher.control.answers import ListedMember
+from wesher.settings.clients import Client
+
+
+def find_unmatched_rules(rules: Iterable[AccessRule], members: Sequence[ListedMember]) -> list[AccessRule]:
+    return [rule for rule in rules if not any(_is_named(rule, member) for member in members)]
+
+
+def describe_forbidden(
+    rules: Sequence[AccessRule], members: Sequence[ListedMember], clients: Iterable[Client]
+) -> list[str]:
+    """Describe each of the `clients` that `rules` would cut off. All of them must come through the tunnels."""
+    by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "evicted")}
+    found = []
+    for client in clients:
+        member = by_address.get(client.address)
+        if member is None:  # a host in a subnet, which no rule can name
+            found.append(f"{client.address} to port {client.port}")
+        elif not any(_is_named(rule, member) and rule.covers(client.port) for rule in rules):
+            found.append(f"{member.name} to port {client.port}")
+    return [*dict.fromkeys(found)]
+
+
+def _is_named(rule: AccessRule, member: ListedMember) -> bool:
+    return matches_name([rule.pattern], member.name.raw, len(member.token.raw) - 1 if member.token else 0)
