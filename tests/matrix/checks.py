@@ -2,7 +2,7 @@
 
 1. It heals. Within 30 s of the last fault, any two machines that have a path can talk, and nobody has to log in.
 2. It fails closed. From power-on to power-off, a packet for a node or an accepted subnet goes through a tunnel or
-   nowhere.
+   nowhere, and no packet arrives that an access rule forbids.
 3. It tells the truth. If two nodes can't talk, `status --check` says so on at least one of them. If all can, it says
    nothing.
 
@@ -67,6 +67,7 @@ class Checks:
         """Check the mesh after its last fault, which ended at `since` by the monotonic clock."""
         self._await_health(since)
         self.violations += [f"leaks: {leak}" for leak in self._world.capture.take_leaks()]
+        self.violations += [f"lets forbidden packets in: {one}" for one in self._world.traffic.take_intrusions()]
 
     def _await_health(self, since: float) -> None:
         flows, traffic = self._world.traffic.flows, self._world.traffic

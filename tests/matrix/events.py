@@ -131,6 +131,22 @@ def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
     return time.monotonic()
 
 
+def crash_helper(world: World, computer: Computer, checks: Checks) -> float:
+    """The firewall is reloaded before systemd has started the next helper."""
+    computer.run("systemctl kill --signal=KILL wesher-privhelper; sleep 0.5; nft -f /etc/nftables.conf")
+    return time.monotonic()
+
+
+def save_ruleset(world: World, computer: Computer, checks: Checks) -> float:
+    """The saved file has wesher's table in it, and must load both while wesher runs and at boot."""
+    computer.run(find_commands("docs/access-rules.md", "nft list ruleset >"))
+    computer.run("grep 'table inet wesher-' /etc/nftables.conf; systemctl restart nftables")
+    checks.check_recovery(time.monotonic())
+    ended_at = reboot(world, computer, checks)
+    computer.run("systemctl is-active nftables; nft list table inet filter")
+    return ended_at
+
+
 def reboot_all(world: World) -> float:
     world.on_each(Computer.shut_down)
     world.on_each(Computer.boot)
@@ -153,6 +169,8 @@ OWNER_EVENTS: Final[dict[str, Event]] = {
     "missed-revocation": miss_revocation,
     "replacement": replace_instance,
     "token-revocation": revoke_token,
+    "helper-crash": crash_helper,
+    "saved-ruleset": save_ruleset,
 }
 """These need an owner, and happen only where a guide lists them."""
 

@@ -64,6 +64,18 @@ def follow_phone_page(world: World) -> None:
 
 
 def follow_owner_page(world: World) -> None:
+    _make_owned_mesh(world)
+    world.expect_mesh()
+
+
+def follow_access_rules_page(world: World) -> None:
+    """The database is also the relay between the other two."""
+    _make_owned_mesh(world)
+    world.first.run(find_commands("docs/access-rules.md", "sudo wesher set allow='"))
+    world.expect_mesh({("web1", "db1"): 5432, ("admin1", "db1"): 8042})
+
+
+def _make_owned_mesh(world: World) -> None:
     """The machines have no sshd, so the owner's key is on the first one, and has no passphrase."""
     first, *others = world.computers.values()
     _become_owner(first)
@@ -71,7 +83,6 @@ def follow_owner_page(world: World) -> None:
     for computer in others:
         approval = computer.run(find_commands(README, "sudo wesher join"), piped=token).splitlines()[-1]
         first.run(approval)
-    world.expect_mesh()
 
 
 def follow_autoscaling_page(world: World) -> None:
@@ -131,6 +142,11 @@ GUIDES: Final = {
         follow_autoscaling_page,
         {("db1", "web-a"): CloudWithDns, ("web-b",): Office},
         {"replacement": ["web-a", "web-b"], "token-revocation": ["db1"]},
+    ),
+    "access-rules": Guide(
+        follow_access_rules_page,
+        {("db1",): CloudRegion, ("web1",): Home, ("admin1",): Cafe},
+        {"helper-crash": ["db1"], "saved-ruleset": ["db1"]},
     ),
     "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}),
 }

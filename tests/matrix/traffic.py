@@ -13,7 +13,7 @@ import socket
 import struct
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -22,12 +22,13 @@ from typing import Final
 
 from tests.lab.namespaces import inside_network
 
-ECHO_PORT: Final = 7
+ECHO_PORTS: Final = (7, 5432, 8042)
+"""Probes go to the first, unless access rules only allow another."""
 ROUND_S: Final = 0.25
 OUTAGE_ROUNDS: Final = 4
 """A flow is down once this many probes in a row have gone unanswered."""
 
-_PROBE: Final = struct.Struct("!HI1000x")  # the flow's index and the round
+_PROBE: Final = struct.Struct("!hI1000x")  # the flow's index, which is negative if it is forbidden, and the round
 _IP_PKTINFO: Final = 8
 _PACKET_INFO: Final = struct.Struct("I4s4s")  # the interface, the local address and the destination
 
@@ -40,9 +41,10 @@ class Flow:
     target: str
     address: str
     via: tuple[str, ...] = ()
+    port: int = ECHO_PORTS[0]
 
     def __str__(self) -> str:
-        return f"{self.source}>{self.target}"
+        return f"{self.source}>{self.target}" + (f":{self.port}" if self.port != ECHO_PORTS[0] else "")
 
 
 @dataclass
@@ -50,7 +52,7 @@ class _Station:
     """The open network namespace of a machine, and the sockets in it."""
 
     network: int
-    echo: socket.socket
+    echoes: list[socket.socket]
     senders: deque[socket.socket]
 
 
@@ -64,8 +66,11 @@ class Traffic:
 
     def __init__(self) -> None:
         self.flows: list[Flow] = []
-        self.intrusions: list[Flow] = []
-        """Probes that must not arrive. Only the capture looks out for them."""
+        self.escapes: list[Flow] = []
+        """Probes that must not leave through an exit node. Only the capture looks out for them."""
+        self.forbidden: list[Flow] = []
+        """These are sent too, but no probe of theirs may arrive."""
+        self._intrusions = Counter[Flow]()
         self._stations: dict[str, _Station] = {}
         self._muted: str | None = None
         self._round = 0
@@ -80,18 +85,19 @@ class Traffic:
     def attach(self, name: str, pid: int) -> None:
         """Start sending and echoing in the network namespace of the process `pid`."""
         network = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY)
-        echo = _open_socket(network)
-        echo.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
-        echo.bind(("", ECHO_PORT))
+        echoes = [_open_socket(network) for _ in ECHO_PORTS]
         with self._lock:
-            self._stations[name] = _Station(network, echo, deque())
-            self.watch(echo, partial(_echo, echo))
+            self._stations[name] = _Station(network, echoes, deque())
+            for echo, port in zip(echoes, ECHO_PORTS, strict=True):
+                echo.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+                echo.bind(("", port))
+                self.watch(echo, partial(self._echo, echo))
 
     def detach(self, name: str) -> None:
         """Let go of a machine's network namespace."""
         with self._lock:
             station = self._stations.pop(name)
-            for one in (station.echo, *station.senders):
+            for one in (*station.echoes, *station.senders):
                 self._close_socket(one)
             os.close(station.network)
 
@@ -120,6 +126,12 @@ class Traffic:
         with self._lock:
             flows = list(flows)
             return None if self.list_down(flows) else max((self._up_since[flow] for flow in flows), default=0.0)
+
+    def take_intrusions(self) -> list[str]:
+        """Describe the forbidden probes that have arrived since the last call."""
+        with self._lock:
+            found, self._intrusions = self._intrusions, Counter()
+        return [f"{count} probes of {flow}" for flow, count in found.items()]
 
     def close(self) -> None:
         """Stop the thread, and close all sockets."""
@@ -156,14 +168,25 @@ class Traffic:
             sender = _open_socket(station.network)
             station.senders.append(sender)
             self.watch(sender, partial(self._receive_answer, sender))
-            for index, flow in enumerate((*self.flows, *self.intrusions)):
+            forbidden = enumerate(self.forbidden, -len(self.forbidden))
+            for index, flow in (*enumerate((*self.flows, *self.escapes)), *forbidden):
                 if flow.source == name and name != self._muted:
                     with suppress(OSError):  # no route, or a blocked address
-                        sender.sendto(_PROBE.pack(index, self._round), (flow.address, ECHO_PORT))
+                        sender.sendto(_PROBE.pack(index, self._round), (flow.address, flow.port))
+
+    def _echo(self, echo: socket.socket) -> None:
+        """Answer a probe from the address that it was sent to, by whichever interface the routes choose."""
+        probe, [(level, kind, info)], _, sender = echo.recvmsg(_PROBE.size, socket.CMSG_SPACE(_PACKET_INFO.size))
+        index, _ = _PROBE.unpack(probe)
+        if index < 0:
+            self._intrusions[self.forbidden[index]] += 1
+            return
+        _, local, destination = _PACKET_INFO.unpack(info)
+        echo.sendmsg([probe], [(level, kind, _PACKET_INFO.pack(0, local, destination))], 0, sender)
 
     def _receive_answer(self, sender: socket.socket) -> None:
         index, sent_round = _PROBE.unpack(sender.recv(_PROBE.size))
-        flow = (*self.flows, *self.intrusions)[index]
+        flow = (*self.flows, *self.escapes)[index]
         if self._is_down(flow):
             self._up_since[flow] = time.monotonic()
         self._answered_round[flow] = max(sent_round, self._answered_round.get(flow, 0))
@@ -171,10 +194,3 @@ class Traffic:
     def _close_socket(self, one: socket.socket) -> None:
         self._selector.unregister(one)
         one.close()
-
-
-def _echo(echo: socket.socket) -> None:
-    """Answer a probe from the address that it was sent to, by whichever interface the routes choose."""
-    probe, [(level, kind, info)], _, sender = echo.recvmsg(_PROBE.size, socket.CMSG_SPACE(_PACKET_INFO.size))
-    _, local, destination = _PACKET_INFO.unpack(info)
-    echo.sendmsg([probe], [(level, kind, _PACKET_INFO.pack(0, local, destination))], 0, sender)

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from itertools import permutations
 from typing import Final, TypeVar
 
@@ -16,7 +17,7 @@ from tests.matrix.capture import Capture
 from tests.matrix.computer import Bench, Computer
 from tests.matrix.image import SUITE, Image
 from tests.matrix.sites import Home, Site
-from tests.matrix.traffic import Flow, Traffic
+from tests.matrix.traffic import ECHO_PORTS, Flow, Traffic
 
 Layout = Mapping[tuple[str, ...], Callable[[Lab, Resolver], Site]]
 """The names of the machines that share a site, and the kind of that site."""
@@ -93,14 +94,19 @@ class World:
         """Return the address or DNS name at which a computer accepts connections from the Internet, if it does."""
         return self.sites[name].get_contact(name)
 
-    def expect_mesh(self) -> None:
-        """From now on, every computer must reach every other one, and only through a tunnel."""
+    def expect_mesh(self, only_ports: Mapping[tuple[str, str], int] | None = None) -> None:
+        """From now on, every computer must reach every other one, and only through a tunnel. For a source and a target
+        in `only_ports`, no probe may arrive at any other port."""
         for name, computer in self.computers.items():
             status = json.loads(computer.machine.run_ok("wesher", "status", "--json"))
             self.overlay_addresses[name] = status["node"]["overlay_addr"]
         for source, target in permutations(self.computers, 2):
             self._await_name(self.computers[source], target)
-            self.traffic.flows.append(Flow(source, target, self.overlay_addresses[target]))
+            flow = Flow(source, target, self.overlay_addresses[target])
+            if only_ports and (source, target) in only_ports:
+                flow = replace(flow, port=only_ports[source, target])
+                self.traffic.forbidden += [replace(flow, port=port) for port in ECHO_PORTS if port != flow.port]
+            self.traffic.flows.append(flow)
             self.capture.protect(source, self.computers[source].port, self.overlay_addresses[target])
 
     @contextmanager
@@ -152,7 +158,7 @@ class World:
         self.traffic.flows.append(Flow(guest, WEBSITE, website.address, (server.name,)))
         for address in BEHIND_THE_EXIT:
             self.capture.protect(server.name, server.port, address)
-            self.traffic.intrusions.append(Flow(guest, address, address))
+            self.traffic.escapes.append(Flow(guest, address, address))
 
     def list_possible_flows(self, absent: Collection[str] = ()) -> list[Flow]:
         """Return the flows that have a path while the `absent` computers are off or cannot be found."""
