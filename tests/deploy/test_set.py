@@ -6,6 +6,7 @@ every test leaves it as it found it.
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -19,9 +20,10 @@ from tests.deploy.lan import await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory, Result
 from tests.deploy.mesh import AGENT, HELPER, count_lost_packets, main_pid, start_pair, status
 from tests.deploy.quick_start import has_members, join
-from tests.deploy.releases import RUN, Layers, Way
+from tests.deploy.releases import LATER, NOW, RUN, Layers, Way
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, start
 from tests.lab import Lab, until
+from tests.lab.datagrams import stream_datagrams
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -103,6 +105,10 @@ def is_healthy(machine: Machine) -> bool:
     return machine.run("wesher", "status", "--check").status == 0 and has_members(machine, 2)
 
 
+def is_healthy_after(machine: Machine, previous_helper: int) -> bool:
+    return main_pid(machine, HELPER) != previous_helper and is_healthy(machine)
+
+
 def set_over_ssh(mesh: Mesh, *words: str, host: str = "server") -> Result:
     """Its output only arrives if the login has survived."""
     return mesh.laptop.run(*SSH, host, "wesher", "set", *words)
@@ -165,6 +171,55 @@ def test_a_login_through_the_mesh_survives_a_wrong_setting_and_shows_the_error(
     assert mesh.server.run_ok("cat", SETTINGS) == text
     assert status(mesh.server)["node"]["gossip_addr"] == f"{SERVER_ADDRESS}:7946"
     mesh.laptop.run_ok(*SSH, "server", "true")
+
+
+@pytest.mark.cures("NOT_ALLOWED")
+def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mesh: Mesh) -> None:
+    with running(mesh.laptop, *SSH, "server", "cat") as login:
+        assert login.stdin is not None
+        assert login.stdout is not None
+        print("hello", file=login.stdin, flush=True)
+        assert login.stdout.readline() == "hello\n"
+        refused = mesh.server.run("wesher", "set", "allow=other,laptop:80,wbe*")
+        assert refused.status == 1
+        assert "would cut off open connections: laptop to port 22;" in refused.err
+        assert "warning: the rule wbe* matches no node" in refused.err
+
+        assert mesh.server.run_ok("wesher", "set", "--force", "allow=other") == "done\n"
+        until(partial(is_healthy, mesh.server), 30, "the mesh is healthy")
+        assert "other applies to other" in mesh.server.run_ok("wesher", "check", "--unit", "wesher")
+        explained = mesh.laptop.run("wesher", "why", "server:22").out
+        assert "the access rules of server do not allow laptop to reach port 22" in explained
+        (fix,) = re.findall(r"`sudo (wesher set allow=LIST,laptop:22)`", explained)
+        assert mesh.server.run_ok(*fix.replace("LIST", "other").split()) == DONE
+    assert set_over_ssh(mesh, "allow=") == Result(0, DONE, "")
+    assert "wesher" not in mesh.server.run_ok("nft", "list", "tables")
+    assert mesh.server.run_ok("systemctl", "show", "--value", "-p", "NFileDescriptorStore", HELPER) == "0\n"
+
+
+def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an_upgrade(mesh: Mesh) -> None:
+    """All the while, a saved ruleset is reloaded, which flushes any table that has lost its owner."""
+    server = mesh.server
+    assert server.run_ok("wesher", "set", "allow=laptop:5432") == DONE
+    server.run_ok("sh", "-c", "(echo flush ruleset; nft list ruleset) >/run/saved.nft")
+    server.run_ok("systemd-run", "--unit=reload", "sh", "-ec", "while sleep 0.1; do nft -f /run/saved.nft; done")
+    address = status(server)["node"]["overlay_addr"]
+    with stream_datagrams(mesh.laptop.pid, server.pid, address, (5432, 5433)) as tally:
+        for command in (
+            f"systemctl restart {HELPER}",
+            f"systemctl kill --signal=KILL {HELPER}",
+            f"systemctl kill --signal=USR2 {HELPER}",  # as when the hosts file has been replaced
+            "wesher set allow=laptop:5432+80,other",
+            "! wesher set wireguard=kernel",  # the helper fails to start, until the setting is taken back
+            f"sh {RUN.locate(LATER)}",
+            f"sh {RUN.locate(NOW)}",
+        ):
+            previous = main_pid(server, HELPER)
+            server.run_ok("sh", "-c", command)
+            until(partial(is_healthy_after, server, previous), 30, command)
+    server.run_ok("sh", "-ec", "systemctl is-active reload; systemctl stop reload")
+    assert tally.arrived == {5432: tally.sent}
+    assert server.run_ok("wesher", "set", "allow=") == DONE
 
 
 def test_an_mtu_that_the_network_cannot_carry_is_taken_back(mesh: Mesh) -> None:

@@ -229,6 +229,7 @@ class HelperMachine:
         pid = self.helper.pid
         resting = self._resting - Counter(("/etc/hosts",) if "--no-etc-hosts" in self._options else ())
         resting += Counter((REVOKED_KEYS,) if "--owner" in self._options else ())
+        resting += Counter(("netlink",) if "--allow" in self._options else ())
         until(lambda: descriptors(pid) == resting, 10, "the helper's descriptors are those it began with")
 
 

@@ -1,0 +1,203 @@
+"""The table of --allow in the real kernel. A veth pair stands in for the tunnels, so any source can be tried."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from ipaddress import ip_network
+from itertools import count
+
+import pytest
+
+from privhelper.access import AccessSets
+from privhelper.netlink import Netlink
+from privhelper.policy import Pinned
+from privhelper.protocol import LEARNED, Peer
+from privhelper.service_manager import ServiceManager
+from tests.lab import Lab, Node, until
+from tests.lab.namespaces import inside
+from wesher.launcher.wireguard import access_table
+from wesher.launcher.wireguard.access_table import open_access_table
+from wesher.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
+from wesher.settings.clients import list_tracked_clients
+
+pytestmark = pytest.mark.root
+
+RULES = "web*:5432,admin*:22+8000-8099,backup1"
+NUMBERS = {"db1": 1, "web1": 2, "admin1": 3, "backup1": 4, "other1": 5}
+GOSSIP_PORT = 7000
+SILENCE_S = 0.1  # veth delivers a packet before `send` returns
+
+
+@dataclass
+class Bench:
+    """`host` is db1, with a `container` behind it. `others` has the addresses of all other nodes."""
+
+    host: Node
+    others: Node
+    container: Node
+    pinned: Pinned
+    stack: ExitStack
+    owner: socket.socket | None = None
+    source_ports: Iterator[int] = field(default_factory=lambda: count(20000))
+
+    def locate(self, name: str) -> str:
+        return str(self.pinned.overlay_net[NUMBERS[name]])
+
+    def start(self, rules: str) -> AccessSets | None:
+        """Do what the launcher does under systemd, which has kept the previous socket."""
+        pinned = replace(self.pinned, allow=parse_access_rules(rules) if rules else ())
+        with inside(self.host.inside):
+            self.owner = open_access_table(pinned, GOSSIP_PORT, self.owner, has_successor=True)
+        return self.owner and AccessSets(Netlink(self.stack.enter_context(self.owner)), pinned)
+
+    def start_with(self, rules: str, *names: str) -> AccessSets:
+        sets = self.start(rules)
+        assert sets is not None
+        sets.admit([Peer(bytes(32), LEARNED, self.pinned.overlay_net[NUMBERS[name]], name) for name in names])
+        return sets
+
+    def open(self, node: Node, kind: int, address: str = "", port: int = 0) -> socket.socket:
+        with inside(node.inside):
+            opened = socket.socket(socket.AF_INET if self.pinned.overlay_net.version == 4 else socket.AF_INET6, kind)
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        opened.settimeout(SILENCE_S)
+        opened.bind((address, port or next(self.source_ports)))
+        return opened
+
+    def arrives(self, name: str, port: int, data: bytes = b"x", listener: tuple[Node, int] | None = None) -> bool:
+        """Return whether a datagram from the node `name` to db1's `port` arrives there, or at `listener`."""
+        node, own_port = listener or (self.host, port)
+        with (
+            self.open(node, socket.SOCK_DGRAM, port=own_port) as receiver,
+            self.open(self.others, socket.SOCK_DGRAM, self.locate(name)) as sender,
+            suppress(TimeoutError),
+        ):
+            sender.sendto(data, (self.locate("db1"), port))
+            return receiver.recv(1 << 16) == data
+        return False
+
+    def is_answered(self, name: str, port: int) -> bool:
+        """Return whether db1 refuses a TCP connection, which shows that it has seen it."""
+        with self.open(self.others, socket.SOCK_STREAM, self.locate(name)) as client:
+            try:
+                client.connect((self.locate("db1"), port))
+            except ConnectionRefusedError:
+                return True
+            except TimeoutError:
+                return False
+        raise AssertionError(f"something listens on port {port}")
+
+    def nft(self, commands: str) -> str:
+        return self.host.run("sh", "-ec", commands).stdout
+
+
+@pytest.fixture(params=["10.9.0.0/24", "fd09::/64"])
+def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bench]:
+    monkeypatch.setenv("NOTIFY_SOCKET", "/nonexistent")
+    monkeypatch.setattr(access_table, "ServiceManager", lambda _: ServiceManager({}))  # `Bench` keeps the socket
+    net = ip_network(request.param)
+    inner = ip_network("172.17.0.0/24" if net.version == 4 else "fd17::/64")
+    nodad = " nodad" if net.version == 6 else ""
+    with Lab(3) as lab, ExitStack() as stack:
+        host, others, container = lab.nodes
+        for name, other, network, numbers in (("wg9", others, net, range(2, 6)), ("docker9", container, inner, [2])):
+            host.inside.ip(
+                f"link add {name} type veth peer name cable netns {other.inside.pid}",
+                f"address add {network[1]}/{network.prefixlen} dev {name}{nodad}",
+                f"link set {name} up",
+            )
+            addresses = (f"address add {network[number]}/{network.prefixlen} dev cable{nodad}" for number in numbers)
+            other.inside.ip(*addresses, "link set cable up")
+        container.inside.ip(f"route add {net} via {inner[1]}")
+        others.inside.ip(f"route add {inner} via {net[1]}")
+        host.run("sysctl", "-q", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        until(lambda: others.ping(str(inner[2])), 10, "the container is reachable")
+        yield Bench(host, others, container, Pinned("db1", net, "wg9", 51820, 1420, 4000, 0, False), stack)
+
+
+@pytest.mark.guards("T-66")
+def test_a_node_reaches_exactly_the_ports_that_its_rules_list(bench: Bench) -> None:
+    bench.start_with(RULES, "web1", "admin1", "backup1", "other1")
+    ports = {22, 5432, 7999, 8000, 8099, 8100}
+    for name, allowed in {"web1": {5432}, "admin1": {22, 8000, 8099}, "backup1": ports, "other1": set()}.items():
+        assert {port for port in ports if bench.arrives(name, port)} == allowed, name
+        assert {port for port in ports if bench.is_answered(name, port)} == allowed, name
+    fragmented = bytes(9000)
+    assert [bench.arrives(name, 5432, fragmented) for name in ("web1", "other1")] == [True, False]
+
+
+def test_a_node_without_a_rule_can_reply_and_keep_its_tunnel_working(bench: Bench) -> None:
+    bench.start_with(RULES)
+    assert bench.others.ping(bench.locate("db1"))
+    assert bench.container.ping(bench.locate("other1"))
+    assert bench.is_answered("other1", GOSSIP_PORT)
+    assert [bench.arrives("other1", port) for port in (GOSSIP_PORT, 51820, 9)] == [True, True, False]
+    with bench.open(bench.others, socket.SOCK_DGRAM, bench.locate("other1")) as tester:
+        tester.connect((bench.locate("db1"), 9))
+        tester.send(b"")
+        with pytest.raises(ConnectionRefusedError):  # the answer that tunnel_silence.py waits for
+            tester.recv(1)
+
+
+def test_a_published_port_counts_by_its_number_on_the_host_and_forwarding_is_filtered(bench: Bench) -> None:
+    family, inner = ("ip", "172.17.0.2") if bench.pinned.overlay_net.version == 4 else ("ip6", "[fd17::2]")
+    chain = "chain published { type nat hook prerouting priority dstnat; udp dport { 5432, 6000 } dnat to "
+    bench.nft(f"nft 'table {family} docker {{ {chain}{inner}:22; }}; }}'")
+    bench.start_with(RULES, "web1", "admin1")
+    tries = [("web1", 5432), ("web1", 6000), ("admin1", 5432)]
+    assert [bench.arrives(*one, listener=(bench.container, 22)) for one in tries] == [True, False, False]
+    assert not bench.others.ping(inner.strip("[]"))
+
+
+def test_set_learns_only_forwarded_connections_from_connection_tracking(bench: Bench) -> None:
+    inner = "172.17.0.2" if bench.pinned.overlay_net.version == 4 else "fd17::2"
+    bench.start_with(RULES, "web1")
+    with (
+        bench.open(bench.container, socket.SOCK_STREAM, port=5432) as server,
+        bench.open(bench.others, socket.SOCK_STREAM, bench.locate("web1")) as client,
+        bench.open(bench.host, socket.SOCK_STREAM, port=5432) as own_server,
+        bench.open(bench.others, socket.SOCK_STREAM, bench.locate("web1")) as own_client,
+    ):
+        own_server.listen()
+        own_client.connect((bench.locate("db1"), 5432))
+        server.listen()
+        client.connect((inner, 5432))
+        with inside(bench.host.inside):
+            assert [tuple(map(str, one)) for one in list_tracked_clients()] == [(bench.locate("web1"), inner, "5432")]
+
+
+def test_a_saved_ruleset_loads_and_neither_it_nor_a_flush_changes_the_rules(bench: Bench) -> None:
+    sets = bench.start_with(RULES, "web1")
+    bench.nft("nft add table inet own; (echo flush ruleset; nft list ruleset) >/run/saved")
+    sets.admit([Peer(bytes(32), LEARNED, bench.pinned.overlay_net[NUMBERS["other1"]], "web2")])
+    bench.nft("nft flush ruleset; nft -f /run/saved; nft list table inet own")
+    assert [bench.arrives(name, 5432) for name in ("web1", "other1")] == [False, True]
+
+
+def test_a_restart_keeps_the_nodes_of_a_pattern_only_while_it_is_in_use(bench: Bench) -> None:
+    """Otherwise a pattern that comes back would bring addresses with it that other nodes have by now."""
+    bench.start_with(RULES, "web1", "admin1")
+    bench.start("web*:80")
+    assert [bench.arrives(*one) for one in (("web1", 80), ("web1", 5432), ("admin1", 22))] == [True, False, False]
+    bench.start(RULES)
+    assert [bench.arrives(*one) for one in (("web1", 5432), ("admin1", 22))] == [True, False]
+    assert bench.start("") is None
+    assert bench.nft("nft list ruleset") == ""
+
+
+def test_a_start_removes_a_copy_that_a_saved_ruleset_has_left(bench: Bench) -> None:
+    bench.nft("nft add table inet wesher-wg9")
+    bench.start("")
+    assert bench.nft("nft list ruleset") == ""
+
+
+def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
+    ranges = "+".join(f"{100 * number + 1}-{100 * number + 9}" for number in range(MAX_PORT_RANGES))
+    rules = ",".join(f"{'.' * (62 - number)}*:{ranges}" for number in range(MAX_ACCESS_RULES))
+    sets = bench.start_with(rules)
+    first = bench.pinned.overlay_net[NUMBERS["web1"]]
+    sets.admit([Peer(bytes(32), LEARNED, first + number, "." * 62) for number in reversed(range(4000))])
+    assert [bench.arrives("web1", port) for port in (709, 710)] == [True, False]

@@ -1,0 +1,73 @@
+"""Access rules on nodes that are started by hand. tests/deploy/test_set.py has them under systemd."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.checks import last_words
+from tests.e2e.diagnosis import findings, why
+from tests.e2e.mesh import managed_names, rename, start
+from tests.e2e.owned_mesh import OWNED, approve, start_approved
+from tests.lab import Lab, Node, until
+from tests.lab.datagrams import stream_datagrams
+from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER
+
+pytestmark = pytest.mark.root
+
+HAS_LASTING_TABLES = tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 9)
+needs_lasting_tables = pytest.mark.skipif(not HAS_LASTING_TABLES, reason="without systemd, --allow needs Linux 6.9")
+
+
+def count_netfilter_sockets(pid: int) -> int:
+    rows = map(str.split, Path(f"/proc/{pid}/net/netlink").read_text().splitlines())
+    sockets = {f"socket:[{row[-1]}]" for row in rows if row[1] == str(NETLINK_NETFILTER)}
+    return sum(os.readlink(fd) in sockets for fd in Path(f"/proc/{pid}/fd").iterdir())
+
+
+def find_open_ports(source: Node, target: Node) -> set[int]:
+    address = managed_names(source)[target.name]
+    with stream_datagrams(source.inside.pid, target.inside.pid, address, (22, 5432)) as tally:
+        until(lambda: tally.sent > 20, 5, "some datagrams are sent")
+    return set(tally.arrived)
+
+
+@needs_lasting_tables
+@pytest.mark.smoke
+def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) -> None:
+    database, web, other = lab.nodes
+    for node, name in zip(lab.nodes, ("db1", "web1", "other1"), strict=True):
+        rename(node, name)
+    ruled = start_approved(database, "--allow", "web*:5432")
+    plain, _ = (start(node, *OWNED, "--join", database.address) for node in (web, other))
+    approve(database, web, other)
+    until(lambda: web.ping("db1") and other.ping("db1"), 30, "the tunnels work")
+
+    assert [find_open_ports(node, database) for node in (web, other)] == [{5432}, set()]
+    assert [count_netfilter_sockets(daemon.pid) for daemon in (ruled, plain)] == [1, 0]
+    assert why(web, "db1:22").text == "the access rules of db1 do not allow web1 to reach port 22"
+    assert why(web, "db1:5432").text == "db1 refuses connections to TCP port 5432"
+    until(lambda: not any(map(findings, lab.nodes)), 30, "no node reports a problem")
+
+    ruled.signal(signal.SIGTERM)
+    assert ruled.wait(20) == 0
+    assert "wesher" not in database.run("nft", "list", "tables").stdout
+
+
+def test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash(make_lab: Callable[[int], Lab]) -> None:
+    (node,) = make_lab(1).nodes
+    if HAS_LASTING_TABLES:
+        daemon = start_approved(node, "--allow", "web*")
+        daemon.signal(signal.SIGKILL)
+        daemon.wait(20)
+        assert "from_tunnels" in node.run("nft", "list", "ruleset").stdout
+        start_approved(node)
+    else:
+        status, line = last_words(start(node, *OWNED, "--allow", "web*"))
+        assert (status, line.partition(",")[0]) == (1, "--allow needs nftables in Linux 6.9")
+        assert "wgoverlay" not in node.run("ip", "link").stdout
+    assert "wesher" not in node.run("nft", "list", "tables").stdout

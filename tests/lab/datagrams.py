@@ -1,0 +1,71 @@
+"""A dense stream of datagrams between two network namespaces, to find the briefest gap in a firewall or a tunnel."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from tests.lab.namespaces import inside_network
+
+_INTERVAL_S: Final = 0.005
+_DRAIN_S: Final = 2.0
+_SO_RCVBUFFORCE: Final = 33
+
+
+@dataclass
+class Tally:
+    """How many datagrams went to each port, and how many arrived at which."""
+
+    sent: int = 0
+    arrived: Counter[int] = field(default_factory=Counter)
+
+
+@contextmanager
+def stream_datagrams(source_pid: int, target_pid: int, address: str, ports: Sequence[int]) -> Iterator[Tally]:
+    """Send to each of the target's `ports` during the block. The tally is complete after it. A pid of 0 stands
+    for this machine, which is only for tests in the VM."""
+    tally, is_over = Tally(), threading.Event()
+    with ExitStack() as stack:
+        sender = stack.enter_context(_open_socket(source_pid))
+        receivers = {port: stack.enter_context(_open_socket(target_pid)) for port in ports}
+        for port, receiver in receivers.items():
+            receiver.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 8 << 20)
+            receiver.bind(("", port))
+
+        def collect() -> None:
+            for port, receiver in receivers.items():
+                with suppress(BlockingIOError):
+                    while receiver.recv(1, socket.MSG_DONTWAIT):
+                        tally.arrived[port] += 1
+
+        def send() -> None:
+            while not is_over.wait(_INTERVAL_S):
+                tally.sent += 1
+                for port in ports:
+                    with suppress(OSError):  # counts as lost
+                        sender.sendto(b"x", (address, port))
+                collect()
+
+        thread = threading.Thread(target=send)
+        thread.start()
+        try:
+            yield tally
+        finally:
+            is_over.set()
+            thread.join()
+        time.sleep(_DRAIN_S)
+        collect()
+    print(f"{tally.sent} datagrams to each of the ports {ports}; arrived: {dict(tally.arrived)}")
+
+
+def _open_socket(pid: int) -> socket.socket:
+    if pid == 0:
+        return socket.socket(type=socket.SOCK_DGRAM)
+    with open(f"/proc/{pid}/ns/net", "rb") as network, inside_network(network.fileno()):
+        return socket.socket(type=socket.SOCK_DGRAM)

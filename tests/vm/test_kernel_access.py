@@ -1,0 +1,56 @@
+"""Access rules with the kernel's WireGuard, on a kernel that drops a table along with the socket that owns it."""
+
+from __future__ import annotations
+
+import base64
+from functools import partial
+
+import pytest
+
+from tests.e2e import labs, test_access_rules
+from tests.e2e.owned_mesh import OWNER, publish, start_approved
+from tests.lab import Lab, until
+from tests.lab.datagrams import stream_datagrams
+from tests.vm import services
+from tests.vm.services import AGENT, HELPER, SOCKET, main_pid, run
+
+pytestmark = [pytest.mark.vm, pytest.mark.nightly]
+
+make_lab = labs.make_lab
+
+test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash = (
+    test_access_rules.test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash
+)
+
+
+def has_new_helper(previous: int) -> bool:
+    return main_pid(HELPER) not in (0, previous) and services.get_property(HELPER, "StatusText") == "serving the agent"
+
+
+def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
+    services.install()
+    with Lab(1) as lab:
+        services.connect_to_lab(lab)
+        (web,) = lab.nodes
+        start_approved(web)
+        services.configure(join=web.address, bind_addr=services.ADDRESS, owner=OWNER.option, allow=f"{web.name}:5432")
+        try:
+            run("systemctl", "start", SOCKET, AGENT)
+            own = services.status()["node"]
+            assert own["backend"] == "kernel"
+            keys = (base64.b64decode(own[name]) for name in ("public_key", "gossip_key"))
+            publish(web, OWNER.approve(own["name"], next(keys), next(keys), own["overlay_addr"]))
+            until(lambda: web.ping(own["name"]), 60, "the tunnel works")
+
+            with stream_datagrams(web.inside.pid, 0, own["overlay_addr"], (5432, 22)) as tally:
+                for command in (("restart",), ("kill", "--signal=KILL"), ("kill", "--signal=USR2")):
+                    previous = main_pid(HELPER)
+                    run("systemctl", *command, HELPER)
+                    run("nft", "flush", "ruleset")
+                    until(partial(has_new_helper, previous), 60, "the next helper serves the agent")
+                    until(lambda: services.is_active(AGENT), 60, "the agent is up")
+            assert tally.arrived == {5432: tally.sent}
+        finally:
+            run("systemctl", "stop", AGENT, HELPER, SOCKET)
+            run("sh", "-c", "rm -rf /var/lib/wesher/* /var/lib/wesher-priv/*")
+    assert "wesher" not in run("nft", "list", "tables")
