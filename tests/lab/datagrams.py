@@ -13,7 +13,6 @@ from typing import Final
 
 from tests.lab.namespaces import inside_network
 
-_INTERVAL_S: Final = 0.005
 _DRAIN_S: Final = 2.0
 _SO_RCVBUFFORCE: Final = 33
 
@@ -27,7 +26,9 @@ class Tally:
 
 
 @contextmanager
-def stream_datagrams(source_pid: int, target_pid: int, address: str, ports: Sequence[int]) -> Iterator[Tally]:
+def stream_datagrams(
+    source_pid: int, target_pid: int, address: str, ports: Sequence[int], interval_s: float = 0.005
+) -> Iterator[Tally]:
     """Send to each of the target's `ports` during the block. The tally is complete after it. A pid of 0 stands
     for this machine, which is only for tests in the VM."""
     tally, is_over = Tally(), threading.Event()
@@ -45,7 +46,7 @@ def stream_datagrams(source_pid: int, target_pid: int, address: str, ports: Sequ
                         tally.arrived[port] += 1
 
         def send() -> None:
-            while not is_over.wait(_INTERVAL_S):
+            while not is_over.wait(interval_s):
                 tally.sent += 1
                 for port in ports:
                     with suppress(OSError):  # counts as lost

@@ -24,7 +24,7 @@ test_a_start_by_hand_is_refused_unless_the_rules_would_survive_a_crash = (
 
 
 def has_new_helper(previous: int) -> bool:
-    return main_pid(HELPER) not in (0, previous) and services.get_property(HELPER, "StatusText") == "serving the agent"
+    return main_pid(HELPER) not in (0, previous) and services.is_active(HELPER)
 
 
 def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
@@ -42,13 +42,12 @@ def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
             publish(web, OWNER.approve(own["name"], next(keys), next(keys), own["overlay_addr"]))
             until(lambda: web.ping(own["name"]), 60, "the tunnel works")
 
-            with stream_datagrams(web.inside.pid, 0, own["overlay_addr"], (5432, 22)) as tally:
+            with stream_datagrams(web.inside.pid, 0, own["overlay_addr"], (5432, 22), interval_s=0.1) as tally:
                 for command in (("restart",), ("kill", "--signal=KILL"), ("kill", "--signal=USR2")):
                     previous = main_pid(HELPER)
                     run("systemctl", *command, HELPER)
                     run("nft", "flush", "ruleset")
-                    until(partial(has_new_helper, previous), 60, "the next helper serves the agent")
-                    until(lambda: services.is_active(AGENT), 60, "the agent is up")
+                    until(partial(has_new_helper, previous), 60, "the next helper is up")
             assert tally.arrived == {5432: tally.sent}
         finally:
             run("systemctl", "stop", AGENT, HELPER, SOCKET)

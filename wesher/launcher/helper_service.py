@@ -40,7 +40,7 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard import link as links
-from wesher.launcher.wireguard.access_table import STORED_FD_NAME
+from wesher.launcher.wireguard.access_table import STORED_FD_NAME, choose_table_flags
 from wesher.launcher.wireguard.backend import make_no_wireguard_error
 from wesher.messages import fill_standard_descriptors
 from wesher.options import unquote_variables
@@ -82,6 +82,8 @@ def launch_helper(arguments: HelperArguments) -> NoReturn:
                 "no socket to listen on; pass --listen PATH, or run `wesher`, which starts the helper itself"
             )
         _check_no_other_helper(arguments.listen)
+        if pinned.allow:
+            choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
     with closing(Preflight(pinned)) as preflight:
         uapi = _connect_wireguard_go(arguments, preflight)
         if (warning := preflight.check_overlay()) is not None:

@@ -61,6 +61,7 @@ from wesher.launcher.spawn import (
     spawn,
 )
 from wesher.launcher.wireguard import wireguard_go
+from wesher.launcher.wireguard.access_table import choose_table_flags
 from wesher.launcher.wireguard.backend import try_kernel_wireguard
 from wesher.messages import fill_standard_descriptors
 from wesher.options import SANDBOX_OFF
@@ -94,6 +95,8 @@ def launch(plan: LaunchPlan) -> NoReturn:
     LaunchError."""
     config = plan.agent_config
     _reset_process_and_check_host(plan, (plan.agent_user, plan.helper_user))
+    if plan.pinned.allow:
+        choose_table_flags(has_store=False)  # an old kernel is refused before anything has been created
     sockets = _open_and_store_sockets(plan)
     in_kernel = _run_preflight(plan)
     _hand_over_directories(plan)
