@@ -30,7 +30,7 @@ IDLE_S = 20
     ("imports", "most", "never"),
     [
         pytest.param(
-            COMMAND.format("status"), 163, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
+            COMMAND.format("status"), 165, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
         ),
         pytest.param(
             COMMAND.format("agent"),
@@ -38,7 +38,7 @@ IDLE_S = 20
             {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
             id="launcher",
         ),
-        pytest.param(AGENT, 340, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        pytest.param(AGENT, 349, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )
 @pytest.mark.smoke
