@@ -7,12 +7,13 @@ A test shows that a datagram is lost by a later one that arrives. So it needs no
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
 import pytest
 
-from tests.lab import Cloud, Kind, Lab, Node, Router, bound, close_firewall, make_public
+from tests.lab import Backbone, Cloud, Kind, Lab, Node, Router, bound, close_firewall, make_public
 from tests.lab.clouds import TunnelPackets
 from tests.lab.namespaces import inside
 
@@ -88,8 +89,10 @@ def test_a_router_lets_in_only_answers(lab: Lab, open_port: Open, kind: Kind) ->
     ("kind", "is_as_expected"),
     [
         (Kind.KEEP, lambda ports: set(ports) == {GOSSIP}),
+        (Kind.OPEN, lambda ports: set(ports) == {GOSSIP}),
         (Kind.FIREWALL, lambda ports: set(ports) == {GOSSIP}),
-        (Kind.MOVED, lambda ports: all(40000 <= port < 50000 for port in ports)),
+        (Kind.MOVED, lambda ports: len(set(ports)) == 1 and 40000 <= ports[0] < 50000),
+        (Kind.DOUBLE, lambda ports: len(set(ports)) == 1 and 40000 <= ports[0] < 50000),
         (Kind.RANDOM, lambda ports: len(set(ports)) > 1),
     ],
 )
@@ -106,6 +109,44 @@ def test_each_kind_of_router_treats_source_ports_in_its_way(
     ports = [here.ask(open_port(asked, number))[1] for number in range(5000, 5005)]
 
     assert is_as_expected(ports), ports
+
+
+@pytest.mark.parametrize(("kind", "keeps_port"), [(Kind.KEEP, True), (Kind.OPEN, False)])
+def test_an_unsolicited_packet_takes_the_port_of_an_open_router_away(
+    make_lab: Callable[[int], Lab], open_port: Open, kind: Kind, keeps_port: bool
+) -> None:
+    lab = make_lab(2)
+    node, public = lab.nodes
+    make_public(public)
+    router = Router(lab, [node], kind)
+    here, outside = map(open_port, lab.nodes)
+    address, _ = open_port(node, WIREGUARD).ask(outside)
+
+    outside.send((address, GOSSIP))
+
+    assert (here.ask(outside) == (router.address, GOSSIP)) == keeps_port
+
+
+def test_the_backbone_delays_packets_and_loses_its_share(make_lab: Callable[[int], Lab], open_port: Open) -> None:
+    lab = make_lab(2)
+    node, public = lab.nodes
+    make_public(public)
+    Router(lab, [node], Kind.DOUBLE)
+    here, outside = map(open_port, lab.nodes)
+    with Backbone(lab, delay_s=0.1) as backbone:
+        here.ask(outside)  # after which the Ethernet addresses are known
+        began = time.monotonic()
+        here.ask(outside)
+        assert time.monotonic() - began >= 0.2
+
+        backbone.loss = 0.5
+        for _ in range(100):
+            here.send(outside, "perhaps")
+        arrived = [outside.receive()]
+        backbone.loss = 0
+        here.send(outside, "last")
+        arrived += iter(outside.receive, ("last", arrived[0][1]))
+        assert 20 < len(arrived) < 80
 
 
 def test_nodes_behind_one_router_reach_each_other_and_others_can_have_their_addresses(

@@ -7,6 +7,7 @@ its own, because a program can take two addresses in one /24 for neighbours.
     Router(lab, [a, b])    # a home or an office (routers.py)
     Cloud(lab, [c, d])     # servers whose public addresses a cloud translates (clouds.py)
     close_firewall(node)   # a firewall on the node itself (host_firewall.py)
+    Backbone(lab)          # delay, packet loss and cuts between all of these (backbone.py)
 
 Call them before any program runs on the nodes. After that, `node.address` is the address at which others reach the
 node. A node behind a `Router` has only an address for its neighbours.
@@ -44,11 +45,13 @@ def attach(interface: str, address: str) -> Sequence[str]:
 class Gateway:
     """The router of a network. Its interface `wan` leads to the Internet, and `inside` to the nodes.
 
-    The nodes are on a bridge of their own. So other networks can have the same addresses.
+    The nodes are on a bridge of their own. So other networks can have the same addresses. `mac` is the Ethernet
+    address with which their packets cross the Internet.
     """
 
     def __init__(self, lab: Lab) -> None:
         self.number = len(lab.routers) + 1
+        self.mac = f"02:00:00:00:01:{self.number:02x}"
         self.router = Namespaces(ROUTER)
         lab.routers.append(self.router)
         self._lan = lab.lan
@@ -56,7 +59,7 @@ class Gateway:
         lab.lan.ip(
             f"link add name {self.bridge} type bridge mcast_snooping 0",
             f"link set dev {self.bridge} up",
-            f"link add name wan{self.number} type veth peer name wan netns {self.router.pid}",
+            f"link add name wan{self.number} type veth peer name wan address {self.mac} netns {self.router.pid}",
             f"link set dev wan{self.number} master lan up",
             f"link add name in{self.number} type veth peer name inside netns {self.router.pid}",
             f"link set dev in{self.number} master {self.bridge} up",
