@@ -73,7 +73,7 @@ def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab, begi
     lab = make_lab(4)
     public, laptop, nas, desk = lab.nodes
     Router(lab, [laptop, nas])
-    Router(lab, [desk], Kind.MOVED)
+    Router(lab, [desk], Kind.RANDOM)  # so that no direct path replaces the relay
     assert laptop.address == desk.address
     start_around(public, lab.nodes[1:], begin)
     until(lambda: way(laptop, nas) == nas.address and way(nas, laptop) == laptop.address, 30, "neighbours meet")

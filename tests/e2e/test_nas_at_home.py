@@ -46,7 +46,7 @@ def test_a_laptop_reaches_the_nas_through_a_relay_when_away_and_directly_at_home
     until(lambda: who_answers(at_home, nas.address) == "NAS", 10, "it reaches the NAS without a gateway")
 
     start(neighbour, "--join", server.address, "--routes", f"{only_nas}={nas.address}")
-    start(away, "--join", server.address, "--accept-routes", only_nas)
+    start(away, "--join", server.address, "--accept-routes", only_nas, "--no-direct")  # so that it stays relayed
 
     until(lambda: who_answers(away, nas.address) == "NAS", 20, "the other laptop reaches the NAS")
     (way,) = [peer["relay"] for peer in status(away)["peers"] if peer["name"] == neighbour.name]

@@ -150,7 +150,7 @@ def test_a_start_replaces_the_link_of_a_crashed_go_wesher_but_not_of_a_running_o
 
 @pytest.fixture(scope="module")
 def hidden_mesh() -> Iterator[tuple[Node, Node, Node]]:
-    """Return a public node with a network behind it, and two hidden nodes that accept this network.
+    """Return a public node with a network behind it, and two hidden nodes that accept this network and stay relayed.
 
     The last test ends the public node.
     """
@@ -161,7 +161,7 @@ def hidden_mesh() -> Iterator[tuple[Node, Node, Node]]:
         start(public, "--routes", NETWORK)
         for node in (laptop, desk):
             Router(lab, [node], Kind.RANDOM)
-            start(node, "--join", public.address, "--accept-routes", NETWORK)
+            start(node, "--join", public.address, "--accept-routes", NETWORK, "--no-direct")
         await_mesh(lab.nodes)
         yield public, laptop, desk
 
