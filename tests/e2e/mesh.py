@@ -6,10 +6,11 @@ import base64
 import hashlib
 import json
 import re
+import socket
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from tests.lab import Daemon, Node, until
+from tests.lab import Daemon, Node, bound, until
 from wesher.bounded_json import to_json
 from wesher.control import daemon as control
 from wesher.control.answers import NodeStatus
@@ -135,6 +136,29 @@ def send(node: Node, kind: type[Command], **arguments: Any) -> Command:
 def status(node: Node, interface: str = INTERFACE) -> dict[str, Any]:
     """Return the answer of `wesher status --json`."""
     return ask(node, NodeStatus, interface)
+
+
+def read_metrics(node: Node) -> str:
+    """Return the node's metrics page."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(bound(10))
+        connection.connect(control.Daemon(f"{node.inside.root}/run/wesher", INTERFACE).socket_path)
+        connection.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
+        with connection.makefile(newline="") as response:
+            return response.read().partition("\r\n\r\n")[2]
+
+
+def read_counter(node: Node, name: str) -> int:
+    """Return a counter of the node's metrics, summed over its labels."""
+    page = read_metrics(node)
+    found = re.findall(rf"^{name}(?:{{.*}})? (\d+)$", page, re.MULTILINE)
+    assert found, page
+    return sum(map(int, found))
+
+
+def count_relayed(node: Node) -> int:
+    """Return the number of packets that the node has forwarded."""
+    return read_counter(node, "wesher_relayed_packets_total")
 
 
 def complaints(text: str) -> list[str]:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Callable, Sequence
 
 import pytest
 
-from tests.e2e.mesh import managed_names, pings_by_name, start, status
+from tests.e2e.mesh import count_relayed, managed_names, pings_by_name, start, status
 from tests.lab import Daemon, Kind, Lab, Node, Router, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -39,15 +38,6 @@ while time.monotonic() < end:
     time.sleep(0.001)
 """
 """Sends up to 20,000 packets per second, which are four times as many as a relay forwards."""
-
-
-def count_relayed(node: Node) -> int:
-    """Return the number of packets that the node has forwarded."""
-    socket = "/run/wesher/wgoverlay.sock"
-    page = node.run("curl", "--silent", "--unix-socket", socket, "http://localhost/metrics").stdout
-    found = re.search(r"^wesher_relayed_packets_total (\d+)$", page, re.MULTILINE)
-    assert found is not None, page
-    return int(found[1])
 
 
 def start_hidden(lab: Lab, nodes: Sequence[Node], contact: Node) -> list[Daemon]:

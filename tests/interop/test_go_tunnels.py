@@ -8,10 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, managed_names, public_key, start, status
+from tests.e2e.homes import DIRECT_WITHIN_S, keep_pinging
+from tests.e2e.mesh import INTERFACE, managed_names, public_key, read_counter, start, status
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import DEVICE_FILE, device, give_tunnels, overlay
-from tests.lab import Lab, Node, Router, make_public, until
+from tests.lab import Lab, Node, Pinging, Router, make_public, until
 
 pytestmark = [pytest.mark.root, pytest.mark.go]
 
@@ -76,6 +77,28 @@ def test_a_hidden_node_reopens_its_tunnel_and_never_roams_into_it(
     until(lambda: count_filtered(laptop) > before, 10, "the initiation arrives through the tunnel")
     assert f"{theirs.address}:51820" in {peer.endpoint for peer in device(laptop).peers}
     until(lambda: theirs.ping(overlay(laptop.name)), 5, "the tunnel works again")
+
+
+@pytest.mark.nightly
+def test_a_busy_tunnel_to_a_go_node_gets_no_attempt_at_hole_punching(
+    make_lab: Callable[[int], Lab], peers: GoPeers
+) -> None:
+    """The Go node would complain about the offer, and the tunnel would pause."""
+    public, laptop, theirs = (lab := make_lab(3)).nodes
+    make_public(public)
+    make_public(theirs)
+    Router(lab, [laptop])
+    start(public)
+    start(laptop, "--join", public.address)
+    until(lambda: status(laptop)["node"]["hidden"] and laptop.ping(public.name), 10, "the laptop is in the mesh")
+    peers.allow(UNREACHABLE_IN_TUNNEL)
+    peers.start(theirs.name, theirs.address, node=theirs, meta=give_tunnels(theirs, laptop), join=[public.address])
+    until(lambda: laptop.ping(theirs.name), 10, "the tunnel works")
+
+    pinging = Pinging(laptop.start_program, theirs.name, 0.05)
+    keep_pinging(pinging, DIRECT_WITHIN_S)
+
+    assert (pinging.losses(), read_counter(laptop, "wesher_nat_traversals_total")) == (set(), 0)
 
 
 def test_a_node_that_joins_through_a_go_node_knows_by_then_that_it_is_hidden(

@@ -1,0 +1,38 @@
+"""NAT traversal on the kernel's WireGuard, which has its own roaming, timers and choice of source address."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e import labs
+from tests.e2e.homes import FALLBACK_S, SWITCH_S, assert_pauses_below, build_homes, keep_pinging
+from tests.e2e.mesh import count_relayed, status
+from tests.lab import Kind, Lab, Pinging
+
+pytestmark = [pytest.mark.vm, pytest.mark.nightly]
+
+make_lab, lab = labs.make_lab, labs.lab
+
+FULL_SIZE = "-M", "do", "-s", "1392"  # 1420 bytes with the headers
+
+
+@pytest.mark.parametrize(
+    ("kinds", "has_ipv6"), [((Kind.KEEP, Kind.MOVED), False), ((Kind.RANDOM, Kind.RANDOM), True)], ids=["ipv4", "ipv6"]
+)
+def test_packets_of_full_size_switch_to_a_direct_path_and_back(
+    lab: Lab, kinds: tuple[Kind, Kind], has_ipv6: bool
+) -> None:
+    with build_homes(lab, *kinds, has_ipv6=has_ipv6) as homes:
+        homes.start()
+        assert status(homes.laptop)["node"]["backend"] == "kernel"
+        pinging = Pinging(lambda *argv: homes.laptop.start_program(*argv, *FULL_SIZE), homes.desk.name, 0.2)
+        homes.await_direct(lambda: pinging.exchanges)
+        homes.assert_relay_is_unused(pinging)
+        assert_pauses_below(SWITCH_S, pinging)
+
+        relayed = count_relayed(homes.relay)
+        homes.cut()
+        keep_pinging(pinging, 0.5)
+        assert_pauses_below(FALLBACK_S, pinging)
+        assert count_relayed(homes.relay) > relayed
+        print(lab.report())  # a slow guest may need several attempts
