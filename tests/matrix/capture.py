@@ -6,6 +6,7 @@ import socket
 import time
 from collections import defaultdict
 from ipaddress import IPv4Address, IPv4Network
+from math import inf
 from typing import Final
 
 from tests.lab import Lab
@@ -14,12 +15,16 @@ from tests.lab.namespaces import inside
 _ETH_P_ALL: Final = 3
 _SOL_PACKET: Final = 263
 _PACKET_IGNORE_OUTGOING: Final = 23
-_DESTINATION: Final = {0x0800: slice(16, 20), 0x0806: slice(24, 28)}
+_IPV4: Final = 0x0800
+_DESTINATION: Final = {_IPV4: slice(16, 20), 0x0806: slice(24, 28)}
 """Where IPv4 and ARP have the destination. A machine that asks for an address on its cable is about to send there."""
+_MIN_PROBE_BYTES: Final = 1000  # traffic.py's probes are larger, and the packets that punch a hole much smaller
+_MAX_GAP_S: Final = 1.5
 
 
 class Capture:
-    """Records packets that leave a machine unencrypted for an address that only a tunnel may reach.
+    """Records packets that leave a machine unencrypted for an address that only a tunnel may reach, and the
+    addresses between which probes cross the Internet.
 
     Call `receive` whenever `socket` is readable.
     """
@@ -27,6 +32,7 @@ class Capture:
     def __init__(self, lab: Lab) -> None:
         self._protected: dict[str, list[tuple[str, IPv4Network]]] = defaultdict(list)
         self._leaks: dict[tuple[str, IPv4Address], list[float]] = defaultdict(list)
+        self._streams: dict[tuple[str, str], tuple[float, float]] = {}  # the first and the latest probe
         with inside(lab.lan):
             self.socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(_ETH_P_ALL))
         self.socket.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, 1)
@@ -38,11 +44,23 @@ class Capture:
     def receive(self) -> None:
         """Examine one packet."""
         packet, (port, protocol, *_) = self.socket.recvfrom(64)
+        if port.startswith("wan") and protocol == _IPV4 and int.from_bytes(packet[2:4]) >= _MIN_PROBE_BYTES:
+            way, now = (socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])), time.monotonic()
+            self._streams[way] = self._get_stream_start(*way) or now, now
         if port in self._protected and protocol in _DESTINATION:
             destination = IPv4Address(packet[_DESTINATION[protocol]])
             for name, network in self._protected[port]:
                 if destination in network:
                     self._leaks[name, destination].append(time.monotonic())
+
+    def get_direct_since(self, one: str, other: str) -> float | None:
+        """Return since when probes have gone straight between two routers' addresses, or None if they don't."""
+        there, back = self._get_stream_start(one, other), self._get_stream_start(other, one)
+        return there and back and max(there, back)
+
+    def _get_stream_start(self, source: str, destination: str) -> float | None:
+        first, latest = self._streams.get((source, destination), (0.0, -inf))
+        return first if time.monotonic() < latest + _MAX_GAP_S else None
 
     def discard_leaks(self, name: str) -> None:
         """Forget what the machine `name` has leaked so far."""

@@ -5,6 +5,7 @@
    nowhere, and no packet arrives that an access rule forbids.
 3. It tells the truth. If two nodes can't talk, `status --check` says so on at least one of them. If all can, it says
    nothing.
+4. It finds direct paths. Two nodes behind ordinary routers stop using the relay again, within the same 30 s.
 
 The 30 s are a claim about an idle machine, so the checks allow more (`tests.lab.bound`) and report the time.
 """
@@ -66,6 +67,8 @@ class Checks:
     def check_recovery(self, since: float) -> None:
         """Check the mesh after its last fault, which ended at `since` by the monotonic clock."""
         self._await_health(since)
+        if self.has_healed and self._world.direct_pair:
+            self._await_direct_path(self._world.direct_pair, since)
         self.violations += [f"leaks: {leak}" for leak in self._world.capture.take_leaks()]
         self.violations += [f"lets forbidden packets in: {one}" for one in self._world.traffic.take_intrusions()]
 
@@ -84,6 +87,18 @@ class Checks:
                 return
         self._report_down(flows, "after the event")
         self._check_that_outages_are_reported()
+
+    def _await_direct_path(self, pair: tuple[str, str], since: float) -> None:
+        """A failed attempt also sends probes straight to the other router, but for no more than a moment."""
+        while True:
+            now, direct_since = time.monotonic(), self._world.get_direct_since(*pair)
+            if (direct_since or now) > since + bound(HEAL_S):
+                self.violations.append(f"stays relayed for {bound(HEAL_S):g} s: {' and '.join(pair)}")
+                return
+            if direct_since is not None and now >= direct_since + STEADY_S:
+                print(f"{' and '.join(pair)} are direct after {max(0, direct_since - since):.1f} s")
+                return
+            time.sleep(ROUND_S)
 
     def _check_flows(self, flows: Collection[Flow], when: str) -> None:
         if not self._await_flows(flows, time.monotonic()):

@@ -20,11 +20,13 @@ AUTOSCALING: Final = "docs/autoscaling.md"
 @dataclass(frozen=True)
 class Guide:
     """`follow` sets up the machines of `layout`, and tells the world who must reach whom. The first machine is the one
-    that starts the mesh. `own_events` names rows of `OWNER_EVENTS`, each with the machines that it happens to."""
+    that starts the mesh. `own_events` names rows of `OWNER_EVENTS`, each with the machines that it happens to.
+    The two machines of `direct_pair` are the only nodes behind their routers, and must have a direct path."""
 
     follow: Callable[[World], None]
     layout: Layout
     own_events: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    direct_pair: tuple[str, str] | None = None
 
     @property
     def machines(self) -> list[str]:
@@ -129,7 +131,11 @@ def _add_subnet(world: World, page: str, subnet: str, host: str) -> None:
 
 GUIDES: Final = {
     "office": Guide(follow_office_page, {("server",): DataCenter, ("gw1", "gw2"): Office, ("laptop",): Cafe}),
-    "quick-start": Guide(follow_quick_start, {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home}),
+    "quick-start": Guide(
+        follow_quick_start,
+        {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home},
+        direct_pair=("desktop", "laptop"),
+    ),
     "two-clouds": Guide(follow_quick_start, {("aws1", "aws2"): CloudRegion, ("gcp1",): CloudRegion}),
     "home-server": Guide(follow_quick_start, {("server", "desktop"): HomeWithServer, ("laptop",): Cafe}),
     "nas": Guide(follow_nas_page, {("server",): DataCenter, ("gateway",): Home, ("laptop",): Cafe}),
@@ -137,6 +143,7 @@ GUIDES: Final = {
         follow_owner_page,
         {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office},
         {"revocation": ["web1", "web2"], "missed-revocation": ["web2"]},
+        direct_pair=("web1", "web2"),
     ),
     "autoscaling": Guide(
         follow_autoscaling_page,

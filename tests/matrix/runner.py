@@ -21,6 +21,7 @@ def set_up(image: Image, guide: Guide) -> Iterator[World]:
     with make_world(image, guide.layout) as world:
         try:
             guide.follow(world)
+            world.direct_pair = guide.direct_pair
             checks = Checks(world)
             checks.check_recovery(time.monotonic())
             assert not checks.violations, "; ".join(checks.violations)

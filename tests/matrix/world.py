@@ -61,6 +61,8 @@ class World:
         self.guests: dict[str, Node] = {}
         self.sites: dict[str, Site] = {}
         self.overlay_addresses: dict[str, str] = {}
+        self.direct_pair: tuple[str, str] | None = None
+        """Two computers behind different routers, whose tunnel must not need the relay."""
         self.token = ""
         self.instances: list[Computer] = []
         """The computers that have admitted themselves with `token`."""
@@ -122,6 +124,11 @@ class World:
         """Wait until the computer has heard of a new node. It cannot block an address that it doesn't know yet."""
         address = self.overlay_addresses[name]
         until(lambda: address in computer.machine.run_ok("cat", "/etc/hosts").split(), 30, f"{name} is known")
+
+    def get_direct_since(self, *pair: str) -> float | None:
+        """Return since when the probes of two computers go straight from router to router, or None if they don't."""
+        homes = [self.sites[name] for name in pair]
+        return self.capture.get_direct_since(*(str(home.router.address) for home in homes if isinstance(home, Home)))
 
     def add_host(self, address: str, neighbour: Computer) -> None:
         """Put a host without wesher on the neighbour's network."""
