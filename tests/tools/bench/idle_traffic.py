@@ -1,7 +1,6 @@
 """The traffic of an idle laptop behind NAT, as a hotspot would bill it: IP bytes in both directions.
 
-The mesh has one public server, and each laptop has a router of its own. To measure another program in the same lab,
-pass `measure_laptops` a function that starts it.
+The mesh has one public server, and each laptop has a router of its own.
 """
 
 import time
@@ -9,11 +8,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final
 
-from tests.e2e.mesh import managed_names, pings_by_name
-from tests.e2e.owned_mesh import OWNED, approve
-from tests.lab import Lab, Node, until
+from tests.lab import Lab, Node
 from tests.lab.internet import make_public
 from tests.lab.routers import Router
+from tests.tools.bench.nebula import Nebula
 from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
 
@@ -29,13 +27,17 @@ StartMesh = Callable[[Node, Sequence[Node]], None]
 
 
 def measure_idle_traffic(
-    program: Program, *, has_owner: bool, settle_s: float = SETTLE_S, idle_s: float = IDLE_S
+    program: Program | Nebula, *, has_owner: bool, settle_s: float = SETTLE_S, idle_s: float = IDLE_S
 ) -> Iterator[Result]:
-    """Measure a wesher, unless it is the Go program, which doesn't work behind NAT."""
-    if not program.is_go:
-        traffic = measure_laptops(partial(_start_wesher, program, has_owner=has_owner), settle_s, idle_s)
-        what = f"traffic of an idle node behind NAT{', with an owner' * has_owner}, MB/h"
-        yield Result(what, traffic, SIZE, aim=4)
+    """Nebula always has a certificate authority, which counts as an owner. It is measured once, with its relay."""
+    if isinstance(program, Program):
+        start_mesh: StartMesh = partial(program.start_mesh, has_owner=has_owner)
+    elif has_owner and program.has_relay:
+        start_mesh = program.start_mesh
+    else:
+        return
+    what = f"traffic of an idle node behind NAT{', with an owner' * has_owner}, MB/h"
+    yield Result(what, measure_laptops(start_mesh, settle_s, idle_s), SIZE, aim=4)
 
 
 def measure_laptops(start_mesh: StartMesh, settle_s: float = SETTLE_S, idle_s: float = IDLE_S) -> float:
@@ -60,13 +62,3 @@ def count_ip_bytes(node: Node) -> int:
         return sum(int(node.read(f"/sys/class/net/eth0/statistics/{way}_{unit}")) for way in ("rx", "tx"))
 
     return count("bytes") - _ETHERNET_HEADER_BYTES * count("packets")
-
-
-def _start_wesher(program: Program, server: Node, laptops: Sequence[Node], *, has_owner: bool) -> None:
-    for node in (server, *laptops):
-        program.start(node, *OWNED * has_owner, *(() if node is server else ("--join", server.address)))
-        if has_owner:
-            approve(node, node)
-    for node, other in zip(laptops, (*laptops[1:], laptops[0]), strict=True):
-        until(lambda n=node: len(managed_names(n)) == len(laptops), 120, f"{node.name} has all peers")
-        until(partial(pings_by_name, node, other), 60, f"{node.name} pings {other.name}")

@@ -5,13 +5,14 @@ import os
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, pings_by_name
+from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Daemon, Lab, Node, until
 from tests.tools.bench.helper import read_proportional_memory, seconds
 from tests.tools.bench.table import Result
@@ -29,6 +30,10 @@ class Program:
     is_ours: bool
 
     @property
+    def title(self) -> str:
+        return "ours" if self.is_ours else "other"
+
+    @property
     def is_go(self) -> bool:
         return not Path(self.path).with_name("wesher-privhelper").exists()
 
@@ -44,6 +49,16 @@ class Program:
             return node.start_program(self.path, "--cluster-key", CLUSTER_KEY_TEXT, *arguments)
         node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
         return node.start_program(self.path, "--user", USERS, "--cluster-key-file", KEY_FILE, *arguments)
+
+    def start_mesh(self, server: Node, laptops: Sequence[Node], *, has_owner: bool = False) -> None:
+        """Start a mesh around a public server, and wait until the laptops know and reach each other."""
+        for node in (server, *laptops):
+            self.start(node, *OWNED * has_owner, *(() if node is server else ("--join", server.address)))
+            if has_owner:
+                approve(node, node)
+        for node, other in zip(laptops, (*laptops[1:], laptops[0]), strict=True):
+            until(lambda n=node: len(managed_names(n)) == len(laptops), 120, f"{node.name} has all peers")
+            until(partial(pings_by_name, node, other), 60, f"{node.name} pings {other.name}")
 
     def notices_failure(self, node: Node, name: str) -> bool:
         """Return whether the daemon of `node` considers a member failed. Ours keeps the member's name for a while."""
@@ -86,12 +101,16 @@ def measure_throughput(program: Program, seconds: int) -> Iterator[Result]:
         program.prepare(member)
         program.start(member)
         join(program, node, member)
-        member.start_program("iperf3", "--server", "--one-off")
-        until(lambda: member.run("ss", "-Hltn", "sport = :5201").stdout, 20, "iperf3 listens")
-        client = node.run("iperf3", "--client", member.name, "--time", str(seconds), "--json", timeout=seconds + 30)
-        yield Result(
-            "throughput of a tunnel, Mbit/s", json.loads(client.stdout)["end"]["sum_received"]["bits_per_second"] / 1e6
-        )
+        yield Result("throughput of a tunnel, Mbit/s", run_iperf(node, member, seconds))
+
+
+def run_iperf(sender: Node, receiver: Node, seconds: int) -> float:
+    """Return the throughput of one TCP connection to the receiver's name, in Mbit/s."""
+    server = receiver.start_program("iperf3", "--server", "--one-off")
+    until(lambda: receiver.run("ss", "-Hltn", "sport = :5201").stdout, 20, "iperf3 listens")
+    client = sender.run("iperf3", "--client", receiver.name, "--time", str(seconds), "--json", timeout=seconds + 30)
+    server.wait(30)
+    return float(json.loads(client.stdout)["end"]["sum_received"]["bits_per_second"]) / 1e6
 
 
 def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]:

@@ -22,7 +22,7 @@ def draw_by_size(rows: Sequence[Row], file: Path) -> None:
         figure = Figure(figsize=(7.6, 2.6 * -(-len(names) // 2)), layout="constrained")
         for what, axes in zip(names, figure.subplots(-(-len(names) // 2), 2, squeeze=False).flat, strict=False):
             for column, (label, colour) in COLUMNS.items():
-                points = [(row["members"], row[column]) for row in rows if row["what"] == what and row[column]]
+                points = [(row["members"], row[column]) for row in rows if row["what"] == what and row.get(column)]
                 if points:
                     axes.plot(*zip(*sorted(points), strict=True), marker="o", markersize=4, color=colour, label=label)
             axes.set_title(what, fontsize=9, color=INK)

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 class Result(NamedTuple):
     """One measured value. `what` ends with the unit. `size` is the number of members. The benchmark fails if a value is
-    above the `limit`."""
+    above the `limit`. A text in place of a value says why there is none."""
 
     what: str
-    value: float
+    value: float | str
     size: int | None = None
     aim: float | None = None
     limit: float | None = None
@@ -20,11 +20,11 @@ class Result(NamedTuple):
 Row = Mapping[str, Any]
 
 
-def make_rows(ours: Iterable[Result], other: Iterable[Result]) -> list[Row]:
+def make_rows(columns: Mapping[str, Iterable[Result]]) -> list[Row]:
     """Return one row for each `what` and `size`, with the medians. The value is None if a program was not measured."""
-    found: dict[tuple[str, int | None], tuple[list[float], list[float]]] = defaultdict(lambda: ([], []))
+    found: dict[tuple[str, int | None], dict[str, list[Any]]] = defaultdict(lambda: defaultdict(list))
     goals = {}
-    for column, results in enumerate((ours, other)):
+    for column, results in columns.items():
         for what, value, size, aim, limit in results:
             found[what, size][column].append(value)
             goals[what, size] = {"aim": aim, "limit": limit}
@@ -32,11 +32,10 @@ def make_rows(ours: Iterable[Result], other: Iterable[Result]) -> list[Row]:
         {
             "what": what,
             "members": size,
-            "ours": median(mine) if mine else None,
-            "other": median(its) if its else None,
+            **{column: median(values[column]) if values[column] else None for column in columns},
             **goals[what, size],
         }
-        for (what, size), (mine, its) in found.items()
+        for (what, size), values in found.items()
     ]
 
 

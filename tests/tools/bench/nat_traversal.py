@@ -1,0 +1,131 @@
+"""Tunnels between machines behind routers: which become direct, how soon, and what that gains.
+
+Each mesh has one public server, and a packet takes 10 ms from any network to any other. The wire shows whether a path
+is direct (tests/lab/backbone.py), so Nebula is judged in the same way.
+"""
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import combinations_with_replacement
+from statistics import median
+from typing import Final, NamedTuple
+
+from tests.e2e.homes import DIRECT_WITHIN_S, FALLBACK_S, SWITCH_S
+from tests.lab import Backbone, Kind, Lab, Router, make_public, until
+from tests.lab.pinging import Exchange, find_longest_pause, read_exchanges
+from tests.tools.bench.nebula import Nebula
+from tests.tools.bench.node import Program, run_iperf
+from tests.tools.bench.table import Result
+
+KINDS: Final = {
+    "firewall": Kind.FIREWALL,
+    "home": Kind.KEEP,
+    "open": Kind.OPEN,
+    "cone": Kind.MOVED,
+    "double": Kind.DOUBLE,
+    "symmetric": Kind.RANDOM,
+}
+
+SETTLE_S: Final = 5
+WATCH_S: Final = 15  # long enough for the first attempt, but not for a second
+FAST_PING_S: Final = 0.05
+STAGGER_S: Final = 0.3  # between the pairs' first pings
+
+NO_TUNNEL: Final = "no tunnel"
+
+
+class _Pings:
+    """Pings from the machine behind one router to the machine behind another."""
+
+    def __init__(self, backbone: Backbone, one: Router, other: Router, every: float) -> None:
+        self._backbone, self._routers, self._began_at = backbone, (one, other), time.time()
+        self._ping = one.nodes[0].start_program("ping", "-nD", "-i", str(every), other.nodes[0].name)
+
+    @property
+    def exchanges(self) -> list[Exchange]:
+        return read_exchanges(self._ping)
+
+    def is_answered(self, since: float) -> bool:
+        return any(exchange.sent_at > since for exchange in self.exchanges)
+
+    def judge(self) -> float | str:
+        """Return the seconds from the first ping to the first direct answer, or else what there is instead."""
+        if not self.is_answered(since=time.time() - 3):
+            return NO_TUNNEL
+        since = self._backbone.find_direct_since(self.exchanges, *self._routers)
+        return "relayed" if since is None else since - self._began_at
+
+    def stop(self) -> None:
+        self._ping.kill()
+
+
+class _Outcome(NamedTuple):
+    direct_after_s: float | str
+    exchanges: list[Exchange]
+
+
+def measure_nat_matrix(program: Program | Nebula) -> Iterator[Result]:
+    """Measure each pair's time to a direct path with a ping per second, and its longest pause with faster ones."""
+    times = {pair: outcome.direct_after_s for pair, outcome in _ping_all_pairs(program, 1).items()}
+    direct = [seconds for seconds in times.values() if not isinstance(seconds, str)]
+    in_time = sum(seconds <= DIRECT_WITHIN_S for seconds in direct)
+    yield Result(f"pairs of routers with a tunnel, of {len(times)}", sum(one != NO_TUNNEL for one in times.values()))
+    yield Result(f"pairs of routers that are direct within {DIRECT_WITHIN_S} s, of {len(times)}", in_time, aim=14)
+    for pair, seconds in times.items():
+        yield Result(f"  {pair}: direct after, s", seconds)
+    for pair, (seconds, exchanges) in _ping_all_pairs(program, FAST_PING_S).items():
+        pause = NO_TUNNEL if seconds == NO_TUNNEL else find_longest_pause(exchanges, FAST_PING_S)
+        yield Result(f"  {pair}: longest pause, s", pause, aim=None if "symmetric" in pair else SWITCH_S)
+
+
+def _ping_all_pairs(program: Program | Nebula, every: float) -> dict[str, _Outcome]:
+    """Start a mesh with two machines behind each kind of router, and ping between all pairs of kinds at once."""
+    with Lab(1) as lab:
+        left, right = ({name: Router(lab, [lab.add_node()], kind) for name, kind in KINDS.items()} for _ in range(2))
+        server, *laptops = lab.nodes
+        make_public(server)
+        with Backbone(lab) as backbone:
+            program.start_mesh(server, laptops)
+            time.sleep(SETTLE_S)
+            streams = {}
+            for one, other in combinations_with_replacement(KINDS, 2):
+                streams[f"{one}, {other}"] = _Pings(backbone, left[one], right[other], every)
+                time.sleep(STAGGER_S)
+            time.sleep(WATCH_S)
+            return {pair: _Outcome(pings.judge(), pings.exchanges) for pair, pings in streams.items()}
+
+
+def measure_two_homes(program: Program | Nebula, kind: Kind, seconds: int = 3) -> Iterator[Result]:
+    """Measure the path that a home gets to a router of this `kind`, and the fallback if that path is direct."""
+    with Lab(3) as lab:
+        server, laptop, desk = lab.nodes
+        make_public(server)
+        routers = Router(lab, [laptop]), Router(lab, [desk], kind)
+        with Backbone(lab) as backbone:
+            program.start_mesh(server, [laptop, desk])
+            pings = _Pings(backbone, *routers, FAST_PING_S)
+            time.sleep(DIRECT_WITHIN_S)
+            verdict, latest = pings.judge(), pings.exchanges[-20:]
+            pings.stop()
+        if verdict == NO_TUNNEL:
+            return
+        path = verdict if isinstance(verdict, str) else "direct"
+        yield Result(f"round trip between two homes, {path}, ms", median(end - start for start, end in latest) * 1000)
+        for _ in range(3):  # without the delay, whose thread would be the bottleneck
+            yield Result(f"TCP between two homes, {path}, Mbit/s", run_iperf(laptop, desk, seconds))
+        if path == "direct":
+            yield Result("pause when a direct path is cut, s", _measure_fallback(lab, *routers), aim=FALLBACK_S)
+
+
+def _measure_fallback(lab: Lab, one: Router, other: Router) -> float | str:
+    with Backbone(lab) as backbone:
+        pings = _Pings(backbone, one, other, FAST_PING_S)
+        until(lambda: not isinstance(pings.judge(), str), 10, "the path is still direct", 0.2)
+        backbone.cut(one, other)
+        backbone.cut(other, one)
+        cut_at = time.time()
+        with suppress(AssertionError):
+            until(lambda: pings.is_answered(since=cut_at), WATCH_S, "the pings are answered again", 0.2)
+            return find_longest_pause(pings.exchanges, FAST_PING_S)
+        return f"over {time.time() - cut_at:.0f}"

@@ -1,0 +1,64 @@
+"""Nebula as a yardstick, with everything that its example configuration offers for NAT: punch, respond and a relay.
+
+Version 1.6 keeps the path that answers first, which is the relay. So it is also measured without one.
+"""
+
+import json
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+from tests.lab import Node, until
+
+PORT: Final = 4242
+CONFIG_FILE: Final = "/run/nebula.yml"
+
+_EVERYTHING: Final = [{"port": "any", "proto": "any", "host": "any"}]
+
+
+@dataclass(frozen=True, slots=True)
+class Nebula:
+    """The program `nebula`, which has `nebula-cert` next to it."""
+
+    path: str
+    has_relay: bool
+
+    @property
+    def title(self) -> str:
+        version = subprocess.check_output([self.path, "-version"], text=True).split()[-1]
+        return f"Nebula {version}{'' if self.has_relay else ', no relay'}"
+
+    def start_mesh(self, server: Node, laptops: Sequence[Node]) -> None:
+        """Start a mesh whose lighthouse is `server`, and wait until every laptop pings that."""
+        with TemporaryDirectory() as directory:
+            run = partial(subprocess.run, cwd=directory, check=True)
+            run([f"{self.path}-cert", "ca", "-name", "bench"])
+            for node in (server, *laptops):
+                run([f"{self.path}-cert", "sign", "-name", node.name, "-ip", f"{_get_address(node)}/24"])
+                files = {"ca": "ca.crt", "cert": f"{node.name}.crt", "key": f"{node.name}.key"}
+                pki = {field: Path(directory, name).read_text() for field, name in files.items()}
+                node.write(CONFIG_FILE, json.dumps({"pki": pki, **self._configure(node, server)}).encode())
+                node.write_hosts("".join(f"{_get_address(one)} {one.name}\n" for one in (server, *laptops)).encode())
+                node.start_program(self.path, "-config", CONFIG_FILE)
+        for node in laptops:
+            until(partial(node.ping, server.name), 60, f"{node.name} pings the lighthouse")
+
+    def _configure(self, node: Node, server: Node) -> dict[str, Any]:
+        lighthouses = [] if node is server else [_get_address(server)]
+        return {
+            "static_host_map": {address: [f"{server.address}:{PORT}"] for address in lighthouses},
+            "lighthouse": {"am_lighthouse": node is server, "hosts": lighthouses},
+            "listen": {"host": "0.0.0.0", "port": PORT},
+            "punchy": {"punch": True, "respond": True},
+            "relay": {"am_relay": node is server, "relays": lighthouses} if self.has_relay else {},
+            "tun": {"dev": "nebula1"},
+            "firewall": {"inbound": _EVERYTHING, "outbound": _EVERYTHING},
+        }
+
+
+def _get_address(node: Node) -> str:
+    return f"10.99.0.{node.number}"
