@@ -296,3 +296,16 @@ def test_a_laptop_that_started_before_its_server_detects_nat_as_soon_as_it_joins
     world.hub.power_on()
     cluster.until(lambda: world.hub.resolve(laptop.name) is not None, within=10, what="the join")
     cluster.until(lambda: laptop.node.identity.is_hidden, within=2.5, what="NAT detection")
+
+
+def test_a_laptop_moves_from_ipv6_to_ipv4_although_only_hidden_nodes_know_the_servers_ipv4(cluster: Cluster) -> None:
+    """The server has switched to IPv6 for the laptop, and then didn't answer pings at its translated IPv4 address."""
+    cluster.owner = Owner(net=cluster.overlay_net)
+    world = World(cluster, Kind.CLOUD, BOTH)
+    laptop, desktop = (world.add_computer(world.add_site(Kind.HOME, versions)) for versions in (IPV6, IPV4))
+    world.set_up()
+    cluster.run(10)
+    assert world.hub.node.identity.endpoint.ip.version == 6
+    desktop.host.site.plug_in(laptop.host, 20)
+    world.expect_healing()
+    world.expect_calm()

@@ -77,8 +77,8 @@ class Identity:
         A node that used to advertise its local address still receives packets there. Packets for the new address arrive
         there too if a cloud translates it, but those come from outside. A ping without source fields has taken a detour
         (address_book.py), and is valid at any address."""
-        if local_ip is not None and local_ip == self.alternate_ip and not ping.source_node:
-            return False
+        if local_ip and self.alternate_ip and local_ip.version == self.alternate_ip.version and not ping.source_node:
+            return False  # the alternate address may be translated too
         if not ping.node or local_ip is None or local_ip != self.local_ip:
             return bool(ping.node) and self.is_former_ip(local_ip)
         is_from_inside = source_ip is not None and source_ip.is_private

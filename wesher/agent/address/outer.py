@@ -163,7 +163,12 @@ class OuterAddress:
         """Learn this node's address from a member that has reached it there. The request may be a lie, so it counts
         only while no member on the Internet can be asked instead."""
         identity, dialled, witness = self._node.identity, request.dialled, self._witness
-        if not self._is_automatic or dialled.version != identity.own_ip.version:
+        if not self._is_automatic:
+            return
+        if dialled.version != identity.own_ip.version:
+            if identity.alternate_ip is None and not identity.is_hidden and not is_private(dialled):
+                identity.alternate_ip = dialled  # if all members with that IP version are hidden, none can be asked
+                self._local_node.advertise()
             return
         is_public = not is_private(dialled) and not is_same_link(request.source or dialled, identity.own_ip)
         self._is_dialled |= is_public
