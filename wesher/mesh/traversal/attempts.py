@@ -32,7 +32,8 @@ REST_S: Final = 3600.0
 """The wait after all attempts have failed, unless an end gets another endpoint."""
 
 STABLE_S: Final = 120.0
-"""A path that dies sooner counts as a failed attempt, so that a flaky one doesn't keep interrupting the tunnel."""
+MAX_EARLY_DEATHS: Final = 3
+"""A path that dies sooner this many times in a row is given a rest, or it would keep interrupting the tunnel."""
 
 DRAIN_S: Final = 0.05
 """A relayed packet that the signal has overtaken must arrive before the endpoint is set, or it would undo that."""
@@ -77,12 +78,14 @@ class Schedule:
     _failures: int = 0
     _delay_after_failure_s: float = RETRY_DELAY_S
     _is_repeat: bool = False
+    _early_deaths: int = 0
     _own_endpoints: object = None
 
     def complete(self, offer: Offer, now: float) -> Offer:
         """Return this end's `offer` with its record, which starts over if its endpoints have changed."""
         if self._own_endpoints != (offer.ipv4, offer.ipv6):
-            self._own_endpoints, self._failures, self.retry_at = (offer.ipv4, offer.ipv6), 0, -inf
+            self._own_endpoints, self.retry_at = (offer.ipv4, offer.ipv6), -inf
+            self._failures = self._early_deaths = 0
         return replace(offer, failures=self._failures, wait_s=ceil(max(0.0, self.retry_at - now)))
 
     def plan(self, own: Offer, theirs: Offer, now: float) -> Attempt | RelayReason | None:
@@ -114,10 +117,8 @@ class Schedule:
 
     def on_lost(self, lasted_s: float, now: float) -> None:
         """Record the end of a direct path. An attempt right away would most likely add a second interruption."""
-        if lasted_s < STABLE_S:
-            self.on_failed(now)
-        else:
-            self._failures, self.retry_at = 0, now + RETRY_DELAY_S
+        self._early_deaths = self._early_deaths + 1 if lasted_s < STABLE_S else 0
+        self._failures, self.retry_at = 0, now + (RETRY_DELAY_S if self._early_deaths < MAX_EARLY_DEATHS else REST_S)
 
     def _list_options(self, own: Offer, theirs: Offer) -> list[tuple[Endpoint, Offer | None]]:
         """Return each attempt's endpoint, and the offer of the end that sends first, by the module's table."""

@@ -104,6 +104,15 @@ def test_a_path_that_keeps_dying_young_is_given_a_rest(lasted_s: float, last_wai
     assert ends.schedules[0].retry_at == ends.now + last_wait_s
 
 
+def test_a_lost_path_over_ipv6_is_tried_again_before_ipv4() -> None:
+    ends = Ends(replace(LOWER, ipv6=IPV6), replace(HIGHER, ipv6=IPV6))
+    ends.plan()
+    for schedule in ends.schedules:
+        schedule.on_lost(1.0, ends.now)
+    ends.now += RETRY_DELAY_S
+    assert ends.fail()[0] == 6
+
+
 def test_a_host_that_keeps_stalling_gets_only_every_other_attempt_for_free() -> None:
     schedule, waits = Schedule(is_lower_key=True), []
     for _ in range(4):
