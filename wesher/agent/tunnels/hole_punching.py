@@ -224,7 +224,6 @@ class HolePuncher:
         # The last probes may have come through the relay, which has resumed by now.
         if pair.is_heard and self._find_relay(await self._read_status(pair)) is None and self._is_punched(pair):
             self.results["direct"] += 1
-            log.info("tunnel to %a: direct, to %s", pair.name, attempt.endpoint)
             return RelayReason.LOST
         await self._paths.end_punch(pair.public_key, keeps_session=True)
         self._gossip.send(pair.gossip, b"")  # in case the peer has heard us: its WireGuard follows this packet
@@ -259,6 +258,7 @@ class HolePuncher:
     async def _watch(self, pair: _Pair) -> None:
         """Test the direct path whenever it is in doubt, until the tunnel has left it."""
         began_at, watch, pair.reason = monotonic(), None, RelayReason.LOST
+        log.info("tunnel to %a: direct", pair.name)
         while self._is_punched(pair):
             status = await self._read_status(pair, liveness.READING_INTERVAL_S)
             if status is None or not self._is_enabled:  # the helper has refused it, or an earlier agent has left it
