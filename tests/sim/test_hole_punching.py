@@ -23,7 +23,7 @@ from tests.sim.world.traffic import Traffic
 from wesher.agent.relay import rendezvous
 from wesher.mesh.traversal.attempts import MIN_INTERVAL_S, REST_S, RETRY_DELAY_S, STABLE_S
 from wesher.swim.io import Endpoint
-from wesher.wire.traversal import Go, Located, Offer, Ready, TraversalMessage, encode_traversal
+from wesher.wire.traversal import Go, Located, Offer, Probe, Ready, TraversalMessage, encode_traversal
 
 IPV4, BOTH = (4,), (4, 6)
 
@@ -275,8 +275,10 @@ def test_no_direct_ends_the_direct_path_that_an_earlier_agent_has_left(cluster: 
 # --- lies
 
 
-def inject(to: Computer, source: Computer, message: TraversalMessage, interface: int = TUNNEL_INDEX) -> None:
-    ends = Endpoint(source.overlay_addr, PORT), Endpoint(to.overlay_addr, PORT)
+def inject(
+    to: Computer, source: Computer, message: TraversalMessage, interface: int = TUNNEL_INDEX, port: int = PORT
+) -> None:
+    ends = Endpoint(source.overlay_addr, port), Endpoint(to.overlay_addr, PORT)
     to.host.receive(Packet("udp", *ends, encode_traversal(message)), interface)
 
 
@@ -308,8 +310,27 @@ def test_a_lying_relay_costs_only_a_brief_attempt_now_and_then(
     assert max(traffic.list_pauses()) < 1
 
 
+@pytest.mark.guards("F-125")
+@pytest.mark.parametrize("loses_relay", [False, True])
+def test_a_peer_cannot_vouch_for_a_strangers_endpoint_through_the_relay(cluster: Cluster, loses_relay: bool) -> None:
+    pair = start(cluster, prepare=lambda pair: setattr(pair.other, "split", True))
+    pair.other.kill_agent()
+    inject(pair.one, pair.other, Offer(ipv4=(ip_address("9.9.9.9"), 5000), round_trip_ms=2000, wants_answer=True))
+    cluster.run(0.5)
+    inject(pair.one, pair.world.hub, Go(pair.other.overlay_addr))
+    cluster.run(0.02)
+    inject(pair.one, pair.other, Probe(wants_answer=False))
+    if loses_relay:
+        pair.world.hub.stop()
+    cluster.run(1.5)
+    assert "9.9.9.9" in pair.one.describe_path(pair.other)
+    cluster.run(0.6)
+    assert "9.9.9.9" not in pair.one.describe_path(pair.other)
+
+
+@pytest.mark.guards("F-127")
 def test_a_third_node_can_neither_pause_a_tunnel_nor_move_it(cluster: Cluster) -> None:
-    """Nor can a stranger who forges the relay's overlay address outside the tunnels."""
+    """Nor can a user on the relay's host, or a stranger who forges its overlay address outside the tunnels."""
     pair = start(cluster, "home", "home", "home", prepare=lambda pair: setattr(pair.other, "split", True))
     hub, third, bait = pair.world.hub, pair.world.computers[3], (ip_address("9.9.9.9"), 5000)
     pair.other.kill_agent()
@@ -318,6 +339,8 @@ def test_a_third_node_can_neither_pause_a_tunnel_nor_move_it(cluster: Cluster) -
         inject(pair.one, pair.other, Offer(ipv4=bait, wants_answer=True))  # so that it awaits the signal
         inject(pair.one, third, Go(pair.other.overlay_addr))
         inject(pair.one, hub, Go(pair.other.overlay_addr), ETHERNET_INDEX)
+        inject(pair.one, hub, Go(pair.other.overlay_addr), port=40000)
+        inject(hub, pair.other, Ready(pair.one.overlay_addr, 2000), port=40000)
         inject(hub, third, Ready(pair.one.overlay_addr, 2000))
         inject(hub, pair.other, Ready(pair.one.overlay_addr, 2000), ETHERNET_INDEX)
         cluster.run(0.1)

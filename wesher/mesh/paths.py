@@ -423,7 +423,8 @@ def _follow_wireguard(tunnel: _Tunnel, relays: Sequence[RelayPeer], overlay: Col
 
 
 def _keep_or_leave_punched_path(tunnel: _Tunnel, relays: Sequence[RelayPeer], now: float, *, is_hidden: bool) -> None:
-    """Keep the path unless it is given up or no longer needed. Without a relay, even a dead one is the best hope."""
+    """Keep the path unless it is given up or no longer needed. Without a relay, one that has worked is still the best
+    hope, but an endpoint that has never answered may be a stranger's."""
     is_over, tunnel.is_punch_over = tunnel.is_punch_over, False
     tunnel.failed.clear()
     tunnel.rests_until = -inf
@@ -436,6 +437,8 @@ def _keep_or_leave_punched_path(tunnel: _Tunnel, relays: Sequence[RelayPeer], no
         tunnel.move(former, is_reset=tunnel.is_reset)
     elif (is_over and relays) or not (is_hidden and tunnel.reach.needs_traversal):
         tunnel.move(_choose_first_path(tunnel.reach, relays, is_hidden=is_hidden, is_opener=True), is_reset=True)
+    elif is_over and tunnel.session_relay is not None:
+        tunnel.path, tunnel.endpoint, tunnel.is_reset = _LEARNED, None, True
 
 
 def _move_to_better_path(tunnel: _Tunnel, now: float) -> None:

@@ -29,6 +29,8 @@ class MemberAddresses:
         """Return a member's addresses, best first."""
         meta = decode_or_none(metadata)
         local, alternate, overlay = (meta.local_addr, meta.alternate_addr, meta.overlay_addr) if meta else (None,) * 3
+        if advertised == overlay:
+            alternate = None  # a hidden member has none, and could use it to see where this node's packets come from
         found = dict.fromkeys((local if local and self._may_be_near(local) else None, advertised, alternate, proven))
         return [
             ip

@@ -30,6 +30,7 @@ SIGNAL_COPIES: Final = 2
 
 class _Waiting(NamedTuple):
     source: Endpoint
+    pause_ms: int
     expires_at: float
 
 
@@ -73,9 +74,9 @@ class Rendezvous:
             return  # a repetition that has crossed the signal
         other = self._waiting.pop((ready.peer, source.ip), None)
         if other is None:
-            self._waiting[source.ip, ready.peer] = _Waiting(source, now + READY_LIFETIME_S)
+            self._waiting[source.ip, ready.peer] = _Waiting(source, ready.pause_ms, now + READY_LIFETIME_S)
             self._waiting.move_to_end((source.ip, ready.peer))
             return
-        self._relay.pause(source.ip, ready.peer, now, min(ready.pause_ms / 1000, MAX_PAUSE_S))
+        self._relay.pause(source.ip, ready.peer, now, min(max(ready.pause_ms, other.pause_ms) / 1000, MAX_PAUSE_S))
         for to, peer in ((source, ready.peer), (other.source, source.ip)) * SIGNAL_COPIES:
             self._gossip.send(to, encode_traversal(Go(peer)))

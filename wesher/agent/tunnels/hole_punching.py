@@ -214,9 +214,10 @@ class HolePuncher:
     async def _punch(self, pair: _Pair, attempt: Attempt) -> RelayReason:
         """Move the tunnel to the direct path, and back if that stays silent. Return why it would be relayed now."""
         assert pair.signalled_at is not None  # noqa: S101 - see _negotiate
-        pair.schedule.attempted_at, pair.is_heard = pair.signalled_at, False
+        pair.schedule.attempted_at = pair.signalled_at
         await asyncio.sleep(pair.signalled_at + attempt.delay_s - monotonic())
         await self._paths.punch(pair.public_key, attempt.endpoint)
+        pair.is_heard = False  # only now, or a probe through the relay would vouch for any endpoint
         is_late = monotonic() > pair.signalled_at + attempt.delay_s + PROBING_S / 2 + 2 * self._paths.setup_s
         while monotonic() < pair.signalled_at + attempt.pause_s:
             self._send(pair.gossip, Probe(wants_answer=True))

@@ -126,6 +126,8 @@ class Tunnels:
                 self.reporter.on_report_requested(request)
 
     def _on_traversal_message(self, message: TraversalMessage, source: Endpoint) -> None:
+        if source.port != self._core.node.identity.port:
+            return  # any user on the peer's host can send from its overlay address
         self.puncher.on_message(message, source)
         if self._rendezvous is not None:
             self._rendezvous.on_message(message, source)
