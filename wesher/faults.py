@@ -344,7 +344,7 @@ class Fault(Enum):
         "on {name}, make the service listen on {address}, and allow the port in the firewall")
     SERVICE_SILENT = "{name} does not answer on TCP port {port} ({error})", "on {name}, allow the port in the firewall"
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
-        "on {name}, look up the LIST in its allow setting, and [--allow LIST,{rule}]")
+        "add a rule on {name}: `sudo wesher set allow+={rule}`")
     LARGE_PACKETS_LOST = "small packets get through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
     PATH_TOO_NARROW = ("the path MTU to {name} is too small for tunnels with --mtu {old_mtu}",
         "on both nodes, [--mtu {mtu}]")

@@ -190,8 +190,9 @@ def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mes
         assert "other applies to other" in mesh.server.run_ok("wesher", "check", "--unit", "wesher")
         explained = mesh.laptop.run("wesher", "why", "server:22").out
         assert "the access rules of server do not allow laptop to reach port 22" in explained
-        (fix,) = re.findall(r"`sudo (wesher set allow=LIST,laptop:22)`", explained)
-        assert mesh.server.run_ok(*fix.replace("LIST", "other").split()) == DONE
+        (fix,) = re.findall(r"`sudo (wesher set allow\+=laptop:22)`", explained)
+        assert mesh.server.run_ok(*fix.split()) == DONE
+        assert "allow=other,laptop:22" in mesh.server.run_ok("wesher", "set").split()
     assert set_over_ssh(mesh, "allow=") == Result(0, DONE, "")
     assert "wesher" not in mesh.server.run_ok("nft", "list", "tables")
     assert mesh.server.run_ok("systemctl", "show", "--value", "-p", "NFileDescriptorStore", HELPER) == "0\n"

@@ -61,8 +61,8 @@ def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: 
     shell_complete=complete_service,
 )
 def set(words: Sequence[str], force: bool, unit: str) -> None:
-    """NAME is one of the daemon's options without its dashes, and an empty VALUE restores its default. Without
-    arguments, prints the settings that differ from the defaults.
+    """NAME is one of the daemon's options without its dashes, and an empty VALUE restores its default. NAME+=VALUE
+    adds to a list. Without arguments, prints the settings that differ from the defaults.
 
     If the service is running, it is restarted, which keeps the tunnels up. Should it then fail, lose the mesh, report a
     new problem or cut off anyone who is connected to this host, the previous settings come back and the command exits
@@ -71,8 +71,7 @@ def set(words: Sequence[str], force: bool, unit: str) -> None:
     unit = unit.removesuffix(".service")
     file = SettingsFile.of_service(unit)
     try:
-        changes = parse_changes(words)
-        if not changes:
+        if not parse_changes(words):
             for word in list_settings(_read_settings(_find_service(unit), file)):
                 click.echo(word)
             return
@@ -80,18 +79,19 @@ def set(words: Sequence[str], force: bool, unit: str) -> None:
             raise CommandError("only root can change the settings; use sudo")
         with file.locked(partial(_note, "waiting for another `wesher set` to finish")):
             undo_abandoned_trial(unit, file, _note)
-            _change(unit, file, changes, force=force)
+            _change(unit, file, words, force=force)
     except (ValueError, NoUnit) as error:
         raise CommandError(str(error)) from None
     except OSError as error:
         raise CommandError(f"cannot change {file.path}: {error.strerror}; fix that and try again") from None
 
 
-def _change(unit: str, file: SettingsFile, changes: Mapping[str, str], *, force: bool) -> None:
+def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool) -> None:
     service, previous = _find_service(unit), file.read()
     if service is not None:
-        _refuse_overridden(service, file, changes)
+        _refuse_overridden(service, file, parse_changes(words))
     settings = _read_settings(service, file)
+    changes = parse_changes(words, settings)
     options = check_settings({**settings, **changes})
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])

@@ -34,10 +34,12 @@ _PLAIN_VALUE: Final = re.compile(r"[\w%*+,./:=@\[\]-]*", re.ASCII)
 """What systemd, a shell and `docker run --env-file` all read the same way without quotes."""
 
 
-def parse_changes(words: Iterable[str]) -> dict[str, str]:
-    """Return the changes that NAME=VALUE words ask for. Raises ValueError, but leaves values to `check_settings`."""
+def parse_changes(words: Iterable[str], settings: Mapping[str, str] = {}) -> dict[str, str]:
+    """Return the changes that NAME=VALUE words ask for. NAME+=VALUE adds to a list in `settings`. Raises ValueError,
+    but leaves values to `check_settings`."""
     changes: dict[str, str] = {}
-    for name, equals, value in (word.partition("=") for word in words):
+    for left, equals, value in (word.partition("=") for word in words):
+        name = left.removesuffix("+")
         if name in _REFUSALS:
             raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
         if name not in SETTABLE:
@@ -49,9 +51,17 @@ def parse_changes(words: Iterable[str]) -> dict[str, str]:
             raise ValueError(f"{name} needs a value; write {name}={option.metavar or 1}, or {name}= for the default")
         if not _PLAIN_VALUE.fullmatch(value):
             raise ValueError(f"{name} cannot be {value!r}; leave out spaces, quotes and other special characters")
-        if changes.setdefault(option.env_var, value) != value:
+        text = value if name == left else _add_items(option, settings.get(option.env_var, ""), value)
+        if changes.setdefault(option.env_var, text) != text:
             raise ValueError(f"{name} is given twice; separate the items of a list with commas")
     return changes
+
+
+def _add_items(option: Option, old: str, new: str) -> str:
+    if not (option.metavar or "").endswith(",..."):
+        raise ValueError(f"{option.name} is not a list; write {option.name}={option.metavar or 1}")
+    items = f"{old},{new}".replace(" ", "").split(",")
+    return ",".join(dict.fromkeys(filter(None, items)))
 
 
 def check_settings(settings: Mapping[str, str]) -> StartOptions:

@@ -77,3 +77,11 @@ def test_a_line_of_wesher_join_keeps_its_mark_until_it_is_changed() -> None:
     changed = apply_changes(joined, {"WESHER_JOIN": "db2.example"})
     assert read_variables(changed) == {"WESHER_JOIN": "db2.example", "WESHER_CLUSTER_PORT": "7947"}
     assert strip_join_settings(changed) == "WESHER_JOIN=db2.example\n"
+
+
+def test_a_plus_adds_to_a_list_without_repeating_an_item() -> None:
+    settings = {"WESHER_ALLOW": "web*:80+443, db1"}
+    assert parse_changes(["allow+=db1,desk:22"], settings) == {"WESHER_ALLOW": "web*:80+443,db1,desk:22"}
+    assert parse_changes(["join+=a"], settings) == {"WESHER_JOIN": "a"}
+    with pytest.raises(ValueError, match="mtu is not a list"):
+        parse_changes(["mtu+=1"], settings)
