@@ -34,9 +34,7 @@ def test_the_relay_of_a_healthy_tunnel_is_named(homes: tuple[Node, Node, Node, R
     await_mesh(homes[:3])
     for node, other in ((server, laptop), (laptop, server), (laptop, desktop), (desktop, laptop)):
         assert_good(node, other)
-    expected = (
-        f"relayed by {server.name}, because NAT traversal has failed, as it does with a symmetric NAT; next attempt"
-    )
+    expected = f"relayed by {server.name}, because NAT traversal has failed, probably due to a symmetric NAT"
     assert expected in laptop.wesher("why", desktop.name).stdout
     assert expected in laptop.wesher("ping", desktop.name).stdout
     assert f"via {server.name} (NAT traversal failed)" in laptop.wesher("status").stdout

@@ -14,7 +14,7 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "blocked":    ("direct path blocked", "no WireGuard packet gets through directly"),
     "idle":       ("idle", "both nodes are behind NAT, and only traffic makes them look for a direct path"),
     "trying":     ("trying direct", "NAT traversal is still in progress"),
-    "failed":     ("NAT traversal failed", "NAT traversal has failed, as it does with a symmetric NAT"),
+    "failed":     ("NAT traversal failed", "NAT traversal has failed, probably due to a symmetric NAT or a firewall"),
     "lost":       ("direct path lost", "the direct path has stopped working"),
     "disabled":   ("no-direct here", "this node has the option no-direct"),
     "declined":   ("no-direct there", "{name} has the option no-direct"),
@@ -34,14 +34,14 @@ def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatu
 
 def summarize_path(peer: ListedPeer) -> str:
     """Return a cell for a table, such as `84.57.1.10` or `via web1 (idle)`."""
-    if peer.relay is None or peer.path_reason is None:
-        return str(peer.endpoint or "-")
-    return f"via {peer.relay} ({_REASONS[peer.path_reason][0]})"
+    where = str(peer.endpoint or "-") if peer.relay is None else f"via {peer.relay}"
+    reason = _REASONS[peer.path_reason][0] if peer.path_reason else ""
+    return f"{where} ({reason})" if reason else where
 
 
 def describe_path(peer: ListedPeer) -> str:
     """Return a phrase such as `direct to 84.57.1.10 after NAT traversal`, or an empty one if there is no path."""
-    if peer.path_reason is None:
+    if peer.path is None or peer.path_reason is None:
         return ""
     reason = _REASONS[peer.path_reason][1].format(name=peer.name)
     if peer.relay is None:

@@ -250,6 +250,8 @@ def _build_path_fields(tunnel: Mapping[str, Any], traversal: tuple[RelayReason, 
         return {"path": "relayed", "path_reason": reason.value, "direct_retry_s": retry_s}
     if tunnel["endpoint"] is None or (traversal is not None and tunnel["last_handshake_s"] is None):
         return {"path": None, "path_reason": None, "direct_retry_s": None}
+    if traversal is not None and traversal[0] is RelayReason.TRYING:  # nothing may have come from this endpoint yet
+        return {"path": None, "path_reason": RelayReason.TRYING.value, "direct_retry_s": None}
     is_punched = traversal is not None and not is_private(ip_address(tunnel["endpoint"]))
     return {"path": "direct", "path_reason": "punched" if is_punched else "reachable", "direct_retry_s": None}
 

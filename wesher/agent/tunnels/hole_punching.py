@@ -135,8 +135,10 @@ class HolePuncher:
         found = {peer.name: (RelayReason.IDLE, 0.0) for peer in self._paths.hidden_peers.values()}
         for pair in self._pairs.values():
             found[pair.name] = RelayReason.TRYING if pair.attempt_over else pair.reason, pair.schedule.retry_at - now
+        if not self._is_enabled:
+            return dict.fromkeys(found, (RelayReason.DISABLED, None))
         return {
-            name: (reason if self._is_enabled else RelayReason.DISABLED, round(wait_s, 1) if wait_s > 0 else None)
+            name: (reason, round(wait_s, 1) if wait_s > 0 and reason is not RelayReason.DECLINED else None)
             for name, (reason, wait_s) in found.items()
         }
 

@@ -189,6 +189,12 @@ def test_the_path_between_two_hidden_nodes_has_a_reason(endpoint, handshake, pat
     assert (found["path"], found["path_reason"], found["direct_retry_s"]) == path
 
 
+def test_an_endpoint_that_is_only_being_tried_is_no_direct_path():
+    tunnels = [PeerStatus(key("desk"), IPv4Address("44.0.0.1"), 1, 10, 20)]
+    (found,) = status(member("desk"), tunnels=tunnels, traversals={"desk": (RelayReason.TRYING, None)})["peers"]
+    assert (found["path"], found["path_reason"]) == (None, "trying")
+
+
 @pytest.mark.parametrize(
     ("claim", "announced", "version"),
     [(None, None, "go 0.3"), (AddressClaim(0, 0), None, None), (AddressClaim(0, 0), "1.2.3", "1.2.3")],
