@@ -40,6 +40,8 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
         near, (far, steps) = status.node.name, examine_target(daemon, status, node)
     else:
         near, far = Name(node), Name(other)
+        if any(name.raw.count(":") == 1 and name not in (peer.name for peer in status.peers) for name in (near, far)):
+            raise CommandError("a port can only be tested from this node; run `sudo wesher why NODE:PORT` on the other")
         steps = examine_pair(TunnelExaminer(daemon, status), near, far)
     cause = find_cause(steps)
     remedy = None if cause is None else cause.remedy

@@ -72,6 +72,8 @@ def _split_port(target: str) -> tuple[str, int]:
     try:
         (contact,) = parse_join(target)
     except ValueError:
+        if target.count(":") == 1:
+            raise CommandError("write NODE:PORT with a port number from 1 to 65535, such as db1:5432") from None
         return target, 0
     return contact
 
