@@ -142,7 +142,8 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
                 firewall = next(one for one in fitting if one.mark in " ".join([*hook.chains, ""]))
                 whose = f", probably {firewall.name}'s" if firewall.name else ""
                 commands = " && ".join(_list_opening_commands(firewall, version, hook, dropped))
-                yield Blocker(dropped, f"table {hook.table} drops {what}{whose}; run: {commands}")
+                unsaved = "" if firewall.name else "  # until the next reload, unless you add it to your saved rules"
+                yield Blocker(dropped, f"table {hook.table} drops {what}{whose}; run: {commands}{unsaved}")
 
 
 def _read_nft_hooks(version: int) -> Iterator[_Hook]:
