@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import socket
+import struct
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from itertools import count
 
 import pytest
 
 from privhelper.access import AccessSets
-from privhelper.netlink import Netlink
-from privhelper.policy import Pinned
+from privhelper.netlink import Netlink, connect
+from privhelper.policy import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Peer
 from privhelper.service_manager import ServiceManager
+from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
 from wesher.launcher.wireguard import access_table
-from wesher.launcher.wireguard.access_table import open_access_table
-from wesher.options import MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
+from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER, open_access_table
+from wesher.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
 from wesher.settings.clients import list_tracked_clients
 
 pytestmark = pytest.mark.root
@@ -28,6 +30,8 @@ pytestmark = pytest.mark.root
 RULES = "web*:5432,admin*:22+8000-8099,backup1"
 NUMBERS = {"db1": 1, "web1": 2, "admin1": 3, "backup1": 4, "other1": 5}
 GOSSIP_PORT = 7000
+DELETE_CONNECTIONS = 0x102  # <linux/netfilter/nfnetlink_conntrack.h>
+MAC = "02:00:00:00:00:09"  # of both ends, so that they need no neighbor discovery, like a tunnel
 SILENCE_S = 0.1  # veth delivers a packet before `send` returns
 
 
@@ -90,6 +94,41 @@ class Bench:
                 return False
         raise AssertionError(f"something listens on port {port}")
 
+    def connect(self, client: socket.socket, server: socket.socket) -> socket.socket:
+        """Connect two TCP sockets until the test ends, and return the server's end."""
+        self.stack.enter_context(server).listen()
+        self.stack.enter_context(client).connect(server.getsockname())
+        accepted = self.stack.enter_context(server.accept()[0])
+        accepted.settimeout(SILENCE_S)
+        return accepted
+
+    def forget_connections(self) -> None:
+        with inside(self.host.inside), closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
+            netfilter.change(DELETE_CONNECTIONS, bytes(4))
+
+    def lowers_mtu(self, name: str, far_end: str, *, is_incoming: bool = False) -> bool:
+        """Return whether the node `name` can lower db1's path MTU to `far_end`, with an error about a real flow."""
+        own, version = self.locate("db1"), self.pinned.overlay_net.version
+        with (
+            self.open(self.host, socket.SOCK_DGRAM, own, GOSSIP_PORT) as near,
+            self.open(self.others, socket.SOCK_DGRAM, far_end) as far,
+        ):
+            if is_incoming:
+                far.sendto(b"x", near.getsockname())
+            near.sendto(b"x", far.getsockname())
+            quoted = ip_address(own).packed + ip_address(far_end).packed
+            quoted += struct.pack("!4H", GOSSIP_PORT, far.getsockname()[1], 1480, 0)
+            if version == 4:
+                rest = struct.pack("!IBBHHHBBH", 1300, 0x45, 0, 1500, 0, 0x4000, 64, socket.IPPROTO_UDP, 0) + quoted
+                error, protocol = b"\3\4" + checksum(b"\3\4" + rest) + rest, socket.IPPROTO_ICMP
+            else:
+                rest = struct.pack("!IIHBB", 1300, 6 << 28, 1480, socket.IPPROTO_UDP, 64) + quoted
+                error, protocol = b"\2\0\0\0" + rest, socket.IPPROTO_ICMPV6
+            with inside(self.others.inside), socket.socket(near.family, socket.SOCK_RAW, protocol) as raw:
+                raw.bind((self.locate(name), 0))
+                raw.sendto(error, (own, 0))
+        return "mtu 1300" in self.host.run("ip", "route", "get", far_end).stdout
+
     def nft(self, commands: str) -> str:
         return self.host.run("sh", "-ec", commands).stdout
 
@@ -105,12 +144,12 @@ def bench(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
         host, others, container = lab.nodes
         for name, other, network, numbers in (("wg9", others, net, range(2, 6)), ("docker9", container, inner, [2])):
             host.inside.ip(
-                f"link add {name} type veth peer name cable netns {other.inside.pid}",
+                f"link add {name} address {MAC} type veth peer name cable address {MAC} netns {other.inside.pid}",
                 f"address add {network[1]}/{network.prefixlen} dev {name}{nodad}",
-                f"link set {name} up",
+                f"link set {name} arp off up",
             )
             addresses = (f"address add {network[number]}/{network.prefixlen} dev cable{nodad}" for number in numbers)
-            other.inside.ip(*addresses, "link set cable up")
+            other.inside.ip(*addresses, "link set cable arp off up")
         container.inside.ip(f"route add {net} via {inner[1]}")
         others.inside.ip(f"route add {inner} via {net[1]}")
         host.run("sysctl", "-q", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
@@ -140,6 +179,67 @@ def test_a_node_without_a_rule_can_reply_and_keep_its_tunnel_working(bench: Benc
         tester.send(b"")
         with pytest.raises(ConnectionRefusedError):  # the answer that tunnel_silence.py waits for
             tester.recv(1)
+
+
+def carries(sender: socket.socket, receiver: socket.socket) -> bool:
+    sender.send(b"x")
+    with suppress(TimeoutError):
+        return receiver.recv(1) == b"x"
+    return False
+
+
+@pytest.mark.guards("F-130")
+@pytest.mark.parametrize("is_forgotten_in_advance", [False, True])
+def test_a_client_that_loses_its_rights_gains_nothing_if_its_connection_is_forgotten(
+    bench: Bench, is_forgotten_in_advance: bool
+) -> None:
+    """A client can bring that about with RST and SYN, or with RST and ten seconds of patience."""
+    bench.start_with(RULES, "web1")
+    client = bench.open(bench.others, socket.SOCK_STREAM, bench.locate("web1"))
+    server = bench.connect(client, bench.open(bench.host, socket.SOCK_STREAM, bench.locate("db1"), 5432))
+    if is_forgotten_in_advance:
+        bench.forget_connections()
+        assert carries(server, client)
+        assert carries(client, server)
+    bench.start_with(RULES)
+    if not is_forgotten_in_advance:
+        bench.forget_connections()
+        assert carries(server, client)
+    assert not carries(client, server)
+
+
+def test_outgoing_connections_survive_the_first_rule_and_a_restart(bench: Bench) -> None:
+    def dial(port: int) -> tuple[socket.socket, socket.socket]:
+        client = bench.open(bench.host, socket.SOCK_STREAM, port=port)
+        return client, bench.connect(client, bench.open(bench.others, socket.SOCK_STREAM, bench.locate("other1")))
+
+    untracked = dial(40000)
+    bench.nft("nft 'table inet own { chain input { type filter hook input priority 0; ct state new accept; }; }'")
+    tracked = dial(700)
+    bench.start_with(RULES)
+    later = dial(701)
+    bench.start_with("web*:80")
+    for client, server in (untracked, tracked, later):
+        assert carries(client, server)
+        assert carries(server, client)
+
+
+@pytest.mark.guards("F-131")
+def test_a_node_can_lower_the_path_mtu_only_to_itself_and_to_subnets(bench: Bench) -> None:
+    is_ipv4 = bench.pinned.overlay_net.version == 4
+    subnet, behind, elsewhere = (
+        ("10.0.0.0/8", "10.1.0.1", "192.0.2.1") if is_ipv4 else ("fd00::/8", "fd01::1", "fc00::1")
+    )
+    for address in (behind, elsewhere):
+        bench.others.inside.ip(f"address add {address} dev lo")
+        bench.host.inside.ip(f"route add {address} dev wg9")
+    bench.pinned = replace(bench.pinned, accept_routes=(AcceptedSubnet(ip_network(subnet), ()),))  # wider than ours
+    bench.start_with(RULES, "web1")
+    for is_incoming, name in ((False, "admin1"), (True, "backup1")):
+        assert not bench.lowers_mtu("other1", bench.locate(name), is_incoming=is_incoming)
+        assert bench.lowers_mtu(name, bench.locate(name), is_incoming=is_incoming)
+    assert [bench.lowers_mtu("other1", address) for address in (behind, elsewhere)] == [True, False]
+    bench.nft("nft list ruleset >/run/saved; nft -f /run/saved")
 
 
 def test_a_published_port_counts_by_its_number_on_the_host_and_forwarding_is_filtered(bench: Bench) -> None:
@@ -197,6 +297,8 @@ def test_a_start_removes_a_copy_that_a_saved_ruleset_has_left(bench: Bench) -> N
 def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     ranges = "+".join(f"{100 * number + 1}-{100 * number + 9}" for number in range(MAX_PORT_RANGES))
     rules = ",".join(f"{'.' * (62 - number)}*:{ranges}" for number in range(MAX_ACCESS_RULES))
+    subnets = (AcceptedSubnet(ip_network(f"fd01:{number}::/64"), ()) for number in range(MAX_ACCEPTED_ROUTES))
+    bench.pinned = replace(bench.pinned, accept_routes=tuple(subnets))
     sets = bench.start_with(rules)
     first = bench.pinned.overlay_net[NUMBERS["web1"]]
     sets.admit([Peer(bytes(32), LEARNED, first + number, "." * 62) for number in reversed(range(4000))])

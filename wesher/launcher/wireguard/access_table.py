@@ -1,8 +1,9 @@
 """The nftables table that enforces --allow. This writes its rules; the helper fills its sets (privhelper/access.py).
 
     a packet from a tunnel that is                                        is
-    a reply, according to connection tracking                             accepted
-    ICMP, gossip, relayed WireGuard or a tunnel test, for this host       accepted
+    a reply, unless its connection may have been tracked backward         accepted
+    an ICMP error about the sender's own flow, or one with a subnet       accepted
+    ping, gossip, relayed WireGuard or a tunnel test, for this host       accepted
     from a node that a rule names, for one of the rule's ports if any     accepted
     anything else, including packets for containers and subnets           dropped
 
@@ -17,11 +18,13 @@ import errno
 import os
 import socket
 import struct
+import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Final
 
 from privhelper.access import DELETE_TABLE, commit, encode_table, encode_text, name_set, name_table
+from privhelper.addressing import Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
 from privhelper.policy import Pinned
 from privhelper.service_manager import ServiceManager
@@ -43,17 +46,27 @@ _NEW_SET: Final = 0xA09
 _GET_SET: Final = 0xA0A
 _DELETE_SET: Final = 0xA0B
 _OWNER, _PERSIST = 2, 4  # flags of a table
-_META_IIFNAME, _META_NFPROTO, _META_L4PROTO = 6, 15, 16
+_TIMEOUT, _DYNAMIC = 0x10, 0x20  # flags of a set
+_META_IIFNAME, _META_OIFNAME, _META_NFPROTO, _META_L4PROTO = 6, 7, 15, 16
+_CT_STATE, _CT_DIRECTION, _CT_LABELS = 0, 1, 13
+_ESTABLISHED, _RELATED, _NEW = 2, 4, 8
+_ORIGINAL, _REPLY = b"\0", b"\1"
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 _EQUAL, _NOT_EQUAL, _AT_MOST, _AT_LEAST = 0, 1, 3, 5
 _DROP, _ACCEPT = 0, 1
 _VERDICT_REGISTER, _REGISTER = 0, 1
+_PREROUTING, _POSTROUTING = 0, 4
 
-_CHAIN: Final = "from_tunnels"
-_PREROUTING: Final = 0
 _PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated
 
+_MAYBE_BACKWARD: Final = (1 << 127).to_bytes(16, sys.byteorder)
+"""A connection tracking label. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
+
+_TWINS_TIMEOUT_MS: Final = 10_000
+
+_FIRST_EPHEMERAL_PORT: Final = 32768
 _UDP_HEADER_BYTES: Final = 8
+_TCP_SYN: Final = b"\2"
 
 
 def open_access_table(
@@ -127,24 +140,37 @@ def _list_changes(pinned: Pinned, cluster_port: int, flags: int) -> Iterator[Cha
     """Yield the changes that create the table, or replace the rules of an existing one. A pattern that stays keeps the
     addresses in its set, so that a restart loses none of their packets."""
     table = encode_table(name_table(pinned.interface))
-    chain = table + encode_text(2, _CHAIN)
-    hook = nested(4, _number(1, _PREROUTING), _number(2, _PRIORITY))
+    chains = {
+        "from_tunnels": (_PREROUTING, _list_incoming_rules(pinned, cluster_port)),
+        "to_tunnels": (_POSTROUTING, [_label_backward_connections(pinned)]),
+    }
     yield _encode_new_table(table, flags)
-    yield Change(_NEW_CHAIN, table + encode_text(3, _CHAIN) + hook + encode_text(7, "filter"), CREATE)
-    yield Change(_DELETE_RULES, chain)
+    for name, (hook, _) in chains.items():
+        place = nested(4, _number(1, hook), _number(2, _PRIORITY))
+        yield Change(_NEW_CHAIN, table + encode_text(3, name) + place + encode_text(7, "filter"), CREATE)
+        yield Change(_DELETE_RULES, table + encode_text(2, name))
 
-    wanted = {name_set(pinned, rule.pattern) for rule in pinned.allow}
+    wanted = {_name_twins(pinned), *(name_set(pinned, rule.pattern) for rule in pinned.allow)}
     present = _read_set_names(table)
     key_type, key_bytes = (7, 4) if pinned.overlay_net.version == 4 else (8, 16)  # ipv4_addr or ipv6_addr
     for name in present - wanted:
         yield Change(_DELETE_SET, table + encode_text(2, name))
     for number, name in enumerate(sorted(wanted - present)):
-        fields = encode_text(2, name) + _number(4, key_type) + _number(5, key_bytes) + _number(10, number)
-        yield Change(_NEW_SET, table + fields, CREATE)
+        if name == _name_twins(pinned):
+            fields = _number(4, key_type << 6 | key_type) + _number(5, 2 * key_bytes)
+            fields += _number(3, _TIMEOUT | _DYNAMIC) + attribute(11, _TWINS_TIMEOUT_MS.to_bytes(8, "big"))
+        else:
+            fields = _number(4, key_type) + _number(5, key_bytes)
+        yield Change(_NEW_SET, table + encode_text(2, name) + fields + _number(10, number), CREATE)
 
-    rules = [conditions + _decide(_ACCEPT) for conditions in _list_accepted(pinned, cluster_port)]
-    for rule in (*rules, _expression("counter") + _decide(_DROP)):
-        yield Change(_NEW_RULE, chain + nested(4, rule), CREATE | APPEND)
+    for name, (_, rules) in chains.items():
+        for rule in rules:
+            yield Change(_NEW_RULE, table + encode_text(2, name) + nested(4, rule), CREATE | APPEND)
+
+
+def _name_twins(pinned: Pinned) -> str:
+    """Return the name of a set of pairs `A . A`. nftables can't compare two fields, but it can look them up there."""
+    return f"twins_ipv{pinned.overlay_net.version}"
 
 
 def _encode_new_table(table: bytes, flags: int) -> Change:
@@ -157,15 +183,65 @@ def _read_set_names(table: bytes) -> set[str]:
     return set()
 
 
-def _list_accepted(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
-    """Yield the conditions of each rule that accepts a packet. The comments say how nft shows them."""
-    is_ipv4 = pinned.overlay_net.version == 4
-    yield _match_meta(_META_IIFNAME, pinned.interface.encode().ljust(16, b"\0"), _NOT_EQUAL)
-    yield _expression("ct", _number(1, _REGISTER), _number(2, 1)) + _compare(b"\1")  # ct direction reply
+def _label_backward_connections(pinned: Pinned) -> bytes:
+    """Return the rule that labels a TCP connection if tracking first sees it in midstream, leaving a server's port.
 
+    A client can have its connection forgotten, even with packets that are dropped. The server's next packet then looks
+    like the start of a connection, and all that the client sends like replies. Ephemeral ports are exempt, so that
+    outgoing connections from before the first rule keep working.
+    """
+    leaves = _match_meta(_META_OIFNAME, _encode_interface(pinned)) + _match_state(_NEW)
+    is_tcp = _match_meta(_META_L4PROTO, bytes([socket.IPPROTO_TCP]))
+    lacks_syn = _load(_TRANSPORT_HEADER, 13, 1) + _mask(_TCP_SYN) + _compare(_TCP_SYN, _NOT_EQUAL)
+    from_server = _load(_TRANSPORT_HEADER, 0, 2) + _compare((_FIRST_EPHEMERAL_PORT - 1).to_bytes(2, "big"), _AT_MOST)
+    label = _expression("immediate", _number(1, _REGISTER), nested(2, attribute(1, _MAYBE_BACKWARD)))
+    set_label = _expression("ct", _number(2, _CT_LABELS), _number(4, _REGISTER))
+    return leaves + is_tcp + lacks_syn + from_server + label + set_label
+
+
+def _list_incoming_rules(pinned: Pinned, cluster_port: int) -> list[bytes]:
+    is_not_from_tunnel = _match_meta(_META_IIFNAME, _encode_interface(pinned), _NOT_EQUAL)
+    is_reply = _match_state(_ESTABLISHED) + _load_tracked(_CT_DIRECTION) + _compare(_REPLY)
+    lacks_label = _load_tracked(_CT_LABELS) + _mask(_MAYBE_BACKWARD) + _compare(_MAYBE_BACKWARD, _NOT_EQUAL)
+    accepted = (
+        is_not_from_tunnel,
+        is_reply + lacks_label,
+        *_list_errors(pinned),
+        *_list_requests(pinned, cluster_port),
+    )
+    return [*(conditions + _decide(_ACCEPT) for conditions in accepted), _expression("counter") + _decide(_DROP)]
+
+
+def _list_errors(pinned: Pinned) -> Iterator[bytes]:
+    """Yield the conditions under which an ICMP error is accepted. It could lower the path MTU to the far end of the
+    flow that it quotes, so that end must be the sender, or in a subnet, where any router on the way may complain."""
+    overlay = pinned.overlay_net
+    twins = encode_text(1, _name_twins(pinned))
+    second = 8 + overlay.max_prefixlen // 32  # the 32-bit register that follows an address in _REGISTER
+    # ip saddr OVERLAY update @twins { ip saddr . ip saddr }
+    add_twin = _load_source(overlay) + _compare_network(overlay) + _load_source(overlay) + _load_source(overlay, second)
+    add_twin += _expression("dynset", twins, _number(3, 1), _number(4, _REGISTER))
+    for direction in (_ORIGINAL, _REPLY):
+        related = _match_state(_RELATED) + _load_tracked(_CT_DIRECTION) + _compare(direction)
+        # ip saddr . ct DIRECTION ip saddr @twins
+        pair = _load_source(overlay) + _load_tracked_source(overlay, direction, second)
+        is_own = pair + _expression("lookup", twins, _number(2, _REGISTER))
+        yield related + _match_family(overlay) + _match_icmp(overlay) + add_twin + is_own
+        for subnet in pinned.accepted_subnets:
+            far_end = _load_tracked_source(subnet, direction)
+            is_behind = far_end + _compare_network(subnet)
+            if subnet.version == overlay.version:
+                is_behind += far_end + _compare_network(overlay, _NOT_EQUAL)
+            yield related + _match_icmp(subnet) + is_behind
+
+
+def _list_requests(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
+    """Yield the conditions under which a node may start a flow. The comments say how nft shows them."""
+    overlay = pinned.overlay_net
     # fib daddr type local
     local = _expression("fib", _number(1, _REGISTER), _number(2, 3), _number(3, 2)) + _compare(struct.pack("=I", 2))
-    yield local + _match_meta(_META_L4PROTO, bytes([socket.IPPROTO_ICMP if is_ipv4 else socket.IPPROTO_ICMPV6]))
+    echo_request = bytes([8 if overlay.version == 4 else 128])
+    yield local + _match_icmp(overlay) + _load(_TRANSPORT_HEADER, 0, 1) + _compare(echo_request)
     yield local + _match_ports(socket.IPPROTO_TCP, cluster_port, cluster_port)
     yield local + _match_ports(socket.IPPROTO_UDP, cluster_port, cluster_port)
     yield local + _match_ports(socket.IPPROTO_UDP, pinned.wireguard_port, pinned.wireguard_port)
@@ -173,11 +249,9 @@ def _list_accepted(pinned: Pinned, cluster_port: int) -> Iterator[bytes]:
     is_empty = _load(_TRANSPORT_HEADER, 4, 2) + _compare(_UDP_HEADER_BYTES.to_bytes(2, "big"))  # udp length 8
     yield local + _match_ports(socket.IPPROTO_UDP, DISCARD_PORT, DISCARD_PORT) + is_empty
 
-    family = _match_meta(_META_NFPROTO, bytes([socket.AF_INET if is_ipv4 else socket.AF_INET6]))
-    source = _load(_NETWORK_HEADER, 12, 4) if is_ipv4 else _load(_NETWORK_HEADER, 8, 16)
     for rule in pinned.allow:
         lookup = _expression("lookup", encode_text(1, name_set(pinned, rule.pattern)), _number(2, _REGISTER))
-        named = family + source + lookup  # ip saddr @SET
+        named = _match_family(overlay) + _load_source(overlay) + lookup  # ip saddr @SET
         if not rule.ports:
             yield named
         for first, last in rule.ports:
@@ -192,12 +266,49 @@ def _match_ports(protocol: int, first: int, last: int) -> bytes:
     return port + _compare(first.to_bytes(2, "big"), _AT_LEAST) + _compare(last.to_bytes(2, "big"), _AT_MOST)
 
 
+def _match_family(net: Network) -> bytes:
+    return _match_meta(_META_NFPROTO, bytes([socket.AF_INET if net.version == 4 else socket.AF_INET6]))
+
+
+def _match_icmp(net: Network) -> bytes:
+    return _match_meta(_META_L4PROTO, bytes([socket.IPPROTO_ICMP if net.version == 4 else socket.IPPROTO_ICMPV6]))
+
+
+def _match_state(state: int) -> bytes:
+    return _load_tracked(_CT_STATE) + _mask(struct.pack("=I", state)) + _compare(bytes(4), _NOT_EQUAL)
+
+
+def _encode_interface(pinned: Pinned) -> bytes:
+    return pinned.interface.encode().ljust(16, b"\0")
+
+
 def _match_meta(key: int, value: bytes, comparison: int = _EQUAL) -> bytes:
     return _expression("meta", _number(1, _REGISTER), _number(2, key)) + _compare(value, comparison)
 
 
-def _load(header: int, offset: int, length: int) -> bytes:
-    return _expression("payload", _number(1, _REGISTER), _number(2, header), _number(3, offset), _number(4, length))
+def _load(header: int, offset: int, length: int, register: int = _REGISTER) -> bytes:
+    return _expression("payload", _number(1, register), _number(2, header), _number(3, offset), _number(4, length))
+
+
+def _load_source(net: Network, register: int = _REGISTER) -> bytes:
+    return _load(_NETWORK_HEADER, 12, 4, register) if net.version == 4 else _load(_NETWORK_HEADER, 8, 16, register)
+
+
+def _load_tracked(key: int) -> bytes:
+    return _expression("ct", _number(1, _REGISTER), _number(2, key))
+
+
+def _load_tracked_source(net: Network, direction: bytes, register: int = _REGISTER) -> bytes:
+    return _expression("ct", _number(1, register), _number(2, 19 if net.version == 4 else 21), attribute(3, direction))
+
+
+def _mask(bits: bytes) -> bytes:
+    operands = nested(4, attribute(1, bits)), nested(5, attribute(1, bytes(len(bits))))
+    return _expression("bitwise", _number(1, _REGISTER), _number(2, _REGISTER), _number(3, len(bits)), *operands)
+
+
+def _compare_network(net: Network, comparison: int = _EQUAL) -> bytes:
+    return _mask(net.netmask.packed) + _compare(net.network_address.packed, comparison)
 
 
 def _compare(value: bytes, comparison: int = _EQUAL) -> bytes:
