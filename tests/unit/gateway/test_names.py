@@ -56,6 +56,32 @@ def test_only_foreign_names_with_a_domain_go_to_the_resolvers() -> None:
     assert ask("example.org") is ask("db1.mesh.example.org") is ask("db1.notmesh") is None
 
 
+@pytest.mark.guards("F-144")
+@pytest.mark.parametrize(
+    ("name", "kind", "class_", "code"),
+    [
+        ("printer", 255, 1, 5),  # ANY
+        ("example.net", 252, 1, 5),  # AXFR
+        ("example.net", 251, 1, 5),  # IXFR
+        ("version.bind", 16, 3, 5),  # CHAOS
+        ("20.1.168.192.in-addr.arpa", 12, 1, 3),
+        ("20.1.168.0192.in-addr.arpa", 12, 1, 3),
+        ("8.20.1.168.192.in-addr.arpa", 12, 1, 3),
+        (ip_address("fd00::1").reverse_pointer, 12, 1, 3),
+        ("80.80.33.45.in-addr.arpa", 12, 1, None),
+        (ip_address("2600::1").reverse_pointer, 12, 1, None),
+        ("_ipp._tcp.example.org", 12, 1, None),
+    ],
+)
+def test_the_resolvers_are_not_asked_to_list_what_this_host_knows(
+    name: str, kind: int, class_: int, code: int | None
+) -> None:
+    query = parse_query(encode_query(name)[:-4] + bytes([0, kind, 0, class_]))
+    assert query is not None
+    response = answer(query, NAMES)
+    assert (response and response[3] & 0xF) == code
+
+
 @pytest.mark.parametrize(
     "message",
     [

@@ -28,9 +28,12 @@ _RECURSION_DESIRED: Final = 0x0100
 _RECURSION_AVAILABLE: Final = 0x0080
 _SERVFAIL: Final = 2
 _NXDOMAIN: Final = 3
+_REFUSED: Final = 5
 
 _CLASS_IN: Final = 1
 _ADDRESS_TYPES: Final = {4: 1, 6: 28}  # A and AAAA, by IP version
+_PTR: Final = 12
+_BULK_TYPES: Final = range(251, 256)  # IXFR, AXFR, MAILB, MAILA and ANY
 
 Names = Mapping[str, Address]
 """Overlay addresses by name, in lower case and without a final dot."""
@@ -43,6 +46,7 @@ class Query(NamedTuple):
     flags: int
     name: str
     type: int
+    class_: int
     question: bytes
 
 
@@ -76,20 +80,25 @@ def parse_query(message: bytes) -> Query | None:
         while 0 < (length := message[at]) <= _MAX_LABEL_BYTES:
             labels.append(message[at + 1 : at + 1 + length].lower().decode("latin-1").replace(".", "\\."))
             at += 1 + length
-        kind, _ = _TYPE_AND_CLASS.unpack_from(message, at + 1)
+        kind, class_ = _TYPE_AND_CLASS.unpack_from(message, at + 1)
     except (IndexError, struct.error):
         return None
     if flags & (_RESPONSE | _OPCODE) or questions != 1 or length != 0 or at - _HEADER.size >= _MAX_NAME_BYTES:
         return None
-    return Query(number, flags, ".".join(labels), kind, message[_HEADER.size : at + 1 + _TYPE_AND_CLASS.size])
+    return Query(number, flags, ".".join(labels), kind, class_, message[_HEADER.size : at + 1 + _TYPE_AND_CLASS.size])
 
 
 def answer(query: Query, names: Names) -> bytes | None:
     """Return the response, or None if the query is for the resolvers.
 
     They get no name under `mesh`, which would tell strangers about the nodes. Nor are they asked for the address of a
-    name without a domain, which systemd-resolved and dnsmasq would look up in the operator's own hosts lines.
+    name without a domain, or for the name of a private address, which systemd-resolved and dnsmasq would look up in the
+    operator's own hosts lines. They take our queries for this host's, so they might even allow a zone transfer.
     """
+    if query.class_ != _CLASS_IN or query.type in _BULK_TYPES:
+        return _encode_response(query, _REFUSED)
+    if query.type == _PTR and query.name.endswith((".arpa", ".ip6.int")) and not _is_public_pointer(query.name):
+        return _encode_response(query, _AUTHORITATIVE | _NXDOMAIN)
     address = names.get(query.name)
     if address is not None and query.type == _ADDRESS_TYPES[address.version]:
         record = _RECORD.pack(_NAME_OF_QUESTION, query.type, _CLASS_IN, _TTL_S, len(address.packed))
@@ -99,6 +108,16 @@ def answer(query: Query, names: Names) -> bytes | None:
     if query.name.endswith(f".{DOMAIN}") or ("." not in query.name and query.type in _ADDRESS_TYPES.values()):
         return _encode_response(query, _AUTHORITATIVE | _NXDOMAIN)
     return None
+
+
+def _is_public_pointer(name: str) -> bool:
+    """Return whether this is the reverse name of a public address, in its usual spelling. Resolvers accept others."""
+    parts = name.split(".")[-3::-1]
+    try:
+        address = ip_address(".".join(parts) if name.endswith(".in-addr.arpa") else int("".join(parts), 16))
+    except ValueError:
+        return False
+    return address.is_global and address.reverse_pointer == name
 
 
 def encode_failure(query: Query) -> bytes:
