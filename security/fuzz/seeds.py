@@ -23,6 +23,7 @@ from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stre
 from tests.lab import helper_protocol
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
+from wesher.gateway.names.answers import encode_query
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.known_doors import KnownDoor
@@ -77,6 +78,7 @@ def main() -> None:
         ("helper_session", _sessions()),
         ("hosts", _hosts_files()),
         ("uapi", _answers()),
+        ("dns_query", _dns_queries()),
         ("relay", _relayed()),
     ):
         if target not in (sys.argv[1:] or TARGETS):
@@ -341,6 +343,13 @@ def _relayed() -> Iterator[bytes]:
         yield members + b"\5\0\1\0" + steal + talk + b"\1\xff" + talk
         yield members + talk + b"\0\0\x0e" + talk + members + talk
     yield some + b"\6\0\0\x20" + b"\4\0\0\0" + bytes(28) + b"\6\1\0\3\4\0\0" + b"\6\x0b\0\0"
+
+
+def _dns_queries() -> Iterator[bytes]:
+    """Yield queries of the types A, PTR and ANY."""
+    names = ("db1.mesh", "printer", "example.org", "1.0.0.10.in-addr.arpa", IPv6Address("2600::1").reverse_pointer)
+    for name, kind in product(names, (1, 12, 255)):
+        yield encode_query(name)[:-4] + bytes([0, kind, 0, 1])
 
 
 if __name__ == "__main__":
