@@ -6,8 +6,10 @@ whatever removes wesher's rules removes them for good.
 
 from __future__ import annotations
 
+import re
 import select
 import socket
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import NamedTuple
@@ -80,10 +82,48 @@ def scene(make_lab: Callable[[int], Lab]) -> Iterator[Scene]:
         yield Scene(server, laptop, send)
 
 
+def checksum(data: bytes) -> bytes:
+    """Return the Internet checksum of an even number of bytes."""
+    return (-int.from_bytes(data, "big") % 0xFFFF or 0xFFFF).to_bytes(2, "big")
+
+
+def check_forged_packets(server: Node, laptop: Node) -> None:
+    """Check that an ICMP error about another host's connection, and a query with a trailer, both go nowhere."""
+    with ExitStack() as stack:
+
+        def open_socket(node: Node, kind: int = socket.SOCK_DGRAM, protocol: int = 0) -> socket.socket:
+            with inside(node.inside):
+                return stack.enter_context(socket.socket(socket.AF_INET, kind, protocol))
+
+        resolver, client = open_socket(server), open_socket(server)
+        icmp, udp = (open_socket(laptop, socket.SOCK_RAW, one) for one in (socket.IPPROTO_ICMP, socket.IPPROTO_UDP))
+        resolver.bind(("", 53))
+        client.bind((SECOND_ADDRESS, 123))
+        client.connect((server.address, 53))
+        client.send(b"a connection")
+        resolver.recv(100)
+
+        ends = socket.inet_aton(SECOND_ADDRESS) + socket.inet_aton(server.address)
+        quoted = struct.pack("!BxH4xBB2x8s4H", 0x45, 28, 64, socket.IPPROTO_UDP, ends, 123, 53, 8, 0)
+        icmp.sendto(b"\3\3" + checksum(b"\3\3" + quoted) + bytes(4) + quoted, (SECOND_ADDRESS, 0))
+
+        udp.connect(("172.31.87.1", 0))
+        ends = socket.inet_aton(udp.getsockname()[0]) + socket.inet_aton("172.31.87.1")
+        header = struct.pack("!3H", 5353, 53, 8)
+        udp.send(header + checksum(ends + struct.pack("!2H", socket.IPPROTO_UDP, 8) + header) + b"trailer")
+
+        assert laptop.ping(WEBSITE), "both have passed the tunnel"
+        readable = select.select([resolver, client], [], [], 0)[0]
+        assert {"query": resolver in readable, "error": client in readable} == {"query": False, "error": False}
+
+
 @pytest.mark.guards("T-91")
+@pytest.mark.guards("F-141")
+@pytest.mark.guards("F-142")
 def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene: Scene) -> None:
     server, laptop, send = scene
     assert send() == {WEBSITE, NAS}
+    check_forged_packets(server, laptop)
 
     for sabotage in (
         "nft flush ruleset",
@@ -110,14 +150,19 @@ def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene:
     assert send() > {*ELSEWHERE, server.address, SECOND_ADDRESS}, "it takes the loss of both to let the guest in"
 
 
+@pytest.mark.guards("F-145")
 def test_the_last_guest_takes_the_routing_rule_along(scene: Scene) -> None:
-    """Until then, the rule is there once, and a guest without --exit gains nothing from another's."""
+    """Until then, the rule is there once, and a guest without --exit gains nothing from another's. Of the server's
+    addresses in the overlay net, it reaches the one in the mesh, and those that its reach names."""
     server, laptop, _ = scene
-    settings = server.wesher("guest", "add", "tablet", "--reach", NAS).stdout
+    unnamed, named = "44.128.0.5", "44.128.0.6"
+    server.inside.ip(*(f"address add {address}/32 dev eth0" for address in (unnamed, named)))
+    settings = server.wesher("guest", "add", "tablet", "--reach", f"{NAS},{OVERLAY},{named}").stdout
     laptop.run("wg-quick", "down", "office")
-    connect(laptop, settings.replace(f"AllowedIPs = {NAS}/32", "AllowedIPs = 0.0.0.0/0"))
+    connect(laptop, re.sub("AllowedIPs = .*", "AllowedIPs = 0.0.0.0/0", settings))
     until(lambda: laptop.ping(NAS), 10, "the tablet reaches the NAS")
     assert not laptop.ping(WEBSITE)
+    assert [laptop.ping(address) for address in (*overlay_addresses(server), named, unnamed)] == [True, True, False]
     assert server.run("ip", "rule").stdout.count("5787") == 1
 
     server.wesher("guest", "remove", "laptop")

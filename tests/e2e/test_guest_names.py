@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import signal
+import socket
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -15,7 +18,9 @@ from tests.e2e.guests import FILE, LINK, connect, look_up
 from tests.e2e.mesh import await_mesh, overlay_addresses, start, start_mesh, status
 from tests.lab import Lab, Node, make_public, until
 from tests.lab.lab import wesher_command
+from tests.lab.namespaces import inside
 from tests.lab.resolver import RESOLVER_ADDRESS, Resolver
+from wesher.gateway.names.answers import encode_query
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -57,6 +62,27 @@ def list_servers(node: Node) -> list[int]:
     return found
 
 
+def check_flood(server: Node, flooder: Node, port: int, victim: Node) -> None:
+    """Check that the victim's query finds room behind a flood. The name server stands still, so speed is no help."""
+    with inside(flooder.inside):
+        flood = socket.socket(type=socket.SOCK_DGRAM)
+    with inside(victim.inside):
+        asking = socket.socket(type=socket.SOCK_DGRAM)
+    until(lambda: len(list_servers(server)) == 1, 10, "there is one server")
+    (pid,) = list_servers(server)
+    with flood, asking:
+        os.kill(pid, signal.SIGSTOP)
+        for _ in range(15):  # in bursts that fit into the tunnel's queue
+            for _ in range(100):
+                flood.sendto(encode_query("mesh"), (SERVER, port))
+            time.sleep(0.01)
+        assert flooder.ping(SERVER), "the flood has arrived"
+        asking.sendto(encode_query("mesh"), (SERVER, 53))
+        assert victim.ping(SERVER), "the query has arrived"
+        os.kill(pid, signal.SIGCONT)
+        until(lambda: select.select([asking], [], [], 0)[0], 3, "the victim has its answer")
+
+
 def test_a_guest_knows_the_nodes_as_they_come_and_go_and_all_other_names(nodes: list[Node]) -> None:
     server, database, laptop, late = nodes
     server.write_hosts(server.hosts() + b"45.33.9.9 secret\n")
@@ -74,7 +100,7 @@ def test_a_guest_knows_the_nodes_as_they_come_and_go_and_all_other_names(nodes: 
     }
     assert {name: look_up(laptop, name) for name in wanted} == wanted
     assert look_up(laptop, database.name, over_tcp=True) == other
-    assert "\nlaptop  172.31.87.2  " in server.wesher("status").stdout
+    assert "\nlaptop  172.31.87." in server.wesher("status").stdout
     (guest,) = json.loads(server.wesher("status", "--json").stdout)["guests"]
     assert (guest["name"], guest["names"], guest["exit"]) == ("laptop", True, False)
 
@@ -97,13 +123,14 @@ def test_a_guest_knows_the_nodes_as_they_come_and_go_and_all_other_names(nodes: 
 
 
 @pytest.mark.guards("T-90")
+@pytest.mark.guards("F-140")
 def test_only_guests_with_names_get_an_answer_from_a_server_without_privileges(nodes: list[Node]) -> None:
-    server, neighbour, laptop, _ = nodes
+    server, neighbour, laptop, phone = nodes
     start(server)
     until(lambda: status(server), 10, "it is up")
     settings = server.wesher("guest", "add", "laptop", "--reach", SERVER).stdout
     assert not list_servers(server)
-    server.wesher("guest", "add", "phone", "--names")
+    connect(phone, server.wesher("guest", "add", "phone", "--names", "--reach", SERVER).stdout)
     until(lambda: len(list_servers(server)) == 1, 10, "there is one server")
     (pid,) = list_servers(server)
     process = Path(f"/proc/{pid}/status").read_text()
@@ -117,6 +144,13 @@ def test_only_guests_with_names_get_an_answer_from_a_server_without_privileges(n
         assert look_up(asker, WEBSITE) is None
         rules(asker, TO_REAL_PORT)
         assert look_up(asker, WEBSITE) is look_up(asker, server.name, over_tcp=True) is None
+        until(lambda: look_up(phone, WEBSITE), 5, "the phone has names")
+        check_flood(server, asker, 653, phone)
+
+    laptop.run("sh", "-ec", "wg-quick down office; nft delete table ip sly")
+    connect(laptop, server.wesher("guest", "add", "tablet", "--names", "--reach", SERVER).stdout)
+    until(lambda: look_up(laptop, WEBSITE), 5, "the tablet has names")
+    check_flood(server, laptop, 53, phone)
 
 
 def test_names_work_with_another_interface_a_suffix_and_ipv6(nodes: list[Node]) -> None:

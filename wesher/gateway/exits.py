@@ -12,8 +12,8 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from privhelper import routes as rtnetlink
-from privhelper.addressing import Network
-from privhelper.host_networks import read_links
+from privhelper.addressing import Address, Network
+from privhelper.host_networks import read_addresses, read_links
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
 
 _SHORTEST_PREFIX_BITS: Final = 8
@@ -72,6 +72,14 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
         dumped = routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, parse_route)
     routes = [route for hops in dumped for route in hops]
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
+
+
+def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
+    """Return this host's addresses, except for those that it has on `tunnels`."""
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        indexes = {link.index for link in read_links(routing) if link.name in tunnels}
+        addresses = read_addresses(routing)
+    return {one.local for one in addresses} - {one.local for one in addresses if one.index in indexes}
 
 
 def read_uplinks(version: int) -> set[str]:

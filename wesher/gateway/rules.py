@@ -47,6 +47,9 @@ NOT_PUBLIC: Final = tuple(
 )
 """What an exit never leads to (RFC 6890)."""
 
+_QUERY_LIMIT: Final = "limit rate over 100/second burst 150 packets"
+"""For each guest. All share the name server's socket, which has room for a few hundred queries."""
+
 _MASQUERADE: Final = (
     ("tcp sport 665-1023 tcp dport { 111, 635, 892, 2049, 20048 } ", ""),
     ("meta l4proto tcp ", " to :61000-65535"),
@@ -101,15 +104,23 @@ class Forwarding:
 
 
 def build_table(
-    version: int, forwarding: Forwarding, closed_interfaces: Collection[str], exits: Mapping[Network, Collection[str]]
+    version: int,
+    forwarding: Forwarding,
+    closed_interfaces: Collection[str],
+    exits: Mapping[Network, Collection[str]],
+    own_addresses: Collection[Address] = (),
 ) -> str:
     """Return the commands that replace the table for this IP version. Packets that arrive on `closed_interfaces`
-    are only forwarded if they are replies, or for a published port. `exits` has the interfaces of each subnet."""
+    are only forwarded if they are replies, or for a published port. `exits` has the interfaces of each subnet, and
+    `own_addresses` are those of this host that are not its address in a mesh."""
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
     chains = {
         # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
-        "arriving": ("filter hook prerouting priority dstnat - 10", _list_arriving_rules(family, wanted)),
+        "arriving": (
+            "filter hook prerouting priority dstnat - 10",
+            _list_arriving_rules(family, wanted, own_addresses),
+        ),
         "crossing": ("filter hook forward priority filter", _list_crossing_rules(family, wanted, closed, exits)),
         "leaving": ("nat hook postrouting priority srcnat", _list_leaving_rules(family, wanted)),
     }
@@ -132,14 +143,17 @@ def get_family(version: int) -> str:
     return "ip" if version == 4 else "ip6"
 
 
-def _list_arriving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
+def _list_arriving_rules(family: str, forwarding: Forwarding, own_addresses: Collection[Address]) -> Iterator[str]:
     if forwarding.guests:
         addresses, mark = _format_set([guest.address for guest in forwarding.guests]), f"{FILTERED_MARK:#x}"
         yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
         yield f"ct direction reply ct original {family} saddr {addresses} meta mark set meta mark | {mark}"
         # A WireGuard packet sent through its own tunnel would make that tunnel loop.
         yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
+        # An ICMP error about another host's connection would pass as a reply, and an untracked packet skips all NAT.
+        yield f"iifname {_quote(GUESTS_INTERFACE)} ct state invalid,related,untracked drop"
         yield _make_rpf_rule(family, GUESTS_INTERFACE, addresses)
+        yield from _list_query_limits(family, forwarding)
     for interface, net, _ in forwarding.overlays:
         if get_family(net.version) == family:
             yield _make_rpf_rule(family, interface, str(net))
@@ -160,6 +174,20 @@ def _list_arriving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
         served = [subnet for one in forwarding.overlays for subnet in one.subnets]
         named = {one.address: [*served, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
         yield _make_reach_rule(family, named, f"fib daddr type != local fib daddr oifname != {tunnels} ")
+        inside = [net for net in nets if get_family(net.version) == family]
+        if own := sorted((one for one in own_addresses if any(one in net for net in inside)), key=int):
+            yield _make_reach_rule(family, named, f"{family} daddr {_format_set(own)} ")
+
+
+def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:
+    """Yield the rules that keep anyone from flooding the name server, whether or not it would answer them."""
+    if any(guest.names for guest in forwarding.guests):
+        link = _quote(GUESTS_INTERFACE)
+        to_server = f"{family} daddr {forwarding.guests_address} meta l4proto {{ tcp, udp }} th dport"
+        yield f'iifname != {{ "lo", {link} }} {to_server} {NAMES_PORT} drop'
+        for guest in forwarding.guests:
+            queries = f"iifname {link} {family} saddr {guest.address} {to_server} {{ 53, {NAMES_PORT} }}"
+            yield f"{queries} {_QUERY_LIMIT} drop"
 
 
 def _match_queries(family: str, forwarding: Forwarding) -> str:

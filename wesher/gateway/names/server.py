@@ -31,6 +31,7 @@ _DNS_PORT: Final = 53
 _IP_FREEBIND: Final = 15  # from ip(7); IPv6 sockets take it too
 _LENGTH: Final = struct.Struct("!H")  # precedes each message on a TCP connection
 _MAX_MESSAGE_BYTES: Final = 65535
+_RECEIVE_BUFFER_BYTES: Final = 1 << 18  # several times the burst that the firewall allows a guest
 
 _IDLE_CHECK_S: Final = 2.0  # how soon an idle server notices that it is no longer needed
 _RESOLVER_TIMEOUT_S: Final = 2.0  # leaves time for a second resolver before a client gives up, usually after 5 s
@@ -74,6 +75,7 @@ def _listen(address: Address, kind: socket.SocketKind) -> socket.socket:
     try:
         listener.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, kind == socket.SOCK_STREAM)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         listener.bind((str(address), NAMES_PORT))
         if kind == socket.SOCK_STREAM:
             listener.listen()
