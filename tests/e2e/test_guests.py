@@ -74,7 +74,7 @@ def test_a_laptop_reaches_members_and_networks_with_the_printed_text_alone(guest
 
     (entry,) = json.loads(server.wesher("guest", "list", "--json").stdout)["guests"]
     assert entry["last_handshake_s"] is not None
-    assert re.fullmatch(r"laptop +172\.31\.87\.2 +\d+[sm] ago .* 10\.0\.0\.0/8, 192\.168\.7\.0/24, 192\.168\.9\.0/24",
+    assert re.fullmatch(r"laptop +172\.31\.87\.\d+ +\d+[sm] ago .* 10\.0\.0\.0/8, 192\.168\.7\.0/24, 192\.168\.9\.0/24",
         server.wesher("guest", "list").stdout.splitlines()[1])  # fmt: skip
 
     before = count_received_bytes(server)
@@ -161,7 +161,7 @@ def test_a_guest_can_be_added_next_to_a_full_tunnel_vpn(make_lab: Callable[[int]
     node.inside.ip("route add 0.0.0.0/1 dev eth0", "route add 128.0.0.0/1 dev eth0", "route add 172.16.0.0/12 dev eth0")
     start(node)
     until(lambda: status(node), 10, "it is up")
-    assert "Address = 192.168.187.2/32" in node.wesher("guest", "add", "phone", "--endpoint", node.address).stdout
+    assert "Address = 192.168.187." in node.wesher("guest", "add", "phone", "--endpoint", node.address).stdout
 
 
 def test_a_member_that_phones_cannot_reach_asks_for_an_endpoint(make_lab: Callable[[int], Lab]) -> None:

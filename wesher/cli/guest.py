@@ -10,6 +10,7 @@ import io
 import json
 import os
 import re
+import secrets
 import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -157,7 +158,7 @@ def guest_add(
             raise CommandError("--exit needs guests with IPv4 addresses, but these have IPv6 ones; leave it out")
         if names and not has_exit:
             _require_hosts_file(daemon.interface)
-        address = choose_address(link, guests)
+        address = choose_address(link, guests, secrets.choice)
         if address is None:
             raise CommandError(f"{link.address.network} has no free address left; remove another guest first")
         private_key = guest_link.generate_private_key()

@@ -19,8 +19,9 @@ leaves the rest of the text untouched.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
+from itertools import islice
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
@@ -36,6 +37,9 @@ _MTU_BYTES: Final = 1280
 
 _KEEPALIVE_S: Final = 25
 """NAT in routers and mobile networks may forget an idle phone after as little as 30 s, and then nothing reaches it."""
+
+_MAX_CANDIDATES: Final = 4096
+"""How many free addresses a new guest's is drawn from. An IPv6 network has too many to list."""
 
 _SECTION_START: Final = re.compile(r"^(?=[ \t]*\[)", re.MULTILINE)
 _SETTING: Final = re.compile(
@@ -125,10 +129,14 @@ def remove_guest(text: str, name: str) -> str:
     return "".join(section for section, guest in _split_sections(text) if guest is None or guest.name != name)
 
 
-def choose_address(link: GuestsLink, guests: Sequence[Guest]) -> Address | None:
-    """Return the first free address for a guest, or None."""
+def choose_address(
+    link: GuestsLink, guests: Sequence[Guest], draw: Callable[[Sequence[Address]], Address]
+) -> Address | None:
+    """Return the free address that `draw` picks, or None. The first one would often be that of the guest removed
+    last, whose rights live on in any saved copy of the firewall's rules."""
     taken = {link.address.ip, *(guest.address for guest in guests)}
-    return next((address for address in link.address.network.hosts() if address not in taken), None)
+    free = [*islice((address for address in link.address.network.hosts() if address not in taken), _MAX_CANDIDATES)]
+    return draw(free) if free else None
 
 
 def make_app_settings(

@@ -1,6 +1,7 @@
 """The guests' file, which the administrator may change by hand."""
 
 from ipaddress import ip_address, ip_interface, ip_network
+from random import Random
 
 import pytest
 
@@ -74,9 +75,17 @@ def test_the_link_is_read_as_it_was_written() -> None:
         read_link(text.replace("172.31.87.1/24", "172.31.87/24"))
 
 
-def test_a_guest_gets_the_first_free_address() -> None:
+def test_a_guest_gets_a_free_address() -> None:
     link = GuestsLink("secret=", ip_interface("172.31.87.1/29"), 51821)
     guests = [PHONE._replace(address=ip_address(f"172.31.87.{number}")) for number in (2, 4, 5, 6)]
 
-    assert choose_address(link, guests) == ip_address("172.31.87.3")
-    assert choose_address(link, [*guests, LAPTOP]) is None
+    assert choose_address(link, guests, Random(0).choice) == ip_address("172.31.87.3")
+    assert choose_address(link, [*guests, LAPTOP], Random(0).choice) is None
+
+
+@pytest.mark.guards("F-143")
+@pytest.mark.parametrize("own", ["172.31.87.1/24", "fc57:6573:6865::1/64"])
+def test_a_guest_rarely_inherits_the_address_of_one_that_was_removed(own: str) -> None:
+    link, random = GuestsLink("secret=", ip_interface(own), 51821), Random(0)
+
+    assert len({choose_address(link, [], random.choice) for _ in range(20)}) > 15
