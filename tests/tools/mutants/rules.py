@@ -117,9 +117,6 @@ SETS: Final = {
             "Prober._take_news_for_hidden: known is None or me is None -> known is None": "this node is always known",
             "Prober._take_news_for_hidden: me is not None and * -> me.is_live": "this node is always known",
             "Identity.is_former_ip: ip is not None and * -> Endpoint(ip, self.port) in *": "each one has an address",
-            "Identity.is_for_former_address: * -> local_ip == self.alternate_ip and (not ping.source_node)": (
-                "a ping that arrives at an unknown address is never for a former one"
-            ),
             "Door.__init__: 0 -> *": "the first call of `_take_check` sets both",
             "*: *door is not None and * -> exchange.gossip_key is not None": "only a node with a door has gossip keys",
             "Outbox._send_packet: * -> gossip_key is not None": "only a node with a door has gossip keys",
