@@ -382,3 +382,11 @@ def test_an_unknown_flag_is_refused_in_any_message() -> None:
 
 def test_a_status_without_an_endpoint_has_zeros_in_its_place() -> None:
     assert not any(protocol.pack_status(PeerStatus(bytes(32), None, 0, 0, 0)))
+
+
+@pytest.mark.parametrize(("port", "flags"), [(0, 2), (0, 3), (0, 4), (5000, 4), (5000, 0x82)])
+def test_a_peer_has_no_unknown_flag_and_no_nat_without_a_port(port: int, flags: int) -> None:
+    fields = (KEY, 4, bytes(16), 4, bytes(16), 1, b"a")
+    assert protocol.unpack_peer((*fields, 5000, 0, 2, b"")).nat_port == 5000
+    with pytest.raises(protocol.Violation, match="padding"):
+        protocol.unpack_peer((*fields, port, 0, flags, b""))
