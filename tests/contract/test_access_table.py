@@ -208,6 +208,31 @@ def test_a_client_that_loses_its_rights_gains_nothing_if_its_connection_is_forgo
     assert not carries(client, server)
 
 
+@pytest.mark.guards("F-146")
+def test_a_flow_from_a_tunnel_has_no_replies_from_a_tunnel_even_if_its_ends_swap_addresses(bench: Bench) -> None:
+    """Any node may send from its port 22 to the gossip port. After a swap, the reverse of that flow leads to sshd."""
+    bench.start_with(RULES)
+    own, other = bench.locate("db1"), bench.locate("other1")
+    with bench.open(bench.others, socket.SOCK_DGRAM, other, 22) as sender:
+        sender.sendto(b"x", (own, GOSSIP_PORT))
+    net = bench.pinned.overlay_net
+    for node, link, old, new in ((bench.host, "wg9", own, other), (bench.others, "cable", other, own)):
+        nodad = " nodad" if net.version == 6 else ""
+        node.inside.ip(
+            f"address delete {old}/{net.prefixlen} dev {link}", f"address add {new}/{net.prefixlen} dev {link}{nodad}"
+        )
+    with (
+        bench.open(bench.host, socket.SOCK_DGRAM, port=22) as sshd,
+        bench.open(bench.host, socket.SOCK_DGRAM, port=GOSSIP_PORT) as gossip,
+        bench.open(bench.others, socket.SOCK_DGRAM, own, GOSSIP_PORT) as sender,
+    ):
+        sender.sendto(b"x", (other, GOSSIP_PORT))
+        assert gossip.recv(1) == b"x"
+        sender.sendto(b"x", (other, 22))
+        with pytest.raises(TimeoutError):
+            sshd.recv(1)
+
+
 def test_outgoing_connections_survive_the_first_rule_and_a_restart(bench: Bench) -> None:
     def dial(port: int) -> tuple[socket.socket, socket.socket]:
         client = bench.open(bench.host, socket.SOCK_STREAM, port=port)

@@ -1,7 +1,7 @@
 """The nftables table that enforces --allow. This writes its rules; the helper fills its sets (privhelper/access.py).
 
     a packet from a tunnel that is                                        is
-    a reply, unless its connection may have been tracked backward         accepted
+    a reply, in a flow that this side is known to have started            accepted
     an ICMP error about the sender's own flow, or one with a subnet       accepted
     ping, gossip, relayed WireGuard or a tunnel test, for this host       accepted
     from a node that a rule names, for one of the rule's ports if any     accepted
@@ -59,8 +59,9 @@ _PREROUTING, _POSTROUTING = 0, 4
 
 _PRIORITY: Final = -160  # after connection tracking, and before a container's published port is translated
 
-_MAYBE_BACKWARD: Final = (1 << 127).to_bytes(16, sys.byteorder)
-"""A connection tracking label. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
+_MAYBE_INBOUND: Final = (1 << 127).to_bytes(16, sys.byteorder)
+"""The connection tracking label of flows that another node may have started, and that therefore get no replies from a
+tunnel. Unlike the mark, it is a bit that other firewalls don't overwrite or route by."""
 
 _TWINS_TIMEOUT_MS: Final = 10_000
 
@@ -194,22 +195,26 @@ def _label_backward_connections(pinned: Pinned) -> bytes:
     is_tcp = _match_meta(_META_L4PROTO, bytes([socket.IPPROTO_TCP]))
     lacks_syn = _load(_TRANSPORT_HEADER, 13, 1) + _mask(_TCP_SYN) + _compare(_TCP_SYN, _NOT_EQUAL)
     from_server = _load(_TRANSPORT_HEADER, 0, 2) + _compare((_FIRST_EPHEMERAL_PORT - 1).to_bytes(2, "big"), _AT_MOST)
-    label = _expression("immediate", _number(1, _REGISTER), nested(2, attribute(1, _MAYBE_BACKWARD)))
-    set_label = _expression("ct", _number(2, _CT_LABELS), _number(4, _REGISTER))
-    return leaves + is_tcp + lacks_syn + from_server + label + set_label
+    return leaves + is_tcp + lacks_syn + from_server + _set_label()
+
+
+def _set_label() -> bytes:
+    label = _expression("immediate", _number(1, _REGISTER), nested(2, attribute(1, _MAYBE_INBOUND)))
+    return label + _expression("ct", _number(2, _CT_LABELS), _number(4, _REGISTER))
 
 
 def _list_incoming_rules(pinned: Pinned, cluster_port: int) -> list[bytes]:
     is_not_from_tunnel = _match_meta(_META_IIFNAME, _encode_interface(pinned), _NOT_EQUAL)
     is_reply = _match_state(_ESTABLISHED) + _load_tracked(_CT_DIRECTION) + _compare(_REPLY)
-    lacks_label = _load_tracked(_CT_LABELS) + _mask(_MAYBE_BACKWARD) + _compare(_MAYBE_BACKWARD, _NOT_EQUAL)
-    accepted = (
-        is_not_from_tunnel,
-        is_reply + lacks_label,
-        *_list_errors(pinned),
-        *_list_requests(pinned, cluster_port),
-    )
-    return [*(conditions + _decide(_ACCEPT) for conditions in accepted), _expression("counter") + _decide(_DROP)]
+    lacks_label = _load_tracked(_CT_LABELS) + _mask(_MAYBE_INBOUND) + _compare(_MAYBE_INBOUND, _NOT_EQUAL)
+    accepted = (is_reply + lacks_label, *_list_errors(pinned), *_list_requests(pinned, cluster_port))
+    return [
+        is_not_from_tunnel + _decide(_ACCEPT),
+        # A compromised agent can swap addresses with a peer, which could then send the replies to its own flows.
+        _match_state(_NEW) + _set_label(),
+        *(conditions + _decide(_ACCEPT) for conditions in accepted),
+        _expression("counter") + _decide(_DROP),
+    ]
 
 
 def _list_errors(pinned: Pinned) -> Iterator[bytes]:
