@@ -150,6 +150,22 @@ def test_an_exit_leads_only_to_the_internet_and_nowhere_without_its_rules(scene:
     assert send() > {*ELSEWHERE, server.address, SECOND_ADDRESS}, "it takes the loss of both to let the guest in"
 
 
+@pytest.mark.guards("F-147")
+def test_a_guest_cannot_steer_a_packet_to_a_private_address_with_a_source_route(scene: Scene) -> None:
+    """The rules see the first hop, a public address, and any router on the way may honour the rest of the route."""
+    server, laptop, _ = scene
+    server.run("sysctl", "-q", *(f"net.ipv4.conf.{link}.accept_source_route=1" for link in ("all", "wesher-guests")))
+    counter = f"chain out {{ type filter hook postrouting priority 0; udp dport {PORT} counter; }}"
+    server.run("nft", f"table ip spy {{ {counter}; }}")
+    with inside(laptop.inside), socket.socket(type=socket.SOCK_DGRAM) as sender:
+        sender.sendto(b"plain", (WEBSITE, PORT))
+        loose_source_route = b"\1\x83\7\4" + socket.inet_aton(WEBSITE)
+        sender.setsockopt(socket.IPPROTO_IP, socket.IP_OPTIONS, loose_source_route)
+        sender.sendto(b"routed", ("169.254.169.254", PORT))
+    assert laptop.ping(WEBSITE), "both have passed the tunnel"
+    assert "counter packets 1 " in server.run("nft", "list", "table", "ip", "spy").stdout
+
+
 @pytest.mark.guards("F-145")
 def test_the_last_guest_takes_the_routing_rule_along(scene: Scene) -> None:
     """Until then, the rule is there once, and a guest without --exit gains nothing from another's. Of the server's

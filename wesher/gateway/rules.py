@@ -152,6 +152,8 @@ def _list_arriving_rules(family: str, forwarding: Forwarding, own_addresses: Col
         yield f"iifname {_quote(GUESTS_INTERFACE)} udp dport {forwarding.guests_port} drop"
         # An ICMP error about another host's connection would pass as a reply, and an untracked packet skips all NAT.
         yield f"iifname {_quote(GUESTS_INTERFACE)} ct state invalid,related,untracked drop"
+        if family == "ip":  # with a source route among the options, the destination is only the first hop
+            yield f"iifname {_quote(GUESTS_INTERFACE)} ip hdrlength > 5 drop"
         yield _make_rpf_rule(family, GUESTS_INTERFACE, addresses)
         yield from _list_query_limits(family, forwarding)
     for interface, net, _ in forwarding.overlays:

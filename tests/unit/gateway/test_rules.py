@@ -32,6 +32,7 @@ table ip wesher {
     ct direction reply ct original ip saddr { 172.31.87.2, 172.31.87.3 } meta mark set meta mark | 0x1000
     iifname "wesher-guests" udp dport 51821 drop
     iifname "wesher-guests" ct state invalid,related,untracked drop
+    iifname "wesher-guests" ip hdrlength > 5 drop
     iifname != "wesher-guests" ip saddr { 172.31.87.2, 172.31.87.3 } fib saddr oifname "wesher-guests" drop
     iifname != "wgoverlay" ip saddr 10.0.0.0/8 fib saddr oifname "wgoverlay" drop
     iifname != "lab" ip saddr 10.89.0.0/16 fib saddr oifname "lab" drop
