@@ -1,6 +1,6 @@
 """Everything that a hijacked agent can do on this host, except messages to the helper.
 
-Only what SECURITY.md lists may be possible. The launcher, both processes and their sandboxes are the real ones.
+Only what security/attackers.md lists may be possible. The launcher, both processes and their sandboxes are real.
 """
 
 from __future__ import annotations
