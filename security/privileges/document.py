@@ -11,64 +11,64 @@ from security.privileges.questions import NO, ONLY_SECCOMP
 _HEAD: Final = f"""\
 # Privileges of each process
 
-`{REWRITE}` wrote this page from running processes, as root in the lab of the tests. Do not edit it.
-`tests/e2e/test_privileges.py` reads the processes again, and fails if the page differs.
+This page is generated from running processes, so don't edit it: run `{REWRITE}` as root instead.
+`tests/e2e/test_privileges.py` fails if it is out of date. [Attackers](attackers.md) explains what these privileges are
+worth to an attacker, and [Processes](../docs/internals/processes.md) what each file descriptor is for.
 
-- [SECURITY.md](../SECURITY.md) says what an attacker can do with these privileges.
-- [Processes](../docs/internals/processes.md) says what each descriptor is for.
+The tables show wesher running as a single command, started by root, with `--sandbox strict`. They include wireguard-go,
+which runs only if the kernel has no WireGuard.
 
-The tables show wesher as one command, started by root, with `--sandbox strict` and wireguard-go.
-
-| value | meaning |
+| notation | meaning |
 |---|---|
-| `split:` | The value for two services, if it differs. They have no log process and no wireguard-go of their own. |
-| `wesher`, `wesher-priv` | the two users of `--user` |
-| `as started` | The process has what its parent had, such as a shell or a service manager. |
-
-If the kernel has WireGuard, there is no wireguard-go.
+| `split:` | the value when agent and helper are separate services, which start no log process or wireguard-go |
+| `wesher`, `wesher-priv` | the two users named by `--user` |
+| `as started` | inherited from the parent, such as a shell or a service manager |
 """
 
 _WORDS: Final = {
     "Processes": """\
-- **MDWE** forbids memory that is writable and executable. It needs Linux 6.3. If the kernel lacks it, the log says so.
-- **Limits:** if the limit for descriptors is lower already, it stays. wireguard-go needs threads.
-- **Two services:** the agent starts without a capability. So it can neither empty its bounding set nor set securebits.
-  With no_new_privs, the bounding set gives it nothing.""",
+MDWE forbids memory that is both writable and executable, and needs Linux 6.3. A file descriptor limit that is already
+lower than shown is left alone, and wireguard-go keeps its process limit because it needs threads.
+
+As a separate service, the agent starts without capabilities, so it can neither empty its bounding set nor set its
+securebits. With `no_new_privs`, the bounding set gains it nothing.""",
     "Files": """\
-In this table and the next ones, each process tried the action, and `yes` or `no` is the result. `seccomp` means that
-the filter prevents the action, and that on some kernels nothing else does.
+In this table and the following ones, `yes` or `no` is what happened when the process tried the action. `seccomp` means
+that the filter prevents it, and that on some kernels nothing else would.
 
-Landlock allows these actions, if uid and mode of the file allow them too:
+Subject to the usual file permissions, Landlock allows the following:
 
-- The agent reads `/etc` and the real directory of `resolv.conf`. It reads, writes, makes, renames and removes plain
-  files in its state directory. In its runtime directory it can only remove files. With `--routes`, it also reads the
-  verdicts in `/run/wesher.gateway`.
-- wireguard-go reads and executes its program and libraries. It reads five files that Go and the C library need.
-- The log process reads and executes programs and libraries.
-- The helper can open no file.
+- The agent can read `/etc` and the directory that `resolv.conf` really lives in, and with `--routes`, also
+  `/run/wesher.gateway`. It can read, write, create, rename and remove regular files in its state directory, but can
+  only remove files from its runtime directory.
+- wireguard-go can read and execute its own program and libraries, and read five files that Go and the C library need.
+- The log process can read and execute programs and libraries.
+- The helper can't open any file.
 
-Landlock does not restrict stat(2). So agent and wireguard-go see which files exist, as far as their users may.""",
+Landlock doesn't restrict stat(2), so a process that may call it can still see which files exist.""",
     "Network": """\
-Landlock allows only the agent to connect by TCP: to the cluster port, the ports of `--join` and `--routes`, and 53.
-Before Linux 6.7, landlock does not restrict TCP, so the agent can connect to every port. It never restricts UDP.""",
+Only the agent may open TCP connections, and only to the cluster port, port 53, and the ports in `--join` and
+`--routes`. Landlock enforces that list from Linux 6.7 on; on older kernels, the agent can connect to any port. Landlock
+doesn't restrict UDP.""",
     "Memory": "",
     "Signals": """\
-Only wireguard-go has a system call for signals, and only for its own threads. From Linux 6.12 on, landlock forbids
-signals too, except to the helper. Otherwise the kernel would not end wireguard-go when the helper dies.""",
+seccomp lets only wireguard-go send signals, and only to its own threads. From Linux 6.12 on, Landlock restricts signals
+too. The helper is exempt from that, or the kernel couldn't kill wireguard-go when the helper dies.""",
 }
 
 _CALLS: Final = """\
 ## System calls
 
-This table comes from `wesher/launcher/sandbox/profiles.py`. If a row has several values, each is meant.
+This table is generated from `wesher/launcher/sandbox/profiles.py`. Where a row lists several calls or values, it
+applies to each of them.
 
-- `yes`: the kernel carries out the call.
-- `killed`: the kernel kills the process (SIGSYS).
-- The name of an error: the call fails with this error.
-- `0, not done`: the call reports success, and does nothing.
+- `yes`: the call is allowed.
+- `killed`: the kernel kills the process with SIGSYS.
+- An errno name: the call fails with that error.
+- `0, not done`: the call reports success without doing anything.
 
-A call or an argument that is not in the table kills the agent and the helper. The log process and wireguard-go get
-ENOSYS, because they are programs of other projects. A call number of another architecture kills each process.
+Any call or argument that isn't listed kills the agent or the helper. The log process and wireguard-go come from other
+projects, so they get ENOSYS instead. A system call for another architecture kills any of the four.
 """
 
 
