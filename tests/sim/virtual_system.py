@@ -133,6 +133,7 @@ _IN_ONE_MODULE: Final = {
     "tunnels.helper_client.VERSION": "0",
     "tunnels.session.socket": _Socket,
     "api.status.VERSION": "0",
+    "local_node.VERSION": "0.1.0",  # it is gossiped, so each release would otherwise change what every seed does
 }
 
 
