@@ -77,6 +77,9 @@ check_host() {
 
 name_release() {
   version=$(sed -n 's/^VERSION = "\(.*\)"$/\1/p' "$checkout/wesher/version.py")
+  # The installer and the Ansible role recognize and sort only these two forms.
+  [[ $version =~ ^[0-9]+\.[0-9]+\.[0-9]+(rc[0-9]+)?$ ]] || fail "the version must look like 1.2.3 or 1.2.3rc1"
+  package_version=${version/rc/\~rc} # without the tilde, dpkg and rpm would sort 1.0.0rc1 after 1.0.0
   if is_clone; then
     : "${number:=$(($(git rev-list --count "$(git log -1 --format=%H -G'^VERSION =' -- wesher/version.py)..") + 1))}"
     : "${SOURCE_DATE_EPOCH:=$(git log -1 --format=%ct)}"
@@ -290,7 +293,7 @@ pack_deb() {
   mkdir DEBIAN
   cat >DEBIAN/control <<TEXT
 Package: wesher
-Version: $release
+Version: $package_version-$number
 Architecture: $1
 Maintainer: wesher's authors <wesher@wesher.invalid>
 Installed-Size: $(find . -type f -printf '%s\n' | awk '{ kib += int(($1 + 1023) / 1024) } END { print kib }')
@@ -316,7 +319,7 @@ pack_rpm() {
   lay_out_package "$1" rpm
   cat >"$work/spec" <<TEXT
 Name: wesher
-Version: $version
+Version: $package_version
 Release: $number
 Summary: $summary
 License: GPL-3.0-or-later
