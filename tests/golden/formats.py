@@ -1,0 +1,192 @@
+"""An example of every token, state file and wire message that a later version must still read and write.
+
+tests/golden/README.md explains the recordings. Don't change an example once it has been released: add another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address, ip_network
+from typing import Any, Final, NamedTuple
+
+from privhelper.certificates import PROOF
+from tests.lab.owner import NET, Owner
+from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
+from wesher.mesh import metadata
+from wesher.mesh.advertised_subnets import AdvertisedSubnet
+from wesher.mesh.cluster_keys import ClusterKeys, DroppedKey, HeldKey
+from wesher.mesh.known_doors import KnownDoor
+from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta
+from wesher.mesh.saved_state import LastState, SavedLocalNode, SavedNode, SavedState, parse_state, render_state
+from wesher.owner.tokens import Grant
+from wesher.swim.io import Endpoint
+from wesher.wire import codec, extensions, messages, traversal
+from wesher.wire.envelope import Envelope, GossipKey
+from wesher.wire.extensions import KeyPhase
+from wesher.wire.keyring import Keyring
+from wesher.wire.knock import DoorAnswer, encode_knock, read_knock
+from wesher.wire.packet import decrypt_packet, encrypt_packet
+from wesher.wire.stream import StreamReader, encrypt_stream
+
+
+class Example(NamedTuple):
+    value: Any
+    write: Callable[[Any], bytes]
+    read: Callable[[bytes], Any]
+
+
+CLUSTER_KEY, OLD_KEY, PUBLIC_KEY, TOKEN_SEED, DIGEST, PRIVATE_A, PRIVATE_B = (
+    bytes(range(start, start + 32)) for start in range(1, 8)
+)
+IPV4, IPV6, OVERLAY = IPv4Address("192.0.2.1"), IPv6Address("2001:db8::1"), IPv4Address("10.1.2.3")
+SENDER, RECEIVER = GossipKey(PRIVATE_A), GossipKey(PRIVATE_B)
+RING: Final = Keyring([CLUSTER_KEY])
+
+OWNER, TOKEN_KEY = Owner(), Owner(TOKEN_SEED)
+GRANT: Final = OWNER.grant(TOKEN_KEY, "web-")
+CHAIN: Final = (TOKEN_KEY.approve("web-1", PUBLIC_KEY, SENDER.public_key), GRANT)
+STATEMENTS: Final = (OWNER.approve("db1", PUBLIC_KEY, RECEIVER.public_key, str(OVERLAY)), GRANT, OWNER.revoke(DIGEST))
+
+_INVITATION: Final = Invitation(
+    CLUSTER_KEY,
+    (TokenContact("db1", str(IPV4)), TokenContact("db1", str(IPV6)), TokenContact("nas", "home.example.org")),
+    str(NET),
+    7946,
+    51820,
+    "mesh.example",
+)
+_OWNED: Final = replace(_INVITATION, owners=(OWNER.public_key,))
+_TOKENS: Final = {
+    "plain": _INVITATION,
+    "owned": _OWNED,
+    "autoscaling": replace(_OWNED, grant=Grant("web-", TOKEN_SEED, GRANT.signature)),
+}
+
+_META: Final = NodeMeta(
+    OVERLAY,
+    PUBLIC_KEY,
+    MetaFormat.V03,
+    AddressClaim(3, 200_000_000, metadata.RELAY_FLAG),
+    (b"abcd", b"efgh"),
+    "1.0.0rc1",
+    PROOF.pack(SENDER.public_key, CHAIN[0].signature, TOKEN_KEY.public_key, GRANT.signature, len("web-")),
+    IPv4Address("192.168.1.10"),
+    (AdvertisedSubnet(ip_network("192.168.7.0/24")), AdvertisedSubnet(ip_network("172.16.0.9"), is_silent=True)),
+    IPV6,
+)
+_METADATA: Final = {
+    "with every field": _META,
+    "for Go 0.2": NodeMeta(IPv6Address("fd00::1"), PUBLIC_KEY, MetaFormat.V02, AddressClaim(255, 7)),
+}
+
+STATE: Final = Example(
+    SavedState(
+        cluster_key=CLUSTER_KEY,
+        nodes=tuple(
+            SavedNode(f"web-{number}", str(IPV4), b"metadata", 200_000_000, state, True, b"abcd", str(IPV6))
+            for number, state in enumerate(map(LastState, ("alive", "failed", "left", "evicted")))
+        ),
+        local_node=SavedLocalNode("db1", 9, 3, 200_000_000, "192.168.1.10", "198.51.100.7", True),
+        meta_format=MetaFormat.V03,
+        keys=ClusterKeys(
+            (HeldKey(CLUSTER_KEY, 200_000_000, KeyPhase.USED, 3600), HeldKey(OLD_KEY, 5, KeyPhase.USED, 600, 90)),
+            (DroppedKey(b"efgh", KeyPhase.INSTALLED),),
+        ),
+        ended_incarnations=(("web-9", 4),),
+        statements=STATEMENTS,
+        doors=(KnownDoor(PUBLIC_KEY, Endpoint(IPV4, 7946)),),
+    ),
+    render_state,
+    parse_state,
+)
+
+_PACKETS: Final = {
+    "ping": messages.Ping(1, "db1", IPV4.packed, 7946, "web-1"),
+    "indirect ping": messages.IndirectPing(2, IPV6.packed, 7947, "db1", True, IPV4.packed, 7946, "web-1"),
+    "ack": messages.Ack(3),
+    "nack": messages.Nack(4),
+    "suspect": messages.Suspect(5, "db1", "web-1"),
+    "dead": messages.Dead(6, "db1", "web-1"),
+    "alive": messages.Alive(7, "db1", IPV4.packed, 7946, b"metadata"),
+    "user": messages.UserMessage(b"payload"),
+}
+_MEMBER: Final = messages.PushNodeState("db1", IPV4.packed, 7946, b"metadata", 8, messages.NodeState.SUSPECT)
+_STREAMS: Final = {
+    "ping": _PACKETS["ping"],
+    "ack": _PACKETS["ack"],
+    "push/pull": messages.PushPull(True, (_MEMBER,), b"user state"),
+    "error": messages.ErrorReply("refused"),
+}
+_EXTENSIONS: Final = {
+    "forget": extensions.ForgetMessage("db1", 9),
+    "cluster key": extensions.KeyRecord(CLUSTER_KEY, 200_000_000, 3600, KeyPhase.INSTALLED),
+    "handshake request": extensions.HandshakeRequest(),
+    "handshake report": extensions.HandshakeReport((extensions.Handshake("db1", 42), extensions.Handshake("a", None))),
+    "statements": extensions.StatementList(STATEMENTS),
+    "certificate digest": extensions.CertificateDigest(DIGEST),
+    "member digest": extensions.MemberDigest(DIGEST),
+    "tunnel request": extensions.TunnelRequest("db1"),
+    "tunnel report": extensions.TunnelReport(5, 1, 2, 3, True, IPV4, "PEER_WEAK_KEY", ((22, 22), (8000, 8080))),
+    "address request": extensions.AddressRequest(IPV6, "db1"),
+    "address report": extensions.AddressReport(IPV4, is_reached=False, is_refused=True),
+}
+_TRAVERSAL: Final = {
+    "locate": traversal.Locate(),
+    "located": traversal.Located((IPV4, 40000)),
+    "offer": traversal.Offer(
+        ipv4=(IPV4, 40000), ipv6=(IPV6, 51820), round_trip_ms=20, setup_ms=3, failures=2, wait_s=60, sends_first=True
+    ),
+    "first offer": traversal.Offer(wants_answer=True),
+    "declining offer": traversal.Offer(declines=True),
+    "ready": traversal.Ready(OVERLAY, 300),
+    "go": traversal.Go(OVERLAY),
+    "probe": traversal.Probe(wants_answer=True),
+}
+
+
+def _seal(message: bytes, request_nonce: bytes = b"") -> bytes:
+    return bytes(SENDER.seal(message, CHAIN, RECEIVER.public_key, bytes(range(24)), request_nonce))
+
+
+def _open(data: bytes, request_nonce: bytes = b"") -> bytes:
+    return RECEIVER.open(Envelope.from_bytes(data), SENDER.public_key, request_nonce)
+
+
+def _make_examples(
+    kind: str, values: dict[str, Any], write: Callable[[Any], bytes], read: Callable[[bytes], Any]
+) -> dict[str, Example]:
+    return {f"{kind}: {name}": Example(value, write, read) for name, value in values.items()}
+
+
+TOKENS: Final = _make_examples(
+    "token", _TOKENS, lambda value: encode_token(value).encode(), lambda data: decode_token(data.decode())
+)
+
+WIRE: Final = {
+    **_make_examples(
+        "packet",
+        {**{name: (message,) for name, message in _PACKETS.items()}, "compound": tuple(_PACKETS.values())},
+        lambda parts: encrypt_packet([*map(codec.encode, parts)], RING, bytes(12)),
+        lambda data: decrypt_packet(data, RING).messages,
+    ),
+    **_make_examples(
+        "stream",
+        _STREAMS,
+        lambda message: encrypt_stream(codec.encode(message), RING, bytes(12)),
+        lambda data: StreamReader(RING).feed(data),
+    ),
+    **_make_examples(
+        "extension",
+        {name: (message,) for name, message in _EXTENSIONS.items()},
+        extensions.encode_extensions,
+        extensions.decode_extensions,
+    ),
+    **_make_examples("traversal", _TRAVERSAL, traversal.encode_traversal, traversal.decode_traversal),
+    **_make_examples("metadata", _METADATA, metadata.encode, metadata.decode),
+    "envelope: request": Example(b"message", _seal, _open),
+    "envelope: answer": Example(b"message", *(partial(step, request_nonce=DIGEST[:24]) for step in (_seal, _open))),
+    "knock": Example(PUBLIC_KEY, encode_knock, read_knock),
+    "answer to a knock": Example(DoorAnswer(CHAIN, STATEMENTS), bytes, DoorAnswer.from_bytes),
+}

@@ -1,0 +1,191 @@
+"""Record what docs/reference/stability.md promises, in tests/golden/MAJOR.MINOR: `python -m tests.golden.interfaces`.
+
+Commands, JSON fields and metrics are listed one to a line, so a later version is compatible if it has every line.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import json
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, redirect_stdout, suppress
+from dataclasses import fields, is_dataclass
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from types import UnionType
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
+from unittest.mock import MagicMock, patch
+
+import click
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.golden.formats import STATE, TOKENS, WIRE
+from wesher.agent.api.metrics import format_metrics
+from wesher.check.start import Finding, Level
+from wesher.cli import check, guest, status, why
+from wesher.cli.main import cli
+from wesher.cli.options import make_click_option
+from wesher.control import answers
+from wesher.diagnosis.steps import Step, StepState
+from wesher.gateway.guest_link import GuestTunnel
+from wesher.gateway.guests import Guest
+from wesher.options import HELPER_OPTIONS, LOG_OPTIONS
+from wesher.version import VERSION
+
+CURRENT: Final = Path(__file__).parent / ".".join(VERSION.split(".")[:2])
+
+_TEXT: Final = "NO_REPORT"  # a node's name as well as a fault's code, so it fits every text that the metrics look at
+
+_JSON_TYPES: Final = {bool: "boolean", int: "number", float: "number", str: "string"}
+
+_PRINTED_ANSWERS: Final = {
+    "status": answers.NodeStatus,
+    "members": answers.MemberList,
+    "graph": answers.GraphReport,
+    "events": answers.Event,
+    "key show": answers.Key,
+    "key list": answers.Keys,
+}
+"""The commands whose --json prints the daemon's answer."""
+
+
+def list_commands(command: click.Command = cli, name: str = "wesher") -> Iterator[str]:
+    """Yield each command that --help shows, with its options and their environment variables."""
+    yield name
+    for option in command.params:
+        if isinstance(option, click.Option):
+            yield from (f"{name} {flag}{'' if option.is_flag else ' VALUE'}" for flag in option.opts)
+            yield from [f"{name} ${option.envvar}"] if option.envvar else []
+    for word, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from list_commands(child, f"{name} {word}")
+
+
+def _list_both_programs() -> Iterator[str]:
+    helper = click.Command(None, params=[*map(make_click_option, (*HELPER_OPTIONS, *LOG_OPTIONS))])
+    yield from list_commands()
+    yield from list_commands(helper, "wesher-privhelper")
+
+
+class _Choice(str):
+    """The first of the values that a field can have."""
+
+    values: tuple[str, ...]
+
+
+def _make_answer(kind: Any) -> Any:
+    """Return JSON for a type of wesher/control/answers.py, without a null or an empty list."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if is_dataclass(kind):
+        hints = get_type_hints(kind, include_extras=True)
+        return {field.name.rstrip("_"): _make_answer(hints[field.name]) for field in fields(kind)}
+    if origin is Annotated:
+        return 1 if arguments[0] is int else _TEXT
+    if origin in (Union, UnionType):
+        return _make_answer(arguments[0])
+    if origin is tuple:
+        return [_make_answer(arguments[0])]
+    if origin is Literal:
+        choice = _Choice(arguments[0])
+        choice.values = arguments
+        return choice
+    return kind(1)
+
+
+def _run(command: click.Command, replaced: dict[str, Any], **arguments: Any) -> Any:
+    """Return what a command prints with --json, if the functions in `replaced` return these values."""
+    assert command.callback is not None
+    with ExitStack() as stack:
+        for name, result in replaced.items():
+            stack.enter_context(patch(f"wesher.{name}", return_value=result))
+        stack.enter_context(click.Context(command))
+        output = stack.enter_context(redirect_stdout(io.StringIO()))
+        with suppress(SystemExit):
+            inspect.unwrap(command.callback)(as_json=True, **arguments)
+    return json.loads(output.getvalue())
+
+
+def _list_outputs() -> Iterator[tuple[str, Any]]:
+    """Yield each command that has --json, with an output in which every field has a value."""
+    yield from ((name, _make_answer(kind)) for name, kind in _PRINTED_ANSWERS.items())
+
+    findings = [Finding(level, _TEXT, _TEXT) for level in Level]
+    yield "check", _run(check.check, {"cli.check.collect_options": None, "cli.check.run_checks": findings})
+
+    steps = {state: Step(state, _TEXT, MagicMock(remedy=_TEXT)) for state in StepState}
+    examined = {"cli.why.try_direct_path": MagicMock(), "cli.why.examine_target": (_TEXT, steps)}
+    yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
+
+    host = {
+        "cli.status._read_status": None,
+        "cli.status._read_guests_file": "",
+        "diagnosis.examiner.TunnelExaminer": MagicMock(explain_status=lambda: [_TEXT]),
+        "diagnosis.saved_ruleset.find_saved_access_rules": [],
+    }
+    yield "status --check", _run(status.status, host, check=True, watch=False, daemon=MagicMock())
+
+    guests = [Guest("phone", "key", ip_address("172.31.87.2"), (ip_network("10.0.0.0/8"),))]
+    link = {
+        "cli.guest.read_guests": guests,
+        "gateway.guests.read_guests": guests,
+        "gateway.guest_link.lock_file": MagicMock(),
+        "gateway.guest_link.read_tunnels": {"key": GuestTunnel(_TEXT, 1)},
+        "cli.status._read_guests_file": _TEXT,
+        "cli.status._read_status": None,
+        "cli.status.to_json": {},  # the daemon's part is listed above
+    }
+    yield "guest list", _run(guest.guest_list, link)
+    yield "status", _run(status.status, link, check=False, watch=False, daemon=None)
+
+
+def _list_fields(value: Any, path: str = "") -> Iterator[str]:
+    """Yield the path of each field, as jq writes it, with its type or with each of its possible values."""
+    match value:
+        case dict():
+            yield from (line for name, field in value.items() for line in _list_fields(field, f"{path}.{name}"))
+        case [_, *_]:
+            yield from (line for item in value for line in _list_fields(item, f"{path}[]"))
+        case _Choice():
+            yield from (f'{path} "{one}"' for one in value.values)
+        case _:
+            yield f"{path} {_JSON_TYPES[type(value)]}"
+
+
+def list_json_fields() -> Iterator[str]:
+    return (f"wesher {name} --json {line}" for name, output in _list_outputs() for line in _list_fields(output))
+
+
+def list_metrics() -> Iterator[str]:
+    """Yield each metric with its labels and its type."""
+    special = defaultdict(lambda: 1, active_names={_TEXT}, gossip_errors={_TEXT: 1}, punch_results={_TEXT: 1})
+    _, *names = inspect.signature(format_metrics).parameters
+    page = format_metrics(_make_answer(answers.NodeStatus), **{name: special[name] for name in names})
+    for family in text_string_to_metric_families(page.decode()):
+        assert family.samples, f"{family.name} has no sample, so its labels are unknown"
+        yield from (f"{one.name}{{{','.join(sorted(one.labels))}}} {family.type}" for one in family.samples)
+
+
+LISTS: Final[dict[str, Callable[[], Iterator[str]]]] = {
+    "commands.txt": _list_both_programs,
+    "json.txt": list_json_fields,
+    "metrics.txt": list_metrics,
+}
+
+
+def main() -> None:
+    tokens = {name: one.write(one.value).decode() for name, one in TOKENS.items()}
+    wire = {name: one.write(one.value).hex() for name, one in WIRE.items()}
+    files = {name: "\n".join(sorted({*list_lines()})) for name, list_lines in LISTS.items()} | {
+        "tokens.json": json.dumps(tokens, indent=2),
+        "state.json": STATE.write(STATE.value).decode(),
+        "wire.json": json.dumps(wire, indent=2),
+    }
+    CURRENT.mkdir(exist_ok=True)
+    for name, text in files.items():
+        (CURRENT / name).write_text(text + "\n")
+
+
+if __name__ == "__main__":
+    main()
