@@ -386,7 +386,7 @@ main() {
   ! wants sources || pack_sources "$work/out/wesher-$release-sources.tar"
   cd "$work/out"
   install "$checkout/dist/wesher-owner" .
-  sha256sum -- * | tee SHA256SUMS
-  mv -- * "$output"
+  sha256sum -- * | tee "$work/SHA256SUMS" # not here, where the glob could pick it up
+  mv -- * "$work/SHA256SUMS" "$output"
 }
 main "$@"
