@@ -44,6 +44,7 @@ if ((EUID == 0)); then
   if has_chosen tests/interop; then packages+=(golang-go golang-github-hashicorp-memberlist-dev serf); fi
   if has_chosen tests/e2e/test_state_file.py; then packages+=(golang-go); fi
   if has_chosen tests/e2e/test_other_pythons.py; then packages+=(gcc libc6-dev libcap-dev); fi
+  if has_chosen tests/e2e/test_metrics.py; then packages+=(curl); fi
   install_packages
   if has_chosen tests/e2e/test_metrics.py; then unpack prometheus; fi
   if has_chosen tests/e2e/test_other_distributions.py; then unpack busybox; unpack rust-coreutils; fi
