@@ -1,0 +1,61 @@
+# Pushing a tag such as v1.0.0 builds the release files and attaches them to a draft, which you then publish by hand.
+# To pick up Debian's fixes later, run this workflow on the same tag with a higher build number. The files are then only
+# kept as the run's artifact, for you to put in place of the published ones.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+    inputs:
+      number:
+        description: Build number
+        required: true
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the default build number counts commits
+          persist-credentials: false
+      - name: Check that the tag, the version and the changelog agree
+        if: github.ref_type == 'tag'
+        run: |
+          grep -Fx "VERSION = \"${GITHUB_REF_NAME#v}\"" wesher/version.py
+          grep -Fx "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
+      - run: .ci/in-debian dist/build.sh ${NUMBER:+--number "$NUMBER"}
+        env:
+          NUMBER: ${{ inputs.number }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: dist/out
+          if-no-files-found: error
+
+  draft:
+    if: github.event_name == 'push'
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - name: Draft the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          sha256sum --check --strict SHA256SUMS
+          options=(--draft --verify-tag --title "wesher ${GITHUB_REF_NAME#v}")
+          options+=(--notes "See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md).")
+          if [[ $GITHUB_REF_NAME == *rc* ]]; then options+=(--prerelease); fi
+          gh release create "$GITHUB_REF_NAME" "${options[@]}" ./*
