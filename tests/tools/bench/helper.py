@@ -83,15 +83,15 @@ def measure_wg_and_ip(node: Node, conf: str, routes: str) -> float:
 
 
 def measure_memory() -> Iterator[Result]:
-    """Measure the memory, and the helper's processor time from its start to its first answers."""
+    """Measure the memory, and the helper's CPU time from its start to its first answers."""
     with Lab(1) as lab:
         node = lab.nodes[0]
         running = start(node)
         while "privhelper" not in command_line(running.pid):  # without a pause, because each millisecond counts
             pass
-        began = processor_seconds(running.pid)
+        began = cpu_seconds(running.pid)
         until(lambda: overlay_addresses(node), 20, "the helper has answered")
-        answered = processor_seconds(running.pid) - began
+        answered = cpu_seconds(running.pid) - began
         until(lambda: "log process" in all_of(running) and running.agent_pid, 20, "all processes are there")
         log = all_of(running)["log process"]
         shell = int(proc_status(log)["PPid"])
@@ -99,11 +99,11 @@ def measure_memory() -> Iterator[Result]:
         resident = int(proc_status(running.pid)["VmRSS"].split()[0])
         yield Result("memory of the helper with all libraries, MB", resident / 1000, limit=18)
         yield Result("memory of the log process and its shell, MB", logging / 1000, limit=3)
-        yield Result("processor time of the helper until it has an address, s", answered, limit=0.15)
+        yield Result("CPU time of the helper until it has an address, s", answered, limit=0.15)
 
 
-def processor_seconds(pid: int) -> float:
-    """Return the processor time of a process, in seconds."""
+def cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, in seconds."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0]) / 1e9
 
 

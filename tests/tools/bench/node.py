@@ -81,7 +81,7 @@ def measure_node(program: Program) -> Iterator[Result]:
             yield Result("wesher status, s", seconds(partial(member.run, program.path, "status")), aim=0.15)
 
         yield Result("a new node starts and pings a member by name, s", join(program, node, member), aim=0.4)
-        yield Result("processor time of the new node until then, s", processor_seconds(node), aim=0.6)
+        yield Result("CPU time of the new node until then, s", cpu_seconds(node), aim=0.6)
         node.daemons[-1].signal(signal.SIGTERM)
         node.daemons[-1].wait(30)
         yield Result("a node restarts and pings a member by name, s", join(program, node, member))
@@ -126,11 +126,11 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
         yield Result("all nodes start at once and have all peers, s", took, size, aim={50: 25}.get(size))
 
         time.sleep(SETTLE_S)
-        work, sent = processor_seconds(*lab.nodes), sent_bytes(*lab.nodes)
+        work, sent = cpu_seconds(*lab.nodes), sent_bytes(*lab.nodes)
         time.sleep(idle_s)
-        work, sent = processor_seconds(*lab.nodes) - work, sent_bytes(*lab.nodes) - sent
+        work, sent = cpu_seconds(*lab.nodes) - work, sent_bytes(*lab.nodes) - sent
         minutes = size * idle_s / 60
-        yield Result("processor time of an idle node in a minute, s", work / minutes, size, aim=0.1)
+        yield Result("CPU time of an idle node in a minute, s", work / minutes, size, aim=0.1)
         yield Result("sent by an idle node in a minute, kB", sent / minutes / 1000, size)
 
         alive = list(lab.nodes)
@@ -158,8 +158,8 @@ def join(program: Program, node: Node, member: Node) -> float:
     return time.perf_counter() - began
 
 
-def processor_seconds(*nodes: Node) -> float:
-    """Return the processor time of the nodes' processes, and of their children that have ended. wireguard-go does not
+def cpu_seconds(*nodes: Node) -> float:
+    """Return the CPU time of the nodes' processes, and of their children that have ended. wireguard-go does not
     count, because most nodes have WireGuard in the kernel."""
     total = 0.0
     found = [(pid, argv) for node in nodes for pid, argv in node.inside.processes().items()]
