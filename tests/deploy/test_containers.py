@@ -271,10 +271,10 @@ def test_a_new_container_for_the_agent_loses_no_packet(pair: tuple[Machine, Mach
     first.podman("stop", "--time=30", "agent")
     first.podman("rm", "agent")
     start_agent(first)
-    until(lambda: status(first)["cluster"]["alive"] == 2, 30, "the new agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 30, "the new agent is in the mesh")
     first.podman("kill", "--signal=KILL", "agent")
     first.podman("start", "agent")
-    until(lambda: status(first)["cluster"]["alive"] == 2, 30, "the next agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 30, "the next agent is in the mesh")
     pings[0].go_on()
 
     assert [set(), set()] == [pinging.losses() for pinging in pings]

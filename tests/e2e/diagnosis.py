@@ -22,9 +22,9 @@ def why(node: Node, *names: str) -> Answer:
     """Run `wesher why`. The exit status must agree with the output."""
     done = node.wesher("why", *names, "--json", check=False)
     answer = json.loads(done.stdout)
-    broken = [(one["step"], one["text"]) for one in answer["steps"] if one["state"] == "BROKEN"] or [("", "")]
-    assert done.returncode == (4 if answer["remedy"] else 0)
-    return Answer(*broken[0], answer["remedy"] or "", {one["step"]: one["state"] for one in answer["steps"]})
+    broken = [(one["step"], one["text"]) for one in answer["steps"] if one["state"] == "broken"] or [("", "")]
+    assert done.returncode == (4 if answer["fix"] else 0)
+    return Answer(*broken[0], answer["fix"] or "", {one["step"]: one["state"] for one in answer["steps"]})
 
 
 def assert_good(node: Node, other: Node) -> None:

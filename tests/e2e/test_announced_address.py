@@ -102,7 +102,7 @@ def test_a_member_without_ipv6_joins_a_mesh_whose_nodes_joined_by_ipv6(lab: Lab,
     start(second, "--join", "2a01:4f8:1:2::1")
     if is_late:
         until(lambda: gossip_ip(second) == "2a01:4f8:1:2::2", 10, "it has no other")
-        until(lambda: status(second)["cluster"]["alive"] == 2, 10, "it has joined")
+        until(lambda: status(second)["mesh"]["alive"] == 2, 10, "it has joined")
         second.run("ip", "address", "add", f"{second.address}/24", "dev", "eth0")
         # If members could not reach the first node by IPv4 for long enough, it announces IPv6 by now.
         until(lambda: ":" in gossip_ip(first) or gossip_ip(second) == second.address, 15, "both have one family")

@@ -293,4 +293,4 @@ def test_a_check_tries_the_contacts_and_does_not_disturb_them(lab: Lab) -> None:
     assert unknown[0] == "warning"
     assert unknown[1].startswith("nobody.invalid: the name cannot be resolved")
     assert own == ("ok", f"{second.address} is this node itself, and is skipped")
-    assert (daemon.alive(), daemon.stderr_text(), status(first)["cluster"]["size"]) == (True, "", 1)
+    assert (daemon.alive(), daemon.stderr_text(), status(first)["mesh"]["size"]) == (True, "", 1)

@@ -44,7 +44,7 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) ->
     checked = check_join(second, first)
     assert checked.of("warning") == {}
     assert checked.of("ok")["join"].endswith("TCP and UDP, and can reach this node in return")
-    assert status(first)["cluster"]["size"] == 1
+    assert status(first)["mesh"]["size"] == 1
 
 
 @pytest.mark.smoke

@@ -48,11 +48,11 @@ def keys_of(node: Node) -> set[str]:
     return {file["ClusterKey"], *(key["Key"] for key in file["Wesher"].get("Keys", []))}
 
 
-def everybody_seals(node: Node) -> bool:
+def everybody_uses_it(node: Node) -> bool:
     """Return whether the node knows that all members have both keys of a rotation, and encrypt with the new one."""
-    found = {key["part"]: key for key in listed(node)["keys"]}
-    has_all = found.keys() == {"seals", "going"} and not any(key["without"] for key in found.values())
-    return has_all and not found["seals"]["not_sealing"]
+    found = {key["state"]: key for key in listed(node)["keys"]}
+    has_all = found.keys() == {"in_use", "replaced"} and not any(key["without"] for key in found.values())
+    return has_all and not found["in_use"]["not_using"]
 
 
 @pytest.mark.guards("T-45")
@@ -74,7 +74,7 @@ def test_all_members_use_a_new_key_and_none_is_lost(layout: Layout, make_lab: Ca
     assert new != CLUSTER_KEY_TEXT
     for node in nodes:
         assert keys_of(node) == {new, CLUSTER_KEY_TEXT}
-        until(lambda n=node: everybody_seals(n), 5, f"{node.name} knows that all use it")
+        until(lambda n=node: everybody_uses_it(n), 5, f"{node.name} knows that all use it")
         since = {peer["name"]: peer["since_s"] for peer in status(node)["peers"]}
         assert all(since[name] >= before[node.name][name] for name in since), "somebody was thought dead"
     await_mesh(nodes)

@@ -79,7 +79,7 @@ def test_a_node_leaves_the_mesh_after_sigterm_without_a_trace(lab: Lab) -> None:
     assert 0 == daemons[2].wait(10)
     assert has_nothing_left(third)
     assert before[2] == third.hosts()
-    assert {"alive": 2, "left": 1} == {k: v for k, v in status(first)["cluster"].items() if k in ("alive", "left")}
+    assert {"alive": 2, "left": 1} == {k: v for k, v in status(first)["mesh"].items() if k in ("alive", "left")}
     assert {second.name} == set(managed_names(first))
     assert len(overlay_routes(first)) == 1
 
@@ -159,7 +159,7 @@ def test_a_node_with_another_cluster_key_cannot_join(lab: Lab) -> None:
 
     until(lambda: "could not join cluster" in daemon.stderr_text(), 10, "the stranger says it cannot join")
 
-    assert 1 == status(stranger)["cluster"]["size"]
+    assert 1 == status(stranger)["mesh"]["size"]
     assert {second.name} == set(managed_names(first))
 
 

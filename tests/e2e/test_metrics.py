@@ -129,7 +129,7 @@ def test_each_query_of_the_dashboard_and_of_the_alerts_finds_its_series(make_lab
     until(lambda: ask(first, "127.0.0.1:17946", "/targets")[1].count(":17946") == 3, 15, "the nodes are members")
     run_prometheus(first)
     let_in(stranger, {"garbage": b"\x99"}, first.address)  # it tries only once
-    until(lambda: status(first)["cluster"]["alive"] == 4, 15, "the stranger is a member")
+    until(lambda: status(first)["mesh"]["alive"] == 4, 15, "the stranger is a member")
     until(lambda: list_targets(first) == {node.name: "up" for node in (first, second, lost)}, 20, "all are scraped")
     outside = f"http://{second.address}:17946/metrics"
     assert first.run("curl", "--silent", outside, check=False).returncode in (52, 56)  # the connection ends at once

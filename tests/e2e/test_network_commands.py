@@ -22,13 +22,13 @@ NETWORK, OFFICE = "172.20.7.0/24", "10.42.0.0/16"
 
 def find_gateways(node: Node) -> dict[str, str | None]:
     """Return the gateway of each accepted network."""
-    return {one["network"]: one["gateway"] for one in status(node)["networks"]}
+    return {one["subnet"]: one["gateway"] for one in status(node)["subnets"]}
 
 
 def check_networks(node: Node, *options: str) -> list[tuple[str, str]]:
     """Return the levels and texts of what `wesher check` finds about networks."""
     found = json.loads(node.wesher("check", "--json", *options, check=False).stdout)["findings"]
-    return [(one["level"], one["text"].partition(";")[0]) for one in found if one["what"] == "networks"]
+    return [(one["level"], one["text"].partition(";")[0]) for one in found if one["what"] == "subnets"]
 
 
 @pytest.mark.cures("NETWORK_MISSING", "NETWORK_DIFFERS", "IN_ACCEPTED_NETWORK", "NETWORK_HOST_SILENT")

@@ -116,7 +116,7 @@ def test_no_ping_is_lost_when_a_working_node_gets_its_first_owner(make_lab: Call
     start_helper(first, *OPEN)
     start_agent(first, *OWNED)
 
-    until(lambda: status(first)["cluster"]["alive"] == 2, 10, "the new agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 10, "the new agent is in the mesh")
     assert set() == pinging.losses()
     assert public_key(first) == key
     assert node_key(first) == key

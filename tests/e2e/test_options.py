@@ -210,7 +210,7 @@ def test_a_member_beyond_max_peers_is_refused_and_reported(lab: Lab, layout: Lay
     until(lambda: refusals(first), 10, "one is refused")
     assert refusals(first) == {third.name: ("more nodes than --max-peers allows", "peer refused")}
     assert (peer_keys(first), set(managed_names(first))) == ({key}, {second.name})
-    assert status(first)["cluster"]["size"] == 3
+    assert status(first)["mesh"]["size"] == 3
 
 
 @pytest.mark.guards("C-84")

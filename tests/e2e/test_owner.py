@@ -124,7 +124,7 @@ def test_an_evicted_node_stays_out_after_each_member_was_away_or_restarted(make_
     await_mesh([first, away])
     for node in (first, away):
         assert not knows(node, key, evicted.name)
-        assert list_members(node)[evicted.name] == "evicted"
+        assert list_members(node)[evicted.name] == "revoked"
     assert not evicted.ping(first.name)
 
 

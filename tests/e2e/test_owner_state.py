@@ -25,7 +25,7 @@ def test_a_node_is_still_signed_after_a_kill_and_after_a_run_with_a_wrong_owner(
     find(node, "no owner has approved it")
     evicted = OWNER.revoke(bytes(range(32)))
     publish(node, certify(node), evicted)
-    until(lambda: status(node)["node"]["signed"], 20, "it is signed")
+    until(lambda: status(node)["node"]["approved"], 20, "it is signed")
     daemon.kill()
 
     daemon = start(node, "--owner", OTHER_OWNER.option)
@@ -34,6 +34,6 @@ def test_a_node_is_still_signed_after_a_kill_and_after_a_run_with_a_wrong_owner(
     daemon.wait(20)
 
     start(node, "--owner", OWNER.option)
-    until(lambda: status(node)["node"]["signed"], 20, "it is signed again")
+    until(lambda: status(node)["node"]["approved"], 20, "it is signed again")
     statements = json.loads(node.read(STATE_FILE))["Wesher"]["Statements"]
     assert bytes(evicted) in map(b64decode, statements)

@@ -58,7 +58,7 @@ def check_key(node: Node) -> str:
 
 def list_members(node: Node) -> dict[str, tuple[str, bool | None]]:
     """Return the state of each member, and whether it is signed."""
-    return {one["name"]: (one["state"], one["signed"]) for one in ask(node, MemberList)["members"]}
+    return {one["name"]: (one["state"], one["approved"]) for one in ask(node, MemberList)["members"]}
 
 
 def reports_nothing(node: Node) -> bool:
@@ -103,7 +103,7 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
 
     publish(first, OWNER.revoke(b64decode(former)))
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
-    assert list_members(first)[evicted.name] == ("evicted", False)
+    assert list_members(first)[evicted.name] == ("revoked", False)
     assert reports_nothing(first)
     assert "an owner has revoked its key" in first.wesher("why", evicted.name, check=False).stdout
     assert f"{evicted.name} revoked" in first.wesher("events", "--no-follow").stdout

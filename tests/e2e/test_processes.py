@@ -400,7 +400,7 @@ def test_a_log_process_that_hangs_costs_only_log_lines(make_lab: Callable[[int],
     node, other = lab.nodes
     daemon = start(node, "--log-level", "debug")
     start(other, "--join", node.address)
-    until(lambda: status(node)["cluster"]["alive"] == 2, 10, "both are up")
+    until(lambda: status(node)["mesh"]["alive"] == 2, 10, "both are up")
     log = all_of(daemon)["log process"]
     os.kill(log, signal.SIGSTOP)
     assert fill(f"/proc/{daemon.agent_pid}/fd/2") > 0
@@ -409,7 +409,7 @@ def test_a_log_process_that_hangs_costs_only_log_lines(make_lab: Callable[[int],
     lab.nodes[1].daemons[0].signal(signal.SIGTERM)
 
     until(lambda: key not in peer_keys(node), 5, "it still receives a leave, and logs it")
-    until(lambda: status(node)["cluster"]["left"] == 1, 5, "it still answers")
+    until(lambda: status(node)["mesh"]["left"] == 1, 5, "it still answers")
     daemon.signal(signal.SIGTERM)
     until(lambda: INTERFACE not in node.links(), 5, "it stops after SIGTERM")
     os.kill(log, signal.SIGCONT)

@@ -149,14 +149,14 @@ def test_a_restart_in_one_cluster_does_not_affect_another_on_the_same_machine(
 
 def counts(node: Node) -> dict[str, int]:
     """Return the number of members in each state, as the node sees them."""
-    return {name: count for name, count in status(node)["cluster"].items() if name in ALL_THREE}
+    return {name: count for name, count in status(node)["mesh"].items() if name in ALL_THREE}
 
 
 def is_pair(nodes: list[Node], interface: str) -> bool:
     """Return whether the two nodes are a mesh through `interface`. Each must have the other's hosts line, and get an
     answer from that address."""
     return all(
-        status(node, interface)["cluster"]["alive"] == 2
+        status(node, interface)["mesh"]["alive"] == 2
         and managed_names(node, interface).keys() == {other.name}
         and node.ping(managed_names(node, interface)[other.name])
         for node, other in (nodes, reversed(nodes))

@@ -93,7 +93,7 @@ def test_no_packet_is_lost_while_the_agent_is_killed_stopped_upgraded_and_restar
     pings[0].go_on()
     assert before == data_plane(first)
     agent = start_agent(first)
-    until(lambda: status(first)["cluster"]["alive"] == 2, 10, "the new agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 10, "the new agent is in the mesh")
     pings[0].go_on()
     assert before == data_plane(first)
 
@@ -103,7 +103,7 @@ def test_no_packet_is_lost_while_the_agent_is_killed_stopped_upgraded_and_restar
     assert before == data_plane(first)
     patch_package(first, "wesher", version='VERSION = "99.0"')
     agent = start_agent(first)
-    until(lambda: status(first)["cluster"]["alive"] == 2, 10, "the upgraded agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 10, "the upgraded agent is in the mesh")
     assert status(first)["version"] == "99.0"
     pings[0].go_on()
     assert before == data_plane(first)
@@ -173,7 +173,7 @@ def test_the_next_helper_takes_over_the_tunnels_of_a_killed_one(pair: tuple[Spli
     assert split.agent.wait(1) == 1
     assert "the helper has exited" in split.agent.stderr_text()
     helper, agent = start_helper(first), start_agent(first)
-    until(lambda: status(first)["cluster"]["alive"] == 2, 10, "the new agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 10, "the new agent is in the mesh")
     pinging.go_on()
     assert before == data_plane(first)
     assert set() == pinging.losses()

@@ -115,7 +115,7 @@ def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], 
 
     assert "revoked the token for web-* and its nodes" in mesh.sign("revoke", "web-*").stdout
     until(lambda: not peer_keys(db1) and not managed_names(db1), 10, "db1 has dropped web-a")
-    assert (check(db1), list_states(db1)["web-a"]) == ("", "evicted")
+    assert (check(db1), list_states(db1)["web-a"]) == ("", "revoked")
     assert "revoked the token that admitted it" in db1.wesher("why", "web-a", check=False).stdout
     until(lambda: "revoked the token that admitted this node" in check(web), 30, "web-a knows why")
     assert_refused(join(web, token), "an owner has revoked this token")

@@ -89,7 +89,7 @@ def test_the_closed_gossip_port_of_this_host_is_named_with_the_command_that_open
     join_up(begin, nodes)
     rules(first, ONLY_ANSWERS)
     found = why(first, "node2")
-    assert (found.link, found.text) == ("way back", "node2 cannot reach TCP port 7946 of node1")
+    assert (found.link, found.text) == ("return path", "node2 cannot reach TCP port 7946 of node1")
     first.run("sh", "-ec", found.remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
     assert_good(first, second)
 
@@ -239,7 +239,7 @@ def test_a_go_member_that_cannot_read_our_metadata_is_named(make_lab: Callable[[
     running.kill()
     start(first, "--overlay-net", str(NET), "--join", f"{go.address}:17000")
     until(lambda: states(first).get("go") == "alive", 20, "it is a member again")
-    assert why(first, "go").links["peers"] != "BROKEN"
+    assert why(first, "go").links["peers"] != "broken"
 
 
 RECORD = """

@@ -84,7 +84,7 @@ def test_no_ping_is_lost_on_ipv6_when_a_killed_agent_restarts(pair: tuple[Node, 
     agent.signal(signal.SIGKILL)
     agent.wait(30)
     start_agent(first, *net, "--bind-addr", first.address6)
-    until(lambda: status(first)["cluster"]["alive"] == 2, 20, "the new agent is in the mesh")
+    until(lambda: status(first)["mesh"]["alive"] == 2, 20, "the new agent is in the mesh")
 
     assert pings.losses() == set()
     assert (key, old) == (public_key(first), index(first))

@@ -83,7 +83,7 @@ def test_no_ping_is_lost_while_the_agent_is_killed_and_restarted(peer: Node) -> 
     os.kill(agent, signal.SIGKILL)
     until(lambda: main_pid(AGENT) not in (0, agent) and services.is_active(AGENT), 20, "it is back")
     run("systemctl", "restart", AGENT)
-    until(lambda: services.status()["cluster"]["alive"] == 2, 20, "and in the mesh")
+    until(lambda: services.status()["mesh"]["alive"] == 2, 20, "and in the mesh")
 
     assert [set(), set()] == [pinging.losses() for pinging in pings]
     assert (helper, key) == (main_pid(HELPER), public_key())
@@ -115,7 +115,7 @@ def test_no_local_user_can_take_the_gossip_port_while_the_agent_restarts(peer: N
     run("systemctl", "restart", AGENT)
     os.kill(main_pid(AGENT), signal.SIGKILL)
     until(lambda: main_pid(AGENT) not in (0, agent) and services.is_active(AGENT), 20, "it is back")
-    until(lambda: services.status()["cluster"]["alive"] == 2, 20, "and in the mesh")
+    until(lambda: services.status()["mesh"]["alive"] == 2, 20, "and in the mesh")
     assert (nobody.alive(), nobody.stdout_text()) == (True, "")
     assert get_property(AGENT, "NFileDescriptorStore") == "2"
 
@@ -131,7 +131,7 @@ def test_an_agent_with_a_new_address_opens_new_sockets(peer: Node) -> None:
     services.configure(join=peer.address, bind_addr="0.0.0.0")
     run("systemctl", "restart", AGENT)
     services.configure(join=peer.address, bind_addr=services.ADDRESS)
-    until(lambda: services.status()["cluster"]["alive"] == 2, 20, "in the mesh")
+    until(lambda: services.status()["mesh"]["alive"] == 2, 20, "in the mesh")
     assert f"{services.ADDRESS}:7946" not in run("ss", "-lunH")
     assert get_property(AGENT, "NFileDescriptorStore") == "2"
     run("systemctl", "restart", AGENT)
@@ -163,7 +163,7 @@ def test_no_ping_is_lost_while_the_helper_is_restarted_and_killed(peer: Node) ->
         helper = main_pid(HELPER)
         replace()
         until(lambda old=helper: main_pid(HELPER) not in (0, old) and services.is_active(AGENT), 20, "both are back")
-        until(lambda: services.status()["cluster"]["alive"] == 2, 20, "and in the mesh")
+        until(lambda: services.status()["mesh"]["alive"] == 2, 20, "and in the mesh")
     assert (key, set()) == (public_key(), pinging.losses())
 
 
@@ -286,7 +286,7 @@ def test_the_units_keep_the_node_key_of_a_mesh_with_an_owner(peer: Node) -> None
     key, pinging = public_key(), Pinging(services.start_program, peer.name, every=0.2)
     services.configure(join=peer.address, bind_addr=services.ADDRESS, owner=Owner().option, unsigned="all")
     run("systemctl", "restart", AGENT)
-    until(lambda: services.status()["cluster"]["alive"] == 2, 20, "in the mesh with an owner")
+    until(lambda: services.status()["mesh"]["alive"] == 2, 20, "in the mesh with an owner")
     assert (key, set()) == (public_key(), pinging.losses())
     file = Path("/var/lib/wesher-priv/wgoverlay.key")
     assert [(path.owner(), path.stat().st_mode & 0o777) for path in (file, file.parent)] == [
@@ -311,8 +311,8 @@ def test_a_second_instance_has_its_own_users_ports_and_state(peer: Node) -> None
     services.configure("wesher-lab", bind_addr=services.ADDRESS, cluster_port=7947, wireguard_port=51821)
     run("systemctl", "start", "wesher-privhelper@lab.socket", "wesher@lab.service")
     other = services.status("--interface", "lab")
-    assert (other["node"]["interface"], other["cluster"]["size"]) == ("lab", 1)
-    assert services.status()["cluster"]["size"] == 2
+    assert (other["node"]["interface"], other["mesh"]["size"]) == ("lab", 1)
+    assert services.status()["mesh"]["size"] == 2
     owners = {
         Path(f"/proc/{main_pid(unit)}").stat().st_uid
         for unit in (AGENT, HELPER, "wesher@lab.service", "wesher-privhelper@lab.service")
@@ -389,7 +389,7 @@ def test_the_mesh_works_with_each_drop_in(peer: Node) -> None:
     for name in ("ports.conf", "key-file.conf", "state-directory.conf"):
         services.install_drop_in(AGENT, name)
     run("systemctl", "restart", AGENT)
-    until(lambda: services.status()["cluster"]["alive"] == 2, 20, "in the mesh with three drop-ins")
+    until(lambda: services.status()["mesh"]["alive"] == 2, 20, "in the mesh with three drop-ins")
     assert (elsewhere / "wgoverlay.json").exists()
 
     services.configure(join=peer.address, bind_addr=services.ADDRESS, hosts_file=hosts)
@@ -401,7 +401,7 @@ def test_the_mesh_works_with_each_drop_in(peer: Node) -> None:
     (services.UNITS / f"{HELPER}.d" / "other-hosts-file.conf").unlink()
     services.install_drop_in(HELPER, "no-hosts-file.conf")
     stop_and_start()
-    until(lambda: services.status()["cluster"]["alive"] == 2, 30, "in the mesh without a hosts file")
+    until(lambda: services.status()["mesh"]["alive"] == 2, 30, "in the mesh without a hosts file")
     assert services.status()["problems"] == []
     assert operators == Path("/etc/hosts").read_bytes().split(b"\n")[:2]
     assert "managed automatically" not in Path("/etc/hosts").read_text() + hosts.read_text()

@@ -46,11 +46,9 @@ _LEVELS: Final = {
     "left": logging.INFO,
     "failed": logging.WARNING,
     "forgotten": logging.INFO,
-    "signed": logging.INFO,
-    "evicted": logging.WARNING,
+    "approved": logging.INFO,
+    "revoked": logging.WARNING,
 }
-
-_VERBS: Final = {"signed": "approved", "evicted": "revoked"}  # where the log's word differs from the JSON `kind`
 
 log = logging.getLogger("agent")
 
@@ -177,11 +175,11 @@ class MemberLog:
         self._this_minute[kind] += 1
         if self._this_minute[kind] <= MAX_LINES_PER_MINUTE:
             where = f" at {address}" if address else ""
-            log.log(_LEVELS[kind], "node %s %s%s", ascii(name), _VERBS.get(kind, kind), where)
+            log.log(_LEVELS[kind], "node %s %s%s", ascii(name), kind, where)
 
     def _log_suppressed_and_reset(self) -> None:
         counts, self._this_minute = self._this_minute, Counter()
         for kind, count in counts.items():
             if count > MAX_LINES_PER_MINUTE:
                 suppressed = count - MAX_LINES_PER_MINUTE
-                log.log(_LEVELS[kind], "%d more nodes %s; see wesher members", suppressed, _VERBS.get(kind, kind))
+                log.log(_LEVELS[kind], "%d more nodes %s; see wesher members", suppressed, kind)

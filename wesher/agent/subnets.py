@@ -171,17 +171,17 @@ class SubnetReport:
         detail = fault.encode(subnet, *names)
         if new is None:
             self._lost_at[subnet] = monotonic()
-        self._history.add("network", detail=detail)
+        self._history.add("subnet", detail=detail)
         log.info("subnet %s", read_fault(detail))
 
     def list_accepted(self) -> list[dict[str, Any]]:
-        """Return the subnets that this node accepts, as `networks` in `wesher status --json`."""
+        """Return the subnets that this node accepts, as `subnets` in `wesher status --json`."""
         return [
             {
-                "network": str(one.network),
+                "subnet": str(one.network),
                 "gateway": ranked[0].name if ranked else None,
-                "silent": bool(ranked) and ranked[0].is_silent(one.network),
-                "others": [{"name": other.name, "silent": other.is_silent(one.network)} for other in ranked[1:]],
+                "unhealthy": bool(ranked) and ranked[0].is_silent(one.network),
+                "others": [{"name": other.name, "unhealthy": other.is_silent(one.network)} for other in ranked[1:]],
             }
             for one, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True)
         ]
@@ -191,9 +191,9 @@ class SubnetReport:
         ages = {network: round(monotonic() - at, 1) for network, at in self._probe.silent_since.items()}
         return [
             {
-                "network": str(route.network),
-                "asked": None if route.address is None else str(route.address),
-                "silent_since_s": ages.get(route.network),
+                "subnet": str(route.network),
+                "health_check": None if route.address is None else str(route.address),
+                "failing_for_s": ages.get(route.network),
             }
             for route in self._probe.routes
         ]

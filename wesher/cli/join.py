@@ -147,7 +147,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
 
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
-    is_connected = status is not None and status.cluster.size != 1 and not is_split and status.node.name.raw == name
+    is_connected = status is not None and status.mesh.size != 1 and not is_split and status.node.name.raw == name
     if is_connected and settings == former:
         _wait_for_tunnel(service, 0.0)  # a restart wouldn't help, so explain the failure at once
         return
@@ -236,7 +236,7 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     answering = [name for name, proof in proofs.items() if proof.works]
     if status is None or not answering:
         return False
-    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.cluster.size} nodes")
+    click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.mesh.size} nodes")
     if status.node.hidden:
         _warn_of_own_firewall(service, answering[0])
     return True
@@ -247,6 +247,6 @@ def _warn_of_own_firewall(service: InstalledService, member: Name) -> None:
     behind NAT, so the others would consider it failed."""
     with suppress(UserError):
         examiner = TunnelExaminer(service.daemon)
-        step = examiner.examine_tunnel(examiner.own_name, member).get("way back")
+        step = examiner.examine_tunnel(examiner.own_name, member).get("return path")
         if step is not None and step.fault is not None:
             click.echo(f"warning: firewall: {step.fault}", err=True)

@@ -28,7 +28,7 @@ from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
 from wesher.text import Name, abbreviate_list, format_duration, format_table
 
-_Lacking = Literal["without", "not_sealing"]
+_Lacking = Literal["without", "not_using"]
 """The field of a ListedKey that names the nodes which don't have it, or don't use it yet."""
 
 _MAX_ATTEMPTS: Final = 5
@@ -44,8 +44,6 @@ wait_option: Final = click.option(
     show_default=True,
     help="How long to wait for the other nodes, in seconds or as a duration such as 5m.",
 )
-
-_KEY_STATE_LABELS: Final = {"seals": "in use", "coming": "pending", "going": "replaced"}
 
 
 class _KeyReplacedError(CommandError):
@@ -85,12 +83,12 @@ def format_key_list(answer: Keys) -> Iterator[str]:
     """Yield the lines of `wesher key list`: a table of keys, the nodes that lack one, and any Go nodes."""
     rows = [("KEY", "STATE", "SINCE", "HAVE IT", "USE IT", "EXPIRES IN")]
     for entry in answer.keys:
-        users = answer.size - len(entry.not_sealing) - len(answer.go)
-        holders = "?" if entry.untold else answer.size - len(entry.without) - len(answer.go)
+        users = answer.size - len(entry.not_using) - len(answer.go_nodes)
+        holders = "?" if entry.unknown else answer.size - len(entry.without) - len(answer.go_nodes)
         rows.append(
             (
                 entry.fingerprint,
-                _KEY_STATE_LABELS[entry.part],
+                entry.state.replace("_", " "),
                 "the start"
                 if entry.epoch is None
                 else f"{datetime.fromtimestamp(EPOCH_2020 + entry.epoch, UTC):%Y-%m-%d %H:%M} UTC",
@@ -101,10 +99,10 @@ def format_key_list(answer: Keys) -> Iterator[str]:
         )
     yield from format_table(rows)
     for entry in answer.keys:
-        if entry.without and entry.part != "going":
+        if entry.without and entry.state != "replaced":
             yield f"nodes without key {entry.fingerprint}: {abbreviate_list(entry.without, MAX_NAMES)}"
-    if answer.go:
-        names = abbreviate_list(answer.go, MAX_NAMES)
+    if answer.go_nodes:
+        names = abbreviate_list(answer.go_nodes, MAX_NAMES)
         yield f"Go nodes (alive or remembered), which cannot change their key: {names}"
 
 
@@ -174,7 +172,7 @@ def key_rotate(
             except _KeyReplacedError:
                 if not attempts_left:
                     raise
-        _wait_for_key(name, "not_sealing", "use the new key", without, wait, daemon)
+        _wait_for_key(name, "not_using", "use the new key", without, wait, daemon)
     except KeyboardInterrupt:
         raise click.ClickException("interrupted; to continue, run the command again on any node") from None
     click.echo(f"done: the old key stays valid for {format_duration(rotation.grace)}")
@@ -195,8 +193,8 @@ def _format_rotation_start(answer: Rotation, *, dry_run: bool) -> Iterator[str]:
     else:
         would = "would continue" if dry_run else "continuing"
         yield f"{would} with key {name} from an unfinished rotation; the old key stays valid for {grace}"
-    if answer.absent:
-        names = abbreviate_list(answer.absent, MAX_NAMES)
+    if answer.failed:
+        names = abbreviate_list(answer.failed, MAX_NAMES)
         yield f"failed nodes: {names}; they will get the key if they return within {grace}"
 
 
@@ -233,6 +231,6 @@ def _find_lagging_nodes(fingerprint: str, lacking: _Lacking, daemon: Daemon) -> 
     """Return the size of the mesh and the nodes that are `lacking` this key. Raises _KeyReplacedError."""
     answer = daemon.get(Keys)
     for key in answer.keys:
-        if key.fingerprint == fingerprint and key.part != "going":  # a replaced key is never used again
-            return answer.size, key.without if lacking == "without" else key.not_sealing
+        if key.fingerprint == fingerprint and key.state != "replaced":  # a replaced key is never used again
+            return answer.size, key.without if lacking == "without" else key.not_using
     raise _KeyReplacedError(f"another rotation has replaced key {fingerprint}; see: sudo wesher key list")

@@ -38,12 +38,12 @@ _AGENT_SERVICE: Final = re.compile(r".*/(wesher(?:@.+)?)\.service")
 
 
 def complete_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
-    return _list_safe_completions(_read_peer_names(ctx, ("alive", "suspect", "failed", "left", "evicted")), incomplete)
+    return _list_safe_completions(_read_peer_names(ctx, ("alive", "suspect", "failed", "left", "revoked")), incomplete)
 
 
 def complete_missing_member(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Complete the names of nodes that have failed, left or been revoked."""
-    return _list_safe_completions(_read_peer_names(ctx, ("failed", "left", "evicted")), incomplete)
+    return _list_safe_completions(_read_peer_names(ctx, ("failed", "left", "revoked")), incomplete)
 
 
 def complete_interface(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:

@@ -18,7 +18,7 @@ import click
 
 from wesher.bounded_json import to_json
 from wesher.cli.options import complete_missing_member, pass_daemon
-from wesher.cli.terminal import label, render, show_text
+from wesher.cli.terminal import render, show_text
 from wesher.control.answers import (
     Event,
     Forgotten,
@@ -71,7 +71,7 @@ _MAX_NAME_CHARS: Final = 32
 _SHOWN_KEY_CHARS: Final = 8
 """Enough of a public key to tell nodes apart, and to find it in the output of wg(8)."""
 
-_URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "evicted": 4, "absent": 4}
+_URGENCY: Final = {"failed": 0, "suspect": 1, "alive": 3, "left": 4, "revoked": 4, "absent": 4}
 _DEGRADED_URGENCY: Final = 2
 """Rows are sorted by urgency, lowest number first. A live node with a problem comes before the healthy ones."""
 
@@ -235,9 +235,9 @@ def format_event(event: Event) -> str:
     at = datetime.fromisoformat(event.time).astimezone()
     member = "" if event.member is None else f"{event.member} "
     address = "" if event.address is None else f" at {event.address}"
-    separator = " " if event.kind == "network" else ": "  # the detail starts with the subnet
+    separator = " " if event.kind == "subnet" else ": "  # the detail starts with the subnet
     detail = "" if event.detail is None else f"{separator}{event.detail}"
-    return f"{at:%Y-%m-%d %H:%M:%S}  {member}{label(event.kind)}{address}{detail}"
+    return f"{at:%Y-%m-%d %H:%M:%S}  {member}{event.kind}{address}{detail}"
 
 
 @click.command()
@@ -289,7 +289,7 @@ def forget(name: str, daemon: Daemon) -> None:
 def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[Line]:
     """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
     is the terminal's width, or None if there is no terminal."""
-    node, cluster = status.node, status.cluster
+    node, mesh = status.node, status.mesh
     yield from fold(
         [
             f"{node.name}  {node.overlay_addr} on {node.interface}",
@@ -299,10 +299,7 @@ def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[
         ],
         max_width,
     )
-    yield (
-        f"mesh of {cluster.size}: {cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, "
-        f"{cluster.left} left"
-    )
+    yield f"mesh of {mesh.size}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     stale = list_stale_tunnels(status)
     for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
         yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
@@ -311,16 +308,16 @@ def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[
     if status.routes:
         routes = [_make_route_row(route) for route in status.routes]
         yield from _format_ranked_table(_ROUTES_COLUMNS, _ROUTES_COLUMNS, routes, max_width)
-    if status.networks:
-        networks = [_make_subnet_row(network, status) for network in status.networks]
-        yield from _format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, networks, max_width)
+    if status.subnets:
+        subnets = [_make_subnet_row(accepted, status) for accepted in status.subnets]
+        yield from _format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, subnets, max_width)
     rows = [(_rank_peer(peer, status), _make_peer_row(peer, status)) for peer in status.peers]
     yield from _format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
 
 
 def format_members(answer: MemberList, max_width: int | None = None) -> Iterator[Line]:
     """Yield the lines of `wesher members`. `max_width` is as for `format_status`."""
-    has_owner = any(member.signed is not None for member in answer.members)
+    has_owner = any(member.approved is not None for member in answer.members)
     columns = _MEMBERS_COLUMNS if has_owner else _MEMBERS_COLUMNS[:-1]
     rows = [(_URGENCY[member.state], _make_member_row(member)[: len(columns)]) for member in answer.members]
     return _format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
@@ -370,38 +367,38 @@ def _describe_refusals(status: NodeStatus, max_names: int | None) -> Iterator[st
 
 def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
     """Return the urgency and the row of a subnet that this node advertises."""
-    if route.asked is None:
-        return _URGENCY["alive"], (str(route.network), "-", "-")
-    if route.silent_since_s is None:
-        return _URGENCY["alive"], (str(route.network), str(route.asked), "ok")
-    return 0, (str(route.network), str(route.asked), f"failing for {format_duration(route.silent_since_s)}")
+    if route.health_check is None:
+        return _URGENCY["alive"], (str(route.subnet), "-", "-")
+    if route.failing_for_s is None:
+        return _URGENCY["alive"], (str(route.subnet), str(route.health_check), "ok")
+    return 0, (str(route.subnet), str(route.health_check), f"failing for {format_duration(route.failing_for_s)}")
 
 
-def _make_subnet_row(network: ListedSubnet, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
+def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
     """Return the urgency and the row of an accepted subnet."""
     states = {peer.name: peer.state for peer in status.peers}
 
-    def describe(name: Name, *, is_silent: bool) -> str:
+    def describe(name: Name, *, is_unhealthy: bool) -> str:
         state = states.get(name, "alive")
-        faults = ["unhealthy"] if is_silent else []
+        faults = ["unhealthy"] if is_unhealthy else []
         if state != "alive":
-            faults.append(label(state))
+            faults.append(state)
         return f"{name} ({', '.join(faults)})" if faults else str(name)
 
-    if network.gateway is None:
-        is_own = any(route.network.overlaps(network.network) for route in status.routes)
+    if accepted.gateway is None:
+        is_own = any(route.subnet.overlaps(accepted.subnet) for route in status.routes)
         urgency, cells = (_URGENCY["alive"], ("this node", "-")) if is_own else (0, ("-", "no node advertises it"))
-        return urgency, (str(network.network), *cells)
-    others = abbreviate_list([describe(other.name, is_silent=other.silent) for other in network.others])
-    gateway = describe(network.gateway, is_silent=network.silent)
-    is_good = gateway == str(network.gateway)
-    return _URGENCY["alive"] if is_good else 1, (str(network.network), gateway, others or "-")
+        return urgency, (str(accepted.subnet), *cells)
+    others = abbreviate_list([describe(other.name, is_unhealthy=other.unhealthy) for other in accepted.others])
+    gateway = describe(accepted.gateway, is_unhealthy=accepted.unhealthy)
+    is_good = gateway == str(accepted.gateway)
+    return _URGENCY["alive"] if is_good else 1, (str(accepted.subnet), gateway, others or "-")
 
 
 def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
     return (
         str(peer.name),
-        label(peer.state),
+        peer.state,
         str(peer.overlay_addr or "-"),
         summarize_path(peer),
         _format_handshake(peer, status),
@@ -429,7 +426,7 @@ def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
 def _make_member_row(member: ListedMember) -> tuple[str, ...]:
     return (
         str(member.name),
-        f"{label(member.state)}, kept" if member.retained else label(member.state),
+        f"{member.state}, kept" if member.retained else member.state,
         "hidden" if member.is_hidden else str(member.gossip_addr or "-"),
         str(member.overlay_addr or "-"),
         member.version or "-",
@@ -441,9 +438,9 @@ def _make_member_row(member: ListedMember) -> tuple[str, ...]:
 
 
 def _format_approval(member: ListedMember) -> str:
-    if member.state == "evicted":
+    if member.state == "revoked":
         return "-"
-    if not member.signed:
+    if not member.approved:
         return "unapproved"
     return "approved" if member.token is None else "token"
 

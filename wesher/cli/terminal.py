@@ -21,8 +21,6 @@ POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
 
 MAX_NAMES: Final = 5  # per line
 
-_LABELS: Final = {"evicted": "revoked", "signed": "approved"}
-
 _MAX_INPUT_BYTES: Final = 1 << 20
 
 _PAUSE_S: Final = 0.2  # a paste is over after this long without input
@@ -32,11 +30,6 @@ _LONG_PAUSE_S: Final = 1.0  # the same while the secret is incomplete, to allow 
 _FINAL_BYTES: Final = (b"\n", b"\r", b"\x04")  # Enter and Ctrl-D
 
 _T = TypeVar("_T")
-
-
-def label(word: str) -> str:
-    """Return the user-facing word for a state or event kind in the daemon's JSON: `revoked` for `evicted`."""
-    return _LABELS.get(word, word)
 
 
 def render(answer: _T, formatter: Callable[[_T, int | None], Iterable[Line]]) -> str:

@@ -47,7 +47,7 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     remedy = None if cause is None else cause.remedy
     if as_json:
         rows = [{"step": name, "state": step.state, "text": step.text} for name, step in steps.items()]
-        click.echo(json.dumps({"steps": rows, "remedy": remedy}, indent=2))
+        click.echo(json.dumps({"steps": rows, "fix": remedy}, indent=2))
     else:
         end = f"No step is broken between {near} and {far}."
         if remedy is not None:

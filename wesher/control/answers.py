@@ -106,7 +106,7 @@ Base64 = Annotated[bytes, _read_base64]
 Time = Annotated[str, _validate_time]
 Port = Annotated[int, _read_port]
 ErrorNumber = Annotated[int, _read_errno]
-State = Literal["alive", "suspect", "failed", "left", "evicted", "absent"]
+State = Literal["alive", "suspect", "failed", "left", "revoked", "absent"]
 PathReason = Literal[
     "reachable", "punched",  # for a direct path; the others are those of mesh/traversal/attempts.py
     "blocked", "idle", "trying", "failed", "lost", "disabled", "declined", "no_address", "unanswered",
@@ -127,11 +127,11 @@ class OwnNode:
     backend: Word
     keepalive_s: int
     uptime_s: float
-    signed: bool | None
+    approved: bool | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cluster:
+class MeshCounts:
     """How many members are in each state."""
 
     size: int
@@ -162,7 +162,7 @@ class _KnownMember:
     public_key: PublicKey | None
     meta_format: Version | None
     version: Version | None
-    signed: bool | None  # None without an owner
+    approved: bool | None  # None without an owner
 
     @property
     def is_hidden(self) -> bool:
@@ -189,29 +189,29 @@ class ListedPeer(_KnownMember):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedGateway:
-    """A member that advertises a route to an accepted subnet. It is `silent` while its health check fails."""
+    """A member that advertises a route to an accepted subnet. It is `unhealthy` while its health check fails."""
 
     name: MemberName
-    silent: bool
+    unhealthy: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedSubnet:
     """An accepted subnet with the `gateway` in use, and the `others` that could take over."""
 
-    network: Subnet
+    subnet: Subnet
     gateway: MemberName | None
-    silent: bool
+    unhealthy: bool
     others: tuple[ListedGateway, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedRoute:
-    """A subnet that this node advertises. `asked` is the target of its health check."""
+    """A subnet that this node advertises. `health_check` is the host that it probes."""
 
-    network: Subnet
-    asked: Address | None
-    silent_since_s: float | None
+    subnet: Subnet
+    health_check: Address | None
+    failing_for_s: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,10 +222,10 @@ class NodeStatus:
 
     version: Version
     node: OwnNode
-    cluster: Cluster
+    mesh: MeshCounts
     problems: tuple[Problem, ...]
     refused: tuple[RefusedMember, ...]
-    networks: tuple[ListedSubnet, ...]
+    subnets: tuple[ListedSubnet, ...]
     routes: tuple[ListedRoute, ...]
     peers: tuple[ListedPeer, ...]
 
@@ -239,9 +239,9 @@ class StatusAfterTraversal(NodeStatus):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedMember(_KnownMember):
-    """A member that this node remembers, or the node itself. `networks` are the subnets it advertises."""
+    """A member that this node remembers, or the node itself. `subnets` are those it advertises."""
 
-    networks: tuple[Subnet, ...]
+    subnets: tuple[Subnet, ...]
     certificate: Base64 | None
     token: MemberName | None = None  # the pattern of the token that has admitted it, such as web-*
     incarnation: int | None
@@ -317,12 +317,12 @@ class ListedKey:
     """A cluster key that this node holds, and the members that lack it or don't use it."""
 
     fingerprint: Fingerprint
-    part: Literal["seals", "coming", "going"]
+    state: Literal["in_use", "pending", "replaced"]
     epoch: Annotated[int, _read_gossip_time] | None
     seconds_left: float | None
     without: tuple[MemberName, ...]
-    untold: tuple[MemberName, ...]
-    not_sealing: tuple[MemberName, ...]
+    unknown: tuple[MemberName, ...]
+    not_using: tuple[MemberName, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -332,8 +332,8 @@ class Keys:
     PATH: ClassVar = "/keys"
 
     size: int
-    go: tuple[MemberName, ...]
-    absent: tuple[MemberName, ...]
+    go_nodes: tuple[MemberName, ...]
+    failed: tuple[MemberName, ...]
     keys: tuple[ListedKey, ...]
 
 
@@ -346,7 +346,7 @@ class Rotation:
     new: bool
     fingerprint: Fingerprint | None
     grace: int
-    absent: tuple[MemberName, ...]
+    failed: tuple[MemberName, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

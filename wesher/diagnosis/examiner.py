@@ -303,7 +303,7 @@ def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_brok
         return has_broken_tunnels
     if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
         return has_broken_tunnels or find_cause(steps) is None
-    return fault is Fault.NOT_REACHED and "way back" in steps and steps["way back"].state is StepState.GOOD
+    return fault is Fault.NOT_REACHED and "return path" in steps and steps["return path"].state is StepState.GOOD
 
 
 def resolve(name: str) -> str | None:

@@ -94,9 +94,9 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
         if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
             examined = Name(contacts.names[0])
         yield StatusFault(problem, examined=examined)
-    has_others = status.cluster.size > 1  # a lone node gets no answers, so its score never recovers
-    if has_others and status.cluster.health_score >= MIN_DEGRADED_HEALTH_SCORE:
-        yield StatusFault(Fault.FEW_ANSWERS(number=status.cluster.health_score))
+    has_others = status.mesh.size > 1  # a lone node gets no answers, so its score never recovers
+    if has_others and status.mesh.health_score >= MIN_DEGRADED_HEALTH_SCORE:
+        yield StatusFault(Fault.FEW_ANSWERS(number=status.mesh.health_score))
     renamed: set[Name] = set()
     for sharing in _group_by_gossip_address(status):
         live = [member for member in sharing if isinstance(member, OwnNode) or member.state != "failed"]

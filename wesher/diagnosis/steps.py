@@ -24,13 +24,14 @@ _SAFE_PACKET_BYTES: Final = 1360  # nearly every path on the internet carries pa
 
 
 class StepState(StrEnum):
-    """The values are what `wesher why` prints."""
+    """The values are those of `wesher why --json`."""
 
     GOOD = "ok"
-    BROKEN = "BROKEN"
-    UNKNOWN = "?"
+    BROKEN = "broken"
+    UNKNOWN = "unknown"
 
 
+_LABELS: Final = {StepState.GOOD: "ok", StepState.BROKEN: "BROKEN", StepState.UNKNOWN: "?"}
 _COLOURS: Final = {StepState.BROKEN: Colour.WRONG, StepState.UNKNOWN: Colour.DOUBTFUL}
 
 
@@ -330,7 +331,7 @@ def _check_name(facts: TunnelFacts) -> Step:
 RULES: Final[Mapping[str, Callable[[TunnelFacts], Step]]] = {
     "member": _check_member,
     "gossip": _check_gossip,
-    "way back": _check_return_path,
+    "return path": _check_return_path,
     "peers": _check_acceptance,
     "route": _check_route,
     "tunnel": _check_tunnel,
@@ -359,7 +360,7 @@ def find_cause(steps: Mapping[str, Step]) -> Diagnosis | None:
 
 def format_steps(steps: Mapping[str, Step]) -> Iterator[Line]:
     """Yield the table that `wesher why` prints."""
-    widths = max(map(len, StepState)), max(map(len, steps))
+    widths = max(map(len, _LABELS.values())), max(map(len, steps))
     for name, step in steps.items():
-        text = f"{step.state:<{widths[0]}}  {name:<{widths[1]}}  {step.text}"
+        text = f"{_LABELS[step.state]:<{widths[0]}}  {name:<{widths[1]}}  {step.text}"
         yield [Span(text, _COLOURS.get(step.state))]

@@ -2,10 +2,10 @@
 
 A node gets the steps of its tunnel (steps.py), followed by "connection" if a port is given. A host in a subnet gets:
 
-    network       this node accepts the subnet route, or is a gateway for it
+    subnet        this node accepts the subnet route, or is a gateway for it
     gateway       some node advertises the subnet
     tunnel        the tunnel to that gateway works
-    behind it     the gateway's health check passes
+    health check  the gateway's health check passes
     route         the kernel routes the address into the tunnels, unless a local network takes precedence
     connection    the host answers
 
@@ -89,15 +89,15 @@ def _examine_subnet_host(
 ) -> dict[str, Step]:
     """Return the steps to `target`, whose port may be 0. There are none if it isn't in a known subnet."""
     for route in status.routes:
-        if target.ip in route.network:
+        if target.ip in route.subnet:
             return _examine_own_subnet(status, route, target)
-    for network in status.networks:
-        if target.ip in network.network:
-            return _examine_accepted_subnet(examiner, status, network, target)
+    for accepted in status.subnets:
+        if target.ip in accepted.subnet:
+            return _examine_accepted_subnet(examiner, status, accepted, target)
     for member in members:
-        for found in member.networks:
+        for found in member.subnets:
             if target.ip in found:
-                return {"network": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
+                return {"subnet": broken(Fault.NETWORK_NOT_ACCEPTED(name=member.name, address=found))}
     return {}
 
 
@@ -114,36 +114,36 @@ def _examine_tcp_port(member: Name, service: Endpoint) -> Step:
 
 
 def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint) -> dict[str, Step]:
-    steps = {"network": good(f"this node is a gateway for {route.network}")}
+    steps = {"subnet": good(f"this node is a gateway for {route.subnet}")}
     for problem in status.problems:
-        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.network):
+        if problem.fault.name.startswith("GATEWAY_") and problem.values["address"] == str(route.subnet):
             steps["gateway"] = broken(problem)
-    if route.silent_since_s is not None:
-        steps["behind it"] = broken(Fault.NETWORK_SILENT(address=route.network, asked_address=route.asked))
-    elif route.asked is not None:
-        steps["behind it"] = good(f"{route.asked} answers the health check")
+    if route.failing_for_s is not None:
+        steps["health check"] = broken(Fault.NETWORK_SILENT(address=route.subnet, asked_address=route.health_check))
+    elif route.health_check is not None:
+        steps["health check"] = good(f"{route.health_check} answers the health check")
     silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
     answer = _probe_host(target)
     return steps | {"connection": broken(silence) if answer is None else good(answer)}
 
 
 def _examine_accepted_subnet(
-    examiner: TunnelExaminer, status: NodeStatus, network: ListedSubnet, target: Endpoint
+    examiner: TunnelExaminer, status: NodeStatus, accepted: ListedSubnet, target: Endpoint
 ) -> dict[str, Step]:
-    steps, gateway = {"network": good(f"this node accepts {network.network}")}, network.gateway
+    steps, gateway = {"subnet": good(f"this node accepts {accepted.subnet}")}, accepted.gateway
     if gateway is None:
-        problems = (one for one in status.problems if one.values.get("address") == str(network.network))
+        problems = (one for one in status.problems if one.values.get("address") == str(accepted.subnet))
         problem = next(problems, None)
         return steps | {"gateway": unknown("no gateway for it yet") if problem is None else broken(problem)}
     failed = {peer.name for peer in status.peers if peer.state == "failed"}
-    others = abbreviate_list([other.name for other in network.others if not other.silent and other.name not in failed])
+    others = abbreviate_list([one.name for one in accepted.others if not one.unhealthy and one.name not in failed])
     steps["gateway"] = good(f"routed through {gateway}" + (f", with {others} on standby" if others else ""))
     steps["tunnel"] = _summarize_tunnel(examiner.examine_tunnel(examiner.own_name, gateway))
-    steps["behind it"] = good(f"{gateway} reports the subnet as healthy")
+    steps["health check"] = good(f"{gateway} reports the subnet as healthy")
     if gateway in failed:
-        steps["behind it"] = unknown(f"{gateway} has failed, so it reports nothing")
-    elif network.silent:
-        steps["behind it"] = broken(Fault.NETWORK_SILENT_THERE(address=network.network, name=gateway))
+        steps["health check"] = unknown(f"{gateway} has failed, so it reports nothing")
+    elif accepted.unhealthy:
+        steps["health check"] = broken(Fault.NETWORK_SILENT_THERE(address=accepted.subnet, name=gateway))
     answer, source = _probe_host(target), find_source_address(target.ip)
     if source == status.node.overlay_addr:
         steps["route"] = good(f"{target.ip} is routed through {status.node.interface}")

@@ -64,9 +64,9 @@ _U32_MAX: Final = 0xFFFF_FFFF
 class KeyRole(Enum):
     """Whether a key encrypts, is not in use yet, or has been replaced. `wesher key list --json` shows the values."""
 
-    PRIMARY = "seals"
-    PENDING = "coming"
-    RETIRING = "going"
+    PRIMARY = "in_use"
+    PENDING = "pending"
+    RETIRING = "replaced"
 
 
 @dataclass(frozen=True, slots=True)

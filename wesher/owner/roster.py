@@ -46,7 +46,7 @@ def list_roster(daemon: Daemon) -> Iterator[str]:
 def _classify(member: ListedMember, owners: tuple[bytes, ...], net: Network) -> str:
     if (member.version or "").startswith("go "):
         return "go"
-    if member.signed and Proof.unpack((member.certificate or b"")[: PROOF.size]).prefix_length:
+    if member.approved and Proof.unpack((member.certificate or b"")[: PROOF.size]).prefix_length:
         return "token"
     return "approved" if is_signed_by(owners, net, member) else "unapproved"
 

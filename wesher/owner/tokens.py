@@ -145,7 +145,7 @@ def check_not_token_node(mesh: OwnedMesh, name: str) -> None:
     for member in mesh.read_members():
         if member.name.raw.lower() == name.lower() and _read_token_key(member) and mesh.is_signed(member):
             prefix = member.name.raw[: Proof.unpack(member.certificate or b"").prefix_length]
-            if member.state == "evicted":
+            if member.state == "revoked":
                 raise CommandError(f"{member.name} was admitted by a token for {Name(prefix)}*, and is already revoked")
             program = f"wesher-owner {Name(mesh.own_name)}" if isinstance(mesh.key, RemoteKey) else "sudo wesher"
             command = qualify_commands(f"{program} revoke {shlex.quote(prefix + '*')}")

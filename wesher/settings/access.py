@@ -21,7 +21,7 @@ def describe_forbidden(
     rules: Sequence[AccessRule], members: Sequence[ListedMember], clients: Iterable[Client]
 ) -> list[str]:
     """Describe each of the `clients` that `rules` would cut off. All of them must come through the tunnels."""
-    by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "evicted")}
+    by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "revoked")}
     found = []
     for client in clients:
         member = by_address.get(client.address)

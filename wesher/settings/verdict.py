@@ -93,7 +93,7 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
     return Observation(
         routes=routes,
         stranded=[client for client in inside if not any(peer.name in working for peer in carriers[client])],
-        advertised=[client for client in inside if any(client.local in one.network for one in status.routes)],
+        advertised=[client for client in inside if any(client.local in one.subnet for one in status.routes)],
         has_tunnel=bool(working),
         has_gossip=any(peer.state == "alive" and peer.rtt_ms is not None for peer in working.values()),
         problems=_list_problems(status),
@@ -108,16 +108,16 @@ def _list_problems(status: NodeStatus) -> dict[Fault, str]:
     for one in status.refused:
         if one.peer_reason:
             problems.setdefault(one.peer_reason.fault, f"no tunnel to {one.name}: {one.peer_reason}")
-    for subnet in status.networks:
-        if subnet.gateway is None and not any(subnet.network.overlaps(own.network) for own in status.routes):
-            problems.setdefault(Fault.NETWORK_MISSING, Fault.NETWORK_MISSING(address=subnet.network).cause)
+    for accepted in status.subnets:
+        if accepted.gateway is None and not any(accepted.subnet.overlaps(own.subnet) for own in status.routes):
+            problems.setdefault(Fault.NETWORK_MISSING, Fault.NETWORK_MISSING(address=accepted.subnet).cause)
     return problems
 
 
 def _list_carriers(status: NodeStatus, address: Address) -> list[ListedPeer]:
     """Return the peers whose tunnels may lead to `address`: the gateway of its subnet, or the node itself. A replaced
     or hostile node may claim the same address."""
-    gateways = [subnet.gateway for subnet in status.networks if address in subnet.network]
+    gateways = [accepted.gateway for accepted in status.subnets if address in accepted.subnet]
     peers = (peer for peer in status.peers if peer.state != "left")
     return [peer for peer in peers if peer.overlay_addr == address or peer.name in gateways]
 

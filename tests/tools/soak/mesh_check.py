@@ -122,7 +122,7 @@ def find_status_problem(machine: Machine, size: int) -> str:
     check = machine.node.wesher("status", "--check", check=False)
     if check.returncode != 0 or check.stdout:
         return f"status --check: {check.returncode}: {check.stdout}{check.stderr}"
-    cluster = json.loads(machine.node.wesher("status", "--json").stdout)["cluster"]
+    cluster = json.loads(machine.node.wesher("status", "--json").stdout)["mesh"]
     return "" if cluster["size"] == cluster["alive"] == size else f"status: {cluster}"
 
 

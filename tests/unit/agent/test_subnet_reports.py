@@ -92,7 +92,7 @@ def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatc
     reporting.gateways.ranked = [[good, silent]]
     assert reporting.get_problems() == []
     assert reporting.report.list_accepted() == [
-        {"network": str(OFFICE), "gateway": "gw2", "silent": False, "others": [{"name": "gw1", "silent": True}]}
+        {"subnet": str(OFFICE), "gateway": "gw2", "unhealthy": False, "others": [{"name": "gw1", "unhealthy": True}]}
     ]
     reporting.gateways.ranked = [[silent]]
     assert reporting.get_problems() == [f"{OFFICE}: its gateway gw1 reports it as unhealthy"]

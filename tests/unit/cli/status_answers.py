@@ -29,7 +29,7 @@ def peer(**changes: object) -> dict[str, Any]:
         "failed_dials": 0,
         "meta_format": "0.3",
         "version": "0.1.0",
-        "signed": None,
+        "approved": None,
     }
     return values | changes
 
@@ -46,7 +46,7 @@ def status(
     name: str = "node-a",
     health_score: int = 0,
     keepalive: int = 0,
-    networks: tuple[dict[str, Any], ...] = (),
+    subnets: tuple[dict[str, Any], ...] = (),
     routes: tuple[dict[str, Any], ...] = (),
 ) -> dict[str, Any]:
     """Return a whole answer to /status."""
@@ -63,16 +63,16 @@ def status(
         "backend": "kernel",
         "keepalive_s": keepalive,
         "uptime_s": 3 * 86400.0,
-        "signed": None,
+        "approved": None,
     }
-    cluster = {"size": 2, "alive": 1, "suspect": 1, "failed": 3, "left": 4, "health_score": health_score}
+    mesh = {"size": 2, "alive": 1, "suspect": 1, "failed": 3, "left": 4, "health_score": health_score}
     return {
         "version": "0",
         "node": node,
-        "cluster": cluster,
+        "mesh": mesh,
         "problems": list(problems),
         "refused": list(refused),
-        "networks": list(networks),
+        "subnets": list(subnets),
         "routes": list(routes),
         "peers": list(peers),
     }
@@ -92,8 +92,8 @@ def member(**changes: object) -> dict[str, Any]:
         "version": "0.1.0",
         "certificate": None,
         "token": None,
-        "signed": None,
-        "networks": [],
+        "approved": None,
+        "subnets": [],
         "incarnation": 7,
         "last_seen_s": 0.0,
         "in_gossip": True,

@@ -58,7 +58,7 @@ EVENTS = [
     make_event("forgotten", member="node3"),
     make_event("problem", detail=Fault.HOSTS_REPLACED.encode()),
     make_event("key", detail=Fault.KEY_CHANGED.encode("5c0d11e2", "d84e1f6a")),
-    make_event("network", detail=Fault.NETWORK_SWITCHED.encode("192.168.7.0/24", "gw1", "gw2")),
+    make_event("subnet", detail=Fault.NETWORK_SWITCHED.encode("192.168.7.0/24", "gw1", "gw2")),
 ]
 
 
@@ -69,7 +69,7 @@ def test_each_event_is_one_line(ask_daemon: Run, tmp_path: Path) -> None:
         "2026-12-23 07:12:01  node3 forgotten",
         f"2026-12-23 07:12:01  problem: {Fault.HOSTS_REPLACED()}",
         "2026-12-23 07:12:01  key: 5c0d11e2 replaces d84e1f6a",
-        "2026-12-23 07:12:01  network 192.168.7.0/24: gw1 -> gw2",
+        "2026-12-23 07:12:01  subnet 192.168.7.0/24: gw1 -> gw2",
     ]
     with serving(tmp_path, {"/events": iter(EVENTS), "/events/old": iter(EVENTS), "/events/new": iter(EVENTS[2:])}):
         assert ask_daemon("events") == (3, "".join(f"{line}\n" for line in lines), ENDED)

@@ -33,7 +33,7 @@ class Daemon:
     next refusals, by path."""
 
     def __init__(self) -> None:
-        self.answers: dict[str, Any] = {"/keys": answer(entry(OLD, "seals"))}
+        self.answers: dict[str, Any] = {"/keys": answer(entry(OLD, "in_use"))}
         self.requests: list[tuple[str, Mapping[str, Any]]] = []
         self.refusals: dict[str, list[str]] = {}
 
@@ -48,7 +48,7 @@ class Daemon:
 def daemon(tmp_path: Path):
     """Run a daemon that accepts the three commands."""
     made = Daemon()
-    rotation = {"new": True, "fingerprint": NEW, "grace": 259_200, "absent": []}
+    rotation = {"new": True, "fingerprint": NEW, "grace": 259_200, "failed": []}
     results: dict[str, Any] = {
         "/key/rotate": rotation,
         "/key/use": {"fingerprint": NEW},
@@ -63,11 +63,9 @@ def daemon(tmp_path: Path):
 def test_the_list_is_a_table_and_names_the_members_without_a_key(run: Run, daemon: Daemon) -> None:
     """Go nodes never get a new key."""
     daemon.answers["/keys"] = answer(
-        entry(
-            NEW, "coming", epoch=216_000_000, seconds_left=86_000, without=["n2", "n\x1b3"], not_sealing=["n1", "n2"]
-        ),
-        entry(OLD, "seals", not_sealing=[]),
-        entry("99999999", "going", seconds_left=59, without=["n1"], not_sealing=["n1", "n2", "n\x1b3"]),
+        entry(NEW, "pending", epoch=216_000_000, seconds_left=86_000, without=["n2", "n\x1b3"], not_using=["n1", "n2"]),
+        entry(OLD, "in_use", not_using=[]),
+        entry("99999999", "replaced", seconds_left=59, without=["n1"], not_using=["n1", "n2", "n\x1b3"]),
         go=("g1",),
         size=4,
     )
@@ -85,7 +83,7 @@ def test_the_list_is_a_table_and_names_the_members_without_a_key(run: Run, daemo
 
 def test_the_list_has_a_question_mark_if_the_number_of_holders_is_unknown(run: Run, daemon: Daemon) -> None:
     """The metadata of a member have no room for the fingerprints of all old keys."""
-    daemon.answers["/keys"] = answer(entry(OLD, "going", untold=["n1", "n2", "n3"], not_sealing=["n1", "n2", "n3"]))
+    daemon.answers["/keys"] = answer(entry(OLD, "replaced", unknown=["n1", "n2", "n3"], not_using=["n1", "n2", "n3"]))
     assert run("key", "list")[1].splitlines()[1].split()[-3:] == ["[?/3]", "[0/3]", "-"]
 
 
@@ -99,10 +97,10 @@ def test_a_rotation_installs_a_new_key_and_then_uses_it(run: Run, daemon: Daemon
     """After each step, it waits for the members. Without a terminal, each step is one line."""
     key_lists = iter(
         (
-            answer(entry(NEW, "coming", without=["n2", "n3"], not_sealing=["n1", "n2", "n3"])),
-            answer(entry(NEW, "coming", not_sealing=["n1", "n2", "n3"])),
-            answer(entry(NEW, "seals", not_sealing=["n3"])),
-            answer(entry(NEW, "seals")),
+            answer(entry(NEW, "pending", without=["n2", "n3"], not_using=["n1", "n2", "n3"])),
+            answer(entry(NEW, "pending", not_using=["n1", "n2", "n3"])),
+            answer(entry(NEW, "in_use", not_using=["n3"])),
+            answer(entry(NEW, "in_use")),
         )
     )
     monkeypatch.setattr(daemon_module.Daemon, "get", lambda _, kind: read(kind, next(key_lists)))
@@ -124,7 +122,7 @@ def test_a_rotation_installs_a_new_key_and_then_uses_it(run: Run, daemon: Daemon
 
 def test_the_daemon_gets_the_names_of_excluded_members(run: Run, daemon: Daemon) -> None:
     """The daemon then uses the key, although this member does not have it."""
-    daemon.answers["/keys"] = answer(entry(NEW, "coming", without=["n2"], not_sealing=["n2"]))
+    daemon.answers["/keys"] = answer(entry(NEW, "pending", without=["n2"], not_using=["n2"]))
     code, out, _ = run("key", "rotate", "--without", "n2")
     assert code == 0
     assert "[2/3] have the new key, not yet" not in out
@@ -133,7 +131,7 @@ def test_the_daemon_gets_the_names_of_excluded_members(run: Run, daemon: Daemon)
 
 def test_a_rotation_waits_for_a_member_that_joins_during_it(run: Run, daemon: Daemon) -> None:
     """Because of this member, the daemon refuses to use the key, and is asked again."""
-    daemon.answers["/keys"] = answer(entry(NEW, "coming"))
+    daemon.answers["/keys"] = answer(entry(NEW, "pending"))
     daemon.refusals["/key/use"] = [Fault.KEY_LACKING.encode("n4")]
     assert run("key", "rotate")[0] == 0
     assert [path for path, _ in daemon.requests] == ["/key/rotate", "/key/use", "/key/use"]
@@ -142,8 +140,8 @@ def test_a_rotation_waits_for_a_member_that_joins_during_it(run: Run, daemon: Da
 @pytest.mark.guards("F-81")
 def test_a_rotation_begins_again_if_its_key_is_replaced_before_its_use(run: Run, daemon: Daemon, monkeypatch) -> None:
     """An attacker may have sent keys just before, and each member has received other ones."""
-    replaced = answer(entry(OTHER, "seals"), entry(NEW, "going"))
-    key_lists = iter((answer(entry(NEW, "coming")), *[replaced] * 2, *[answer(entry(NEW, "coming"))] * 2))
+    replaced = answer(entry(OTHER, "in_use"), entry(NEW, "replaced"))
+    key_lists = iter((answer(entry(NEW, "pending")), *[replaced] * 2, *[answer(entry(NEW, "pending"))] * 2))
     monkeypatch.setattr(daemon_module.Daemon, "get", lambda _, kind: read(kind, next(key_lists)))
     daemon.refusals["/key/use"] = ["a newer key is already in use; see: sudo wesher key list"]
     assert run("key", "rotate", "--wait", "2")[0] == 0
@@ -162,10 +160,10 @@ def test_an_interrupted_rotation_says_how_to_continue(run: Run, daemon: Daemon, 
     assert (code, err) == (1, "wesher: error: interrupted; to continue, run the command again on any node\n")
 
 
-@pytest.mark.parametrize("field", ["without", "not_sealing"])
+@pytest.mark.parametrize("field", ["without", "not_using"])
 def test_a_rotation_waits_only_for_a_limited_time(run: Run, daemon: Daemon, field: str) -> None:
     """The error names the missing members, and says what the user can do."""
-    daemon.answers["/keys"] = answer(entry(NEW, "coming", **{field: ["n2"]}))
+    daemon.answers["/keys"] = answer(entry(NEW, "pending", **{field: ["n2"]}))
     code, _, err = run("key", "rotate", "--wait", "0")
     verb = "have" if field == "without" else "use"
     assert code == 1
@@ -192,7 +190,7 @@ def test_on_a_narrow_terminal_the_progress_is_cut(capsys: pytest.CaptureFixture[
 
 def test_a_dry_run_installs_no_key(run: Run, daemon: Daemon) -> None:
     """It names the key from an unfinished rotation, the missing members, and what a rotation would do."""
-    daemon.answers["rotation"] |= {"absent": ["n7"]}
+    daemon.answers["rotation"] |= {"failed": ["n7"]}
     code, out, _ = run("key", "rotate", "--dry-run")
     assert (code, out.splitlines()) == (
         0,
@@ -201,7 +199,7 @@ def test_a_dry_run_installs_no_key(run: Run, daemon: Daemon) -> None:
             "failed nodes: n7; they will get the key if they return within 3d",
         ],
     )
-    daemon.answers["rotation"] |= {"new": False, "absent": []}
+    daemon.answers["rotation"] |= {"new": False, "failed": []}
     _, out, _ = run("key", "rotate", "--dry-run")
     assert out == f"would continue with key {NEW} from an unfinished rotation; the old key stays valid for 3d\n"
     assert [arguments["dry_run"] for _, arguments in daemon.requests] == [True, True]
@@ -214,7 +212,7 @@ def test_a_refusal_by_the_daemon_is_shown(run: Run, daemon: Daemon) -> None:
 
 @pytest.mark.parametrize(
     "keys",
-    [[entry(OLD, "seals")], [entry(OTHER, "seals"), entry(NEW, "going", not_sealing=["n1"])]],
+    [[entry(OLD, "in_use")], [entry(OTHER, "in_use"), entry(NEW, "replaced", not_using=["n1"])]],
     ids=["dropped", "replaced"],
 )
 def test_a_rotation_ends_if_another_one_has_replaced_its_key(run: Run, daemon: Daemon, keys: list[Any]) -> None:
@@ -258,11 +256,11 @@ def test_a_key_file_cannot_be_combined_with_the_options_of_a_rotation(
     "invalid",
     [
         {},
-        {"size": 3, "go": [], "keys": 7},
-        {"size": "many", "go": [], "keys": []},
-        {"size": 3, "go": [], "keys": [{"fingerprint": NEW}]},
+        {"size": 3, "go_nodes": [], "keys": 7},
+        {"size": "many", "go_nodes": [], "keys": []},
+        {"size": 3, "go_nodes": [], "keys": [{"fingerprint": NEW}]},
         answer(entry(NEW, "dancing")),
-        answer(entry(NEW, "seals", epoch=10**30)),
+        answer(entry(NEW, "in_use", epoch=10**30)),
     ],
 )
 def test_an_answer_with_wrong_fields_is_an_error_of_one_line(run: Run, daemon: Daemon, invalid: dict[str, Any]) -> None:
@@ -271,5 +269,5 @@ def test_an_answer_with_wrong_fields_is_an_error_of_one_line(run: Run, daemon: D
     code, out, err = run("key", "list")
     assert (code, out) == (1, "")
     assert err.startswith("wesher: error: the daemon and this command are different versions")
-    if invalid.get("keys") not in ([],) and "part" not in str(invalid):
+    if invalid.get("keys") not in ([],) and "state" not in str(invalid):
         assert run("key", "rotate")[0] == 1

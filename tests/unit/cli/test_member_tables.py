@@ -54,18 +54,18 @@ def test_the_tables_show_which_nodes_are_hidden_and_through_which_relay_a_tunnel
 def test_the_status_shows_the_gateways_of_networks_before_the_members():
     """Only a node with such networks has these tables. The network without a gateway comes first."""
     reached = {
-        "network": "192.168.7.0/24",
+        "subnet": "192.168.7.0/24",
         "gateway": "gw2",
-        "silent": False,
-        "others": [{"name": "gw1", "silent": True}, {"name": "gw3", "silent": False}],
+        "unhealthy": False,
+        "others": [{"name": "gw1", "unhealthy": True}, {"name": "gw3", "unhealthy": False}],
     }
-    lost = {"network": "10.42.0.0/16", "gateway": None, "silent": False, "others": []}
-    own = lost | {"network": "172.20.7.0/24"}
+    lost = {"subnet": "10.42.0.0/16", "gateway": None, "unhealthy": False, "others": []}
+    own = lost | {"subnet": "172.20.7.0/24"}
     routes = (
-        {"network": "172.20.7.0/24", "asked": "172.20.7.1", "silent_since_s": 240.0},
-        {"network": "172.20.8.0/24", "asked": None, "silent_since_s": None},
+        {"subnet": "172.20.7.0/24", "health_check": "172.20.7.1", "failing_for_s": 240.0},
+        {"subnet": "172.20.8.0/24", "health_check": None, "failing_for_s": None},
     )
-    answer = status(peer(name="gw2"), peer(name="gw3", state="failed"), networks=(reached, lost, own), routes=routes)
+    answer = status(peer(name="gw2"), peer(name="gw3", state="failed"), subnets=(reached, lost, own), routes=routes)
     assert show(format_status, answer)[2:-3] == [
         "ADVERTISED SUBNET  HEALTH CHECK  RESULT",
         "172.20.7.0/24      172.20.7.1    failing for 4m",
@@ -130,7 +130,11 @@ def test_the_members_are_a_table():
 
 def test_the_members_of_a_mesh_with_an_owner_are_signed_unsigned_or_evicted():
     """Without an owner, the table has no such column. It is never the first one that a narrow terminal leaves out."""
-    members = [member(signed=True), member(name="go1", signed=False), member(name="x", state="evicted", signed=False)]
+    members = [
+        member(approved=True),
+        member(name="go1", approved=False),
+        member(name="x", state="revoked", approved=False),
+    ]
     heading, *lines = show(format_members, {"members": members}, 80)
     assert heading.endswith("  OWNER")
     assert [line.split()[0 :: len(heading.split()) - 1] for line in lines[:2]] == [

@@ -153,7 +153,7 @@ def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():
     """A start would not help them, and no port needs to be open."""
     gone = [peer(name="web", state="failed", since_s=60.0), peer(**DESK, state="failed", since_s=60.0)]
     answer = make_hidden(status(*gone, problems=("NO_PUBLIC_MEMBER",), health_score=7))
-    answer["cluster"]["size"] = 1
+    answer["mesh"]["size"] = 1
     alone, web = find_degraded(answer)
     assert alone == str(Fault.NO_PUBLIC_MEMBER())
     assert web.startswith("web failed 60s ago; ")

@@ -84,9 +84,9 @@ def test_all_steps_are_good_if_all_is_well():
         (change(outer=replace(SILENT, tcp_errno=ECONNREFUSED)), "gossip", "on b, start wesher"),
         (change(outer=replace(SILENT, tcp_errno=ENETUNREACH), answers_echo=False), "gossip", "connect it to a network"),
         (change(near={"source_ip": ROUTER}, outer=SILENT), "gossip", "without --advertise-addr"),
-        (change(far={"is_tcp_open": False}), "way back", "open the ports on this host: open the ports"),
-        (change(far={"missed_pings": 5}), "way back", "open the ports on this host: open the ports"),
-        (change(far={"is_tcp_open": False, "source_ip": ROUTER}), "way back", "without --advertise-addr"),
+        (change(far={"is_tcp_open": False}), "return path", "open the ports on this host: open the ports"),
+        (change(far={"missed_pings": 5}), "return path", "open the ports on this host: open the ports"),
+        (change(far={"is_tcp_open": False, "source_ip": ROUTER}), "return path", "without --advertise-addr"),
         (change(near={"refusal": Fault.PEER_LOCAL_NETWORK()}), "peers", "--overlay-net"),
         (change(far={"refusal": Fault.PEER_TOO_MANY()}), "peers", "--max-peers NUMBER"),
         (change(near={"refusal": Fault.ADDRESS_CONFLICT(name="c")}), "peers", "rename one of the two"),
@@ -177,7 +177,7 @@ def test_a_missing_report_is_no_reason():
     for far in (replace(FACTS.far, tunnel=None), replace(FACTS.far, tunnel=None, failure=read_reason("NO_REPORT"))):
         steps = examine(replace(FACTS, far=far))
         assert find_cause(steps) is None
-        assert [name for name, step in steps.items() if step.state is StepState.UNKNOWN] == ["way back", "peers"]
+        assert [name for name, step in steps.items() if step.state is StepState.UNKNOWN] == ["return path", "peers"]
 
 
 def test_a_third_member_has_only_the_reports_of_both_ends():
@@ -221,6 +221,6 @@ def test_a_name_in_a_command_is_one_argument_for_the_shell():
         replace(FACTS.far, name=evil, failure=read_reason("NO_REPORT")),
     )
     steps = examine(replace(FACTS, near=near, far=far, local=None))
-    assert steps["way back"].text.endswith(f"run there: sudo wesher why -- {shown}")
+    assert steps["return path"].text.endswith(f"run there: sudo wesher why -- {shown}")
     assert steps["tunnel"].text.endswith(f": sudo wesher ping -- {shown}")
     assert "curl$" not in "".join(map(style_line, format_steps(steps)))

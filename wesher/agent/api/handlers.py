@@ -122,7 +122,7 @@ class ControlApi:
             failed_dials=self._core.gossip.failed_dials,
             unix_time=unix_time,
             problems=self._list_problems(),
-            networks=self._subnets.report.list_accepted(),
+            subnets=self._subnets.report.list_accepted(),
             routes=self._subnets.report.list_routes(),
             traversals=self._tunnels.puncher.explain(),
         )

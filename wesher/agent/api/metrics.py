@@ -71,7 +71,7 @@ def format_metrics(
     punch_results           the counts of attempts at NAT traversal, by result
     ignored_nodes           how many nodes this one ignores because its owners haven't approved them
     """
-    cluster = status["cluster"]
+    mesh = status["mesh"]
     names = [peer for peer in status["peers"] if is_valid_peer_name(peer["name"])]
     peers = sorted(names, key=lambda peer: peer["name"] not in active_names)[:max_peers]
     tunnels = [peer for peer in peers if peer["name"] in active_names]
@@ -80,7 +80,7 @@ def format_metrics(
         ("wesher_info", "gauge", "Name and version of this node.",
             [({"node": status["node"]["name"], "version": status["version"]}, 1)]),
         ("wesher_members", "gauge", "Number of nodes in each gossip state, including this one.",
-            [({"state": state}, cluster[state]) for state in STATE_NAMES.values()]),
+            [({"state": state}, mesh[state]) for state in STATE_NAMES.values()]),
         ("wesher_problems", "gauge", "Number of problems that wesher status reports for this node.",
             [({}, len(status["problems"]))]),
         ("wesher_hidden", "gauge", "1 if this node is behind NAT or a firewall and cannot accept connections.",
@@ -88,7 +88,7 @@ def format_metrics(
         ("wesher_refused_members", "gauge", "Nodes refused a tunnel (peer) or a hosts entry (hosts), by reason.",
             _count_refusals(status["refused"])),
         ("wesher_gossip_health_score", "gauge", "0 is healthy. 4 or more means too many probes go unanswered.",
-            [({}, cluster["health_score"])]),
+            [({}, mesh["health_score"])]),
         ("wesher_gossip_queued_messages", "gauge", "Messages waiting to be gossiped.",
             [({}, queued_broadcasts)]),
         ("wesher_gossip_errors_total", "counter", "Dropped gossip messages and other errors, by reason.",
@@ -117,27 +117,28 @@ def format_metrics(
         ("wesher_peer_sent_bytes_total", "counter", "Bytes sent through the tunnel.",
             [({"peer": peer["name"]}, peer["tx_bytes"]) for peer in tunnels]),
     )
-    if status["node"]["signed"] is not None:
-        unsigned = [peer for peer in status["peers"] if peer["state"] in ("alive", "suspect") and not peer["signed"]]
+    if status["node"]["approved"] is not None:
+        unsigned = [peer for peer in status["peers"] if peer["state"] in ("alive", "suspect") and not peer["approved"]]
         metrics += (
-            ("wesher_signed", "gauge", "1 if an owner has approved this node.", [({}, int(status["node"]["signed"]))]),
+            ("wesher_signed", "gauge", "1 if an owner has approved this node.",
+                [({}, int(status["node"]["approved"]))]),
             ("wesher_unsigned_members", "gauge", "Other live nodes without an owner's approval, such as Go nodes.",
                 [({}, len(unsigned))]),
             ("wesher_ignored_nodes", "gauge", "Nodes ignored for lack of an owner's approval (at most 3).",
                 [({}, ignored_nodes)]),
         )
-    if status["networks"]:
+    if status["subnets"]:
         gone = {None, *(peer["name"] for peer in status["peers"] if peer["state"] == "failed")}
         metrics += (
             ("wesher_network_gateway", "gauge", "1 if the subnet's gateway is up, 0 if it has failed or there is none.",
-                [({"network": one["network"], "gateway": one["gateway"] or ""}, int(one["gateway"] not in gone))
-                 for one in status["networks"]]),
+                [({"network": one["subnet"], "gateway": one["gateway"] or ""}, int(one["gateway"] not in gone))
+                 for one in status["subnets"]]),
         )
     if status["routes"]:
         metrics += (
             ("wesher_network_answers", "gauge", "1 if the health check for a subnet behind this node succeeds.",
-                [({"network": one["network"]}, int(one["silent_since_s"] is None))
-                 for one in status["routes"] if one["asked"] is not None]),
+                [({"network": one["subnet"]}, int(one["failing_for_s"] is None))
+                 for one in status["routes"] if one["health_check"] is not None]),
         )
     # fmt: on
     return "".join(line for metric in metrics for line in _format_metric(*metric)).encode("ascii", "replace")

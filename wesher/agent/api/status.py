@@ -38,7 +38,7 @@ STATE_NAMES: Final[Mapping[NodeState, str]] = {
     NodeState.LEFT: "left",
 }
 
-_REVOKED: Final = "evicted"  # an owner has revoked the node's key, so gossip ignores it
+_REVOKED: Final = "revoked"  # an owner has revoked the node's key, so gossip ignores it
 _ABSENT: Final = "absent"  # an owner has approved the node, but it has never joined or has been forgotten
 
 _PEER_FIELDS: Final = (
@@ -51,7 +51,7 @@ _PEER_FIELDS: Final = (
     "public_key",
     "meta_format",
     "version",
-    "signed",
+    "approved",
 )
 """The fields that a member in `build_members` and a peer in `build_status` have in common."""
 
@@ -71,7 +71,7 @@ def build_status(
     unix_time: float,
     gossip_key: bytes = b"",
     problems: Sequence[str] = (),
-    networks: Sequence[Mapping[str, Any]] = (),
+    subnets: Sequence[Mapping[str, Any]] = (),
     routes: Sequence[Mapping[str, Any]] = (),
     traversals: Mapping[str, tuple[RelayReason, float | None]] = {},
 ) -> dict[str, Any]:
@@ -82,11 +82,11 @@ def build_status(
     missed_pings     consecutive pings that a member hasn't answered directly over UDP, by name
     failed_dials     consecutive failed TCP connections, by endpoint
     problems         this node's encoded faults, where no other field shows them
-    networks         the accepted subnets, with their gateways
+    subnets          the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
     traversals       the result of `HolePuncher.explain`
     """
-    gateways = {network["gateway"] for network in networks}
+    gateways = {subnet["gateway"] for subnet in subnets}
 
     def is_listed(entry: Mapping[str, Any]) -> bool:
         if entry["state"] == "failed":
@@ -121,16 +121,16 @@ def build_status(
             "backend": pinned.backend.name.lower(),
             "keepalive_s": pinned.keepalive,
             "uptime_s": round(uptime, 1),
-            "signed": own["signed"],
+            "approved": own["approved"],
         },
-        "cluster": {
+        "mesh": {
             "size": states["alive"] + states["suspect"],
             **{name: states[name] for name in STATE_NAMES.values()},
             "health_score": health_score,
         },
         "problems": list(problems),
         "refused": [asdict(refusal) for refusal in refused],
-        "networks": list(networks),
+        "subnets": list(subnets),
         "routes": list(routes),
         "peers": [
             {name: entry[name] for name in _PEER_FIELDS}
@@ -180,18 +180,18 @@ def build_members(
         elif node is not None:
             meta, endpoint = node.meta, make_endpoint(ip_address(node.gossip_addr).packed, me.port)
         found = decode_or_none(meta)
-        is_evicted = ownership is not None and is_revoked(meta, ownership.statements.revoked)
+        has_revoked_key = ownership is not None and is_revoked(meta, ownership.statements.revoked)
         is_absent = member is None and peer is None and node is None
-        is_signed = is_absent or (ownership is not None and ownership.find_certificate(name, meta or b"") is not None)
+        is_approved = is_absent or (ownership is not None and ownership.find_certificate(name, meta or b"") is not None)
         return {
             "name": name,
-            "state": _REVOKED if is_evicted else _ABSENT if is_absent else STATE_NAMES[state],
+            "state": _REVOKED if has_revoked_key else _ABSENT if is_absent else STATE_NAMES[state],
             "retained": peer is not None and not is_live,
             "since_s": last_seen if member is None else round(max(0.0, now - member.state_changed_at), 1),
             "gossip_addr": None if endpoint is None else str(endpoint),
             **_build_meta_fields(found, approved[name].as_peer() if is_absent else peer),
-            "signed": None if ownership is None else is_signed,
-            "networks": [] if found is None else [str(one.network) for one in found.networks],
+            "approved": None if ownership is None else is_approved,
+            "subnets": [] if found is None else [str(one.network) for one in found.networks],
             "certificate": _encode_certificate(found),
             "token": _describe_token(name, meta, peer),
             "incarnation": member and member.incarnation,

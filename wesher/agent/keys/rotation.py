@@ -142,19 +142,19 @@ class KeyRotation:
 
         return {
             "size": len(holders.fingerprints) + len(holders.go_nodes),
-            "go": list(holders.go_nodes),
-            "absent": list(holders.failed_nodes),
+            "go_nodes": list(holders.go_nodes),
+            "failed": list(holders.failed_nodes),
             "keys": [
                 {
                     "fingerprint": key.fingerprint.hex(),
-                    "part": self._local_node.keys.get_role(key).value,
+                    "state": self._local_node.keys.get_role(key).value,
                     "epoch": key.epoch or None,
                     "seconds_left": None if self._is_exempt_from_expiry(key) else round(key.seconds_left or 0),
                     "without": sorted(
                         {*holders.get_members_without(key.fingerprint)} - {*list_undetermined_members(key)}
                     ),
-                    "untold": list_undetermined_members(key),
-                    "not_sealing": holders.get_members_not_using(key.fingerprint),
+                    "unknown": list_undetermined_members(key),
+                    "not_using": holders.get_members_not_using(key.fingerprint),
                 }
                 for key in sorted(self._local_node.keys.held, key=lambda key: key.rank, reverse=True)
             ],
@@ -190,7 +190,7 @@ class KeyRotation:
         name = None if is_new and arguments.get("dry_run") else pending.fingerprint.hex()
         if is_new and name is not None:
             log.info("cluster key %s: sent to all nodes", name)
-        return {"new": is_new, "fingerprint": name, "grace": pending.grace, "absent": list(holders.failed_nodes)}
+        return {"new": is_new, "fingerprint": name, "grace": pending.grace, "failed": list(holders.failed_nodes)}
 
     async def use_key(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Make all members encrypt with the installed key whose `fingerprint` is in `arguments`.

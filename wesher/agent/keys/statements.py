@@ -184,11 +184,11 @@ class StatementExchange:
                 one.name for one in self._node.get_live_others() if self._ownership.find_certificate(one.name, one.meta)
             }
             for name in (one.name for one in decoded if isinstance(one, Certificate) and one.name not in members):
-                self._member_log.report("signed", name)
+                self._member_log.report("approved", name)
         if revoked := {one.public_key for one in decoded if isinstance(one, Revocation)}:
             for name, meta in self._known_nodes.get_metadata(self._node.members()).items():
                 if is_revoked(meta, revoked):
-                    self._member_log.report("evicted", name)
+                    self._member_log.report("revoked", name)
                     self._turned_away.pop(name, None)
         self._node.evict_refused(monotonic())
         self._changed.set()

@@ -61,17 +61,17 @@ def get_names(found: dict[Series, float]) -> set[str]:
 
 def test_a_page_has_the_gateway_of_each_accepted_network_and_whether_own_networks_answer():
     """A network without a gateway has a series, too, so that an alert can find it."""
-    networks = (
-        {"network": "10.42.0.0/16", "gateway": "gw1", "silent": False, "others": []},
-        {"network": "10.43.0.0/16", "gateway": None, "silent": False, "others": []},
-        {"network": "10.44.0.0/16", "gateway": "gw2", "silent": False, "others": []},
+    subnets = (
+        {"subnet": "10.42.0.0/16", "gateway": "gw1", "unhealthy": False, "others": []},
+        {"subnet": "10.43.0.0/16", "gateway": None, "unhealthy": False, "others": []},
+        {"subnet": "10.44.0.0/16", "gateway": "gw2", "unhealthy": False, "others": []},
     )
     routes = (
-        {"network": "172.20.7.0/24", "asked": "172.20.7.1", "silent_since_s": 4.0},
-        {"network": "172.20.8.0/24", "asked": "172.20.8.1", "silent_since_s": None},
-        {"network": "172.20.9.0/24", "asked": None, "silent_since_s": None},
+        {"subnet": "172.20.7.0/24", "health_check": "172.20.7.1", "failing_for_s": 4.0},
+        {"subnet": "172.20.8.0/24", "health_check": "172.20.8.1", "failing_for_s": None},
+        {"subnet": "172.20.9.0/24", "health_check": None, "failing_for_s": None},
     )
-    found = parse(status(peer(name="gw2", state="failed"), networks=networks, routes=routes))
+    found = parse(status(peer(name="gw2", state="failed"), subnets=subnets, routes=routes))
     assert {key: value for key, value in found.items() if key[0] in OF_NETWORKS} == {
         series("wesher_network_gateway", network="10.42.0.0/16", gateway="gw1"): 1,
         series("wesher_network_gateway", network="10.43.0.0/16", gateway=""): 0,
@@ -118,9 +118,11 @@ def test_a_page_has_the_facts_of_the_status_and_the_counters():
 
 def test_a_mesh_with_an_owner_counts_the_nodes_that_are_not_signed():
     """A failed member needs no signature now. Without an owner, these metrics do not exist."""
-    answer = status(peer(signed=True), peer(name="go1", signed=False), peer(name="c", state="failed", signed=False))
+    answer = status(
+        peer(approved=True), peer(name="go1", approved=False), peer(name="c", state="failed", approved=False)
+    )
     assert OWNED.isdisjoint(name for name, _ in parse(answer))
-    answer["node"]["signed"] = True
+    answer["node"]["approved"] = True
     found = parse(answer, ignored_nodes=2)
     assert {name: found[series(name)] for name in OWNED} == {
         "wesher_signed": 1,

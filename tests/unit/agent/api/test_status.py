@@ -144,7 +144,7 @@ def test_a_peer_has_the_data_of_gossip_and_of_wireguard():
             "public_key": encode_base64(key("node-b")),
             "meta_format": "0.2",
             "version": "go 0.2",
-            "signed": None,
+            "approved": None,
             "endpoint": "192.0.2.200",
             "relay": None,
             "path": "direct",
@@ -223,7 +223,7 @@ def test_the_members_are_counted_by_state_together_with_this_node():
     found = status(
         member("b", NodeState.SUSPECT), member("c", NodeState.DEAD), member("d", NodeState.LEFT), member("e")
     )
-    assert found["cluster"] == {"size": 3, "alive": 2, "suspect": 1, "failed": 1, "left": 1, "health_score": 1}
+    assert found["mesh"] == {"size": 3, "alive": 2, "suspect": 1, "failed": 1, "left": 1, "health_score": 1}
     assert [(p["name"], p["state"]) for p in found["peers"]] == [
         ("b", "suspect"),
         ("c", "failed"),
@@ -251,7 +251,7 @@ def test_a_tunnel_is_shown_as_retained_only_if_the_member_is_not_live(state):
 def test_a_member_that_gossip_has_forgotten_is_shown_while_its_tunnel_is_retained():
     """It is shown and counted as failed, with the data of its tunnel."""
     found = status(member("z"), retained=[make_retained_peer("b")], tunnels=[tunnel("b", int(CALENDAR) - 3)])
-    assert (found["cluster"]["failed"], found["cluster"]["size"]) == (1, 2)
+    assert (found["mesh"]["failed"], found["mesh"]["size"]) == (1, 2)
     gone, _ = found["peers"]
     assert (gone["name"], gone["state"], gone["retained"], gone["last_handshake_s"]) == ("b", "failed", True, 3)
     assert (gone["gossip_addr"], gone["since_s"], gone["overlay_addr"]) == (None, None, "10.0.0.7")
@@ -280,8 +280,8 @@ def test_a_remembered_member_has_the_time_since_it_was_last_alive(last_state, st
         "version": "go 0.2",
         "certificate": None,
         "token": None,
-        "signed": None,
-        "networks": [],
+        "approved": None,
+        "subnets": [],
         "incarnation": None,
         "last_seen_s": 90.0,
         "in_gossip": False,
@@ -303,15 +303,15 @@ def test_only_a_mesh_with_an_owner_has_signed_and_evicted_members():
     nodes = [SavedNode(one.name, "192.0.2.9", one.meta, TODAY - 90) for one in (gone, web)]
     live = member("db", meta=db.meta), member("go1"), member("node-a", meta=db.meta)
     found = list_members(*live, known_nodes=nodes, ownership=ownership)
-    assert [(one["name"], one["state"], one["signed"]) for one in found] == [
+    assert [(one["name"], one["state"], one["approved"]) for one in found] == [
         ("db", "alive", True),
         ("go1", "alive", False),
-        ("gone", "evicted", False),
+        ("gone", "revoked", False),
         ("node-a", "alive", False),  # it shows another node's certificate
-        ("web", "evicted", False),
+        ("web", "revoked", False),
     ]
     assert [peer["name"] for peer in status(members=found)["peers"]] == ["db", "go1"]
-    assert {one["signed"] for one in list_members(*live, known_nodes=nodes)} == {None}
+    assert {one["approved"] for one in list_members(*live, known_nodes=nodes)} == {None}
 
 
 def test_a_node_that_has_only_a_certificate_is_listed_as_absent_until_it_is_revoked():
@@ -319,11 +319,11 @@ def test_a_node_that_has_only_a_certificate_is_listed_as_absent_until_it_is_revo
     thief = Other("thief")
     ownership = make_ownership(*thief.certificate.chain)
     own, found = list_members(member("node-a"), ownership=ownership)
-    assert (found["name"], found["state"], found["signed"], found["in_gossip"]) == ("thief", "absent", True, False)
+    assert (found["name"], found["state"], found["approved"], found["in_gossip"]) == ("thief", "absent", True, False)
     assert (found["public_key"], found["overlay_addr"]) == (encode_base64(thief.public_key), str(thief.address))
     assert get_fields(found) == get_fields(status_answers.member())
     answer = status(members=[own, found])
-    assert (answer["peers"], answer["cluster"]["failed"]) == ([], 0)
+    assert (answer["peers"], answer["mesh"]["failed"]) == ([], 0)
 
     ownership.merge([OWNER.revoke(thief.public_key)])
     assert list_members(member("node-a"), ownership=ownership) == [own]
@@ -382,4 +382,4 @@ def test_a_failed_node_of_a_token_is_in_the_status_only_if_a_subnet_depends_on_i
     failed = member("web-a", NodeState.DEAD, meta=meta)
     assert [(one["state"], one["token"]) for one in list_members(failed, **remembered)] == [("failed", "web-*")] * 3
     assert status(failed, **remembered)["peers"] == []
-    assert [peer["name"] for peer in status(failed, networks=[{"gateway": "web-a"}])["peers"]] == ["web-a"]
+    assert [peer["name"] for peer in status(failed, subnets=[{"gateway": "web-a"}])["peers"]] == ["web-a"]

@@ -39,7 +39,7 @@ async def test_a_command_returns_once_its_revocation_has_reached_gossip_the_help
     assert node.others == ["db"]
     assert node.helper.has([DB.peer])
     assert revocation in node.disk.saved.statements
-    assert list_events(node) == [("evicted", "thief")]
+    assert list_events(node) == [("revoked", "thief")]
 
 
 @in_event_loop
@@ -48,7 +48,7 @@ async def test_a_revoked_token_takes_its_members_with_it_before_any_task_runs() 
     node.meet(DB, WEB)
     node.keys.on_event(StatementsReceived((OWNER.revoke(TOKEN.public_key),)))
     assert node.others == ["db"]
-    assert list_events(node) == [("evicted", "web")]
+    assert list_events(node) == [("revoked", "web")]
 
 
 @in_event_loop
@@ -210,7 +210,7 @@ async def test_the_certificate_of_a_node_that_is_already_a_member_is_not_reporte
     node = OwnedNode(approve_me())
     node.meet(DB)
     node.keys.on_event(StatementsReceived((*DB.certificate.chain, *THIEF.certificate.chain)))
-    assert list_events(node) == [("signed", "thief")]
+    assert list_events(node) == [("approved", "thief")]
 
 
 @in_event_loop
