@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 import click
@@ -105,7 +106,7 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     elif as_json:
         show_text(json.dumps(to_json(answer) | _describe_guests(), indent=2))
     else:
-        show_text(render(answer, _format_status_with_guests))
+        show_text(_render_status(answer, daemon))
 
 
 def _read_guests_file() -> str:
@@ -125,8 +126,14 @@ def _describe_guests() -> dict[str, object]:
     return {}
 
 
-def _format_status_with_guests(status: NodeStatus, max_width: int | None = None) -> Iterator[Line]:
-    yield from format_status(status, max_width)
+def _render_status(status: NodeStatus, daemon: Daemon) -> str:
+    """The access rules come from the helper, which enforces them. Only a mesh with an owner can have any."""
+    rules = None if status.node.approved is None else daemon.settings.find("allow")
+    return render(status, partial(_format_status_with_guests, access_rules=rules or ""))
+
+
+def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, access_rules: str) -> Iterator[Line]:
+    yield from format_status(status, max_width, access_rules=access_rules)
     if text := _read_guests_file():
         from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
         from wesher.gateway import guest_link  # noqa: PLC0415
@@ -180,14 +187,14 @@ def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> N
 
 def _watch_status(daemon: Daemon) -> None:
     """Redraw the status until Ctrl-C. If the first query fails, the error is raised; later errors are displayed."""
-    text = render(_read_status(daemon), _format_status_with_guests)
+    text = _render_status(_read_status(daemon), daemon)
     try:
         while True:
             click.clear()
             show_text(text)
             time.sleep(REDRAW_INTERVAL_S)
             try:
-                text = render(_read_status(daemon), _format_status_with_guests)
+                text = _render_status(_read_status(daemon), daemon)
             except (DaemonNotRunning, ControlSocketError) as error:  # the daemon may be restarting
                 text = str(error)
     except KeyboardInterrupt:
@@ -286,9 +293,9 @@ def forget(name: str, daemon: Daemon) -> None:
     click.echo(f"this node has forgotten {escape_name(name)}; the other nodes will do the same")
 
 
-def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[Line]:
+def format_status(status: NodeStatus, max_width: int | None = None, *, access_rules: str = "") -> Iterator[Line]:
     """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
-    is the terminal's width, or None if there is no terminal."""
+    is the terminal's width, or None if there is no terminal. `access_rules` is the value of --allow."""
     node, mesh = status.node, status.mesh
     yield from fold(
         [
@@ -300,6 +307,8 @@ def format_status(status: NodeStatus, max_width: int | None = None) -> Iterator[
         max_width,
     )
     yield f"mesh of {mesh.size}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
+    if access_rules:
+        yield f"access rules: {access_rules}"
     stale = list_stale_tunnels(status)
     for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
         yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)

@@ -183,7 +183,7 @@ def _subscribe_to_changes() -> socket.socket:
 
 def _collect_settings(config: HelperConfig) -> dict[str, str]:
     """Return what root's commands must not learn from the agent: the settings that all nodes share, the accepted
-    subnets and, in a mesh with an owner, what the owner signs and where the node key is."""
+    subnets and, in a mesh with an owner, the access rules, what the owner signs and where the node key is."""
     pinned = config.pinned
     settings: dict[str, object] = {
         "interface": pinned.interface,
@@ -196,6 +196,8 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
     }
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
+    if pinned.allow:
+        settings["allow"] = describe_value(pinned.allow)
     if pinned.owners:
         from wesher.wire.envelope import GossipKey  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
 

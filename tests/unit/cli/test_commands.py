@@ -20,6 +20,7 @@ from tests.unit.cli.graphs import EVIL, MIXED
 from tests.unit.cli.terminal import KEY, ROOT, Terminal
 from tests.unit.command_line import Run
 from wesher.faults import Fault
+from wesher.host import running_helper
 
 CAPTURES_KEY = "ILICZ3yBMCGAWNIq5Pn0bewBVimW3Q2yRVJ/Be+b1Uc="
 
@@ -110,6 +111,16 @@ def test_the_normal_output_is_text_for_people(run, daemon_answers):
     assert (code, err) == (0, "")
     assert [line.split()[0] for line in out.splitlines()] == ["NAME", "node-b"]
     assert run("key", "show") == (0, KEY + "\n", "")
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"), [({"allow": "web*:5432,backup1"}, ["access rules: web*:5432,backup1"]), ({}, [])]
+)
+def test_status_shows_the_access_rules_that_the_helper_enforces(run, daemon_answers, monkeypatch, settings, expected):
+    monkeypatch.setattr(running_helper, "find_helper", lambda _: running_helper.RunningHelper(1, settings))
+    daemon_answers["/status"] = GOOD | {"node": GOOD["node"] | {"approved": True}}
+    code, out, _ = run("status")
+    assert (code, [line for line in out.splitlines() if line.startswith("access rules")]) == (0, expected)
 
 
 def test_a_graph_can_be_text_or_dot(run, daemon_answers):
