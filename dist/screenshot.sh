@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# sudo dist/screenshot.sh: regenerate docs/screenshot.svg, the README's picture, from a real mesh in network namespaces.
+set -euo pipefail
+if ((EUID != 0)); then
+  echo "screenshot.sh: it creates network namespaces, so run it as root: sudo dist/screenshot.sh" >&2
+  exit 1
+fi
+# shellcheck source=dist/setup.sh
+source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
+packages+=(nftables libcap2-bin)
+install_packages
+make_venv run
+cd "$checkout"
+export WESHER_BIN=$venv/bin/wesher PYTHONDONTWRITEBYTECODE=1 WESHER_TEST_PATIENCE=6
+exec "$venv/bin/python" -m tests.tools.screenshot docs/screenshot.svg
