@@ -1,19 +1,21 @@
 """The helper: the privileged process that changes tunnels, routes and the hosts file on the agent's behalf.
 
-It accepts eight kinds of request, and checks each against rules that were fixed before the agent started. A request
-passes through these modules on its way from the socket to the kernel:
+The agent talks to the network, so the helper assumes that it may be hostile. It accepts eight kinds of request, and
+checks each against options that were *pinned* before the agent started. If you are reviewing it, follow a request from
+the socket to the kernel:
 
     server                                  the main loop, which receives the bytes
     protocol                                decodes requests and encodes replies
-    monitor                                 which request may come when, and what it does
-    policy, addressing                      which of the wanted peers are accepted
-    certificates, signatures                what an owner signs, and how
+    monitor                                 checks that a request is allowed now, and dispatches it
+    policy, addressing                      decide which of the wanted peers to accept
+    certificates, signatures                verify what an owner has signed
     tunnels                                 makes this host match the accepted peers, through:
-      wireguard_kernel, wireguard_userspace   peers
+      wireguard_kernel, wireguard_userspace   WireGuard's peers
       link, routes, netlink                   the address and the routes
-      hosts                                   names
+      access                                  the nftables sets behind --allow
+      hosts                                   the hosts file
 
-The others support them:
+The remaining modules support these:
 
     __main__, configuration, sandbox        startup
     lifetime                                when the helper exits, and whether it unblocks addresses then

@@ -1,5 +1,8 @@
-"""The helper's process, `python -m privhelper`: take over from the launcher, enter the sandbox, serve agents, and take
-everything down. Any error is logged, and makes the exit status 1.
+"""The helper's entry point, `python -m privhelper`.
+
+It picks up the file descriptors that the launcher has opened, enters the sandbox, and serves agents until it is time to
+exit. Then it either takes everything down or leaves it running for the next helper. Any error is logged and results in
+exit status 1.
 """
 
 import logging
@@ -29,8 +32,9 @@ CHILDREN_TIMEOUT_S: Final = 1.0
 """How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
 
 RESTART_STATUS: Final = 75
-"""The exit status of a helper that hands over access rules. It makes systemd start the next helper by itself, because
-an idle unit would lose its stored socket, and before Linux 6.9 the rules with it."""
+"""The exit status after handing over access rules, which makes systemd start the next helper immediately. An inactive
+unit would lose its stored socket, and before Linux 6.9 the rules with it.
+"""
 
 log = logging.getLogger("helper")
 

@@ -1,7 +1,8 @@
-"""The nftables sets that hold, for each pattern of --allow, the overlay addresses of the peers whose names match it.
+"""The helper's half of access rules (--allow): keeping one nftables set per name pattern up to date.
 
-The launcher has written the table and the rules that consult these sets (wesher/launcher/wireguard/access_table.py).
-The table belongs to the netlink socket that it has passed on, so no other program can change or flush it.
+Each set holds the overlay addresses of the peers whose names match its pattern. The table and the rules that consult
+the sets come from the launcher (wesher/launcher/wireguard/access_table.py), along with the netlink socket that owns the
+table, so no other program can change or flush it.
 """
 
 import re
@@ -69,7 +70,7 @@ class AccessSets:
         self._written: dict[str, set[Address]] = {}  # by pattern; at first, a set has what the previous helper wrote
 
     def admit(self, peers: Sequence[Peer]) -> None:
-        """Give `peers` the rights that the rules grant to their names, and take all rights from other addresses."""
+        """Grant `peers` the access that the rules give their names, and remove every other address from the sets."""
         wanted: dict[str, set[Address]] = {rule.pattern: set() for rule in self._pinned.allow}
         for peer in peers:
             for rule in select_access_rules(self._pinned.allow, peer):

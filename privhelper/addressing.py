@@ -1,7 +1,8 @@
 """Overlay addresses: a node's address is derived from its name, so that nobody has to assign addresses.
 
-Attempt 0 gives the same address as the Go wesher: the last bits of the name's FNV-1a-128 hash become the host bits. If
-two names give the same address, one of the nodes moves on to a higher attempt, whose hash covers more bytes.
+Each name yields sixteen candidates, called *attempts*. Attempt 0 is the address that the Go wesher would pick: its host
+bits are the low bits of the name's FNV-1a-128 hash. If two names collide, one of the nodes moves on to a later attempt,
+which mixes the attempt number into the hash.
 """
 
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network

@@ -3,7 +3,8 @@
 The sandbox doesn't allow replacing a file, so the record is updated in place. Each address has a line of its own,
 padded to a size that divides a disk sector. A power cut may lose the latest change, but can't damage another line.
 
-An address that only tokens' nodes have had is followed by a mark, because it may be unblocked sooner (tunnels.py).
+Addresses that have only ever belonged to token-admitted nodes are marked, because they may be unblocked sooner
+(tunnels.py).
 """
 
 import errno
@@ -48,8 +49,11 @@ class BlockedRecord:
         return self._offsets.keys()
 
     def update(self, blocked: Collection[Address], transient: Collection[Address] = ()) -> None:
-        """Record `blocked`, and erase the addresses that have been unblocked since an earlier call. Any other address
-        stays, because the caller may not have read the routing table yet. The next call completes one that failed."""
+        """Record `blocked`, and erase the addresses that have been unblocked since an earlier call.
+
+        Addresses that no call has mentioned are kept, because the caller may not have read the routing table yet. If a
+        call fails, the next one finishes its work.
+        """
         current = set(blocked)
         self._seen |= current
         for address in (self._seen - current) & self._offsets.keys():

@@ -1,4 +1,6 @@
-"""What an owner signs, and whether a peer's certificate holds. Statements are byte strings:
+"""The statements that an owner signs, and the check of a peer's certificate.
+
+There are three kinds of statement, told apart by their first byte:
 
     certificate   01 | name length u8 | name | WireGuard key, 32 | gossip key, 32 | overlay address, 4 or 16
     revocation    02 | WireGuard key or token key, 32
@@ -30,7 +32,7 @@ class Proof(NamedTuple):
 
     @classmethod
     def unpack(cls, data: bytes) -> Self:
-        """Trailing zeros may be left out."""
+        """Decode a proof, whose trailing zeros may be omitted."""
         return cls(*PROOF.unpack(data.ljust(PROOF.size, b"\0")))
 
 
@@ -47,12 +49,12 @@ def token_statement(token_key: bytes, prefix: str) -> bytes:
 
 
 def get_prefix_length(peer: Peer) -> int:
-    """Return how many characters of the peer's name its token vouches for, or 0 unless a token has admitted it."""
+    """Return how many characters of the peer's name its token vouches for, or 0 if no token admitted it."""
     return Proof.unpack(peer.certificate).prefix_length
 
 
 def list_revocable_keys(public_key: bytes, certificate: bytes) -> list[bytes]:
-    """Return the keys whose revocation excludes a peer: its own, and that of the token which has admitted it."""
+    """Return the keys whose revocation excludes a peer: its own, and that of the token that admitted it."""
     proof = Proof.unpack(certificate)
     return [public_key, proof.token_key] if proof.prefix_length else [public_key]
 

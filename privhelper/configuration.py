@@ -39,7 +39,7 @@ class Configuration:
     revoked: frozenset[bytes]  # the public keys in the file of revoked keys
     private_gossip_key: bytes = field(repr=False)  # for the agent, in a mesh with an owner
     agent_uid: int
-    linger: float  # seconds for which the tunnels stay up without an agent
+    linger: float  # how long the tunnels stay up without an agent, in seconds
     has_successor: bool  # the service manager starts another helper after this one
     children: int  # the number of child processes, not counting the log process
     log_level: str

@@ -1,6 +1,8 @@
-"""Read this host's networks as far as they concern the overlay (rtnetlink(7)), and reread them after relevant changes.
+"""This host's links, addresses and routes, as far as they affect the overlay (rtnetlink(7)).
 
-A router may have a million routes, so `relevant_route` decides from the raw bytes whether a route matters.
+The policy needs them to keep a peer from claiming an address that the host already uses. We work from a snapshot, which
+`Changes` refreshes when the kernel reports something relevant. A router may have a million routes, so `relevant_route`
+filters them on their raw bytes, before any objects are built.
 """
 
 import socket
@@ -150,8 +152,11 @@ def _unpack_address(body: bytes) -> HostAddress | None:
 
 
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
-    """Decode a route if it is in the main or local table and concerns `overlay`, `own_link`, this host's addresses or
-    our direct routes. Otherwise return None."""
+    """Decode a route, or return None if it is irrelevant.
+
+    It is relevant if it is in the main or local table, and concerns `overlay`, `own_link`, this host's addresses or our
+    direct routes.
+    """
     family, length, _, _, _, protocol, _, kind, _ = routes.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
         return None

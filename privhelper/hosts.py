@@ -8,9 +8,9 @@ The first byte of a line serves as its switch: overwriting it with `#` disables 
 written, and needs neither a lock nor disk space. New lines are appended as comments and then enabled, and disabled
 lines are cut out afterwards.
 
-The file is written in place, because a rename doesn't work on a bind mount. It would also need write access to the
-directory, which would let the helper's user replace any file there. The operator's lines are never written while wesher
-runs. When it stops, those that follow our lines move back to where they were.
+The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
+would let the helper's user replace any file there. All other lines are the operator's, and we never touch them while
+wesher runs. When it stops, any that come after ours are moved up to close the gap.
 """
 
 import errno
@@ -35,13 +35,13 @@ _OLD_BANNER: Final = b"# ! MANAGED AUTOMATICALLY !"
 _MANAGED: Final = rb".*(?:%s[^\0- ]+|%s)[^\S\n]*$" % (BANNER, _OLD_BANNER)
 """The pattern for a line of any instance: it ends with either banner, and possibly white space."""
 _OPERATORS_LINE: Final = re.compile(rb"(?m)^(?!%s)(?:.*\n|.+)" % _MANAGED)
-"""A line that no instance manages. As for resolvers, only LF ends a line, and a lone CR is white space."""
+"""A line that no instance manages. Like resolvers, we end lines only at LF, and treat a lone CR as white space."""
 
 _GAP: Final = b"\n# wesher added the line end above, and removes it when it stops\n"
-"""Follows the operator's last line if that has no line end, so that even a later process can restore the file."""
+"""Appended if the operator's last line has no newline, so that even a later process can restore the file exactly."""
 
 MAX_FILE: Final = 8 * 1024 * 1024
-"""Bytes. Resolvers read the whole file for every lookup, so real hosts files are much smaller."""
+"""In bytes. Resolvers read the whole file for every lookup, so real hosts files are much smaller."""
 
 LOCK_TIMEOUT_S: Final = 1.0
 """Any local user can lock a readable file, and must not be able to stall the helper that way."""
@@ -95,15 +95,20 @@ class HostsFile:
             self.write([(address, name) for address, name in lines if self._encode_line(address, name) in present])
 
     def lacks(self, lines: Collection[tuple[Address, str]]) -> bool:
-        """Return whether one of `lines` is missing, unless the file has been replaced. A container engine rewrites a
-        pod's hosts file without our lines whenever it starts one of the containers."""
+        """Return whether one of `lines` is missing. A replaced file counts as complete, since we can't write to it.
+
+        Lines go missing because a container engine rewrites a pod's hosts file whenever it starts a container.
+        """
         if self.is_replaced():
             return False
         return bool(self._encode_lines(lines) - self._read_our_lines())
 
     def write(self, lines: Collection[tuple[Address, str]], *, at_exit: bool = False) -> HostsResult:
-        """Make `lines` our only lines, unless the file has been replaced. Stale ones are disabled first, so they go
-        even if the rest fails. Only `at_exit` may the operator's lines move, or a failure to lock be ignored."""
+        """Make `lines` our only lines, unless the file has been replaced.
+
+        Stale lines are disabled first, so they stop resolving even if the rest fails. Only with `at_exit` do we move
+        the operator's lines, or carry on without the lock.
+        """
         if self.is_replaced():
             return HostsResult.REPLACED
         missing = self._encode_lines(lines)
@@ -126,8 +131,11 @@ class HostsFile:
         return HostsResult.WRITTEN
 
     def clear(self) -> None:
-        """Remove our lines, after LOCK_TIMEOUT_S even without the lock: a name that outlived its tunnel would send
-        traffic unencrypted, which is worse than a collision. Raises ESTALE if the file has been replaced."""
+        """Remove all our lines. Raises OSError (ESTALE) if the file has been replaced.
+
+        After LOCK_TIMEOUT_S this goes ahead without the lock: a name that outlived its tunnel would send traffic
+        unencrypted, which is worse than colliding with another writer.
+        """
         if self.write((), at_exit=True) is HostsResult.REPLACED:
             # The new file may hold a copy of our lines, but we never write to it.
             raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
@@ -173,8 +181,10 @@ class HostsFile:
         os.ftruncate(self._fd, len(new) + len(appended_meanwhile))
 
     def _move_lines(self, old: bytes, new: bytes, *, sync: bool) -> int:
-        """Make the file begin with `new`, so that no line is missing or torn at any moment. Return the offset up to
-        which the rest is then left over."""
+        """Make the file begin with `new`, without any line being missing or torn at any moment.
+
+        Return the offset at which the leftovers after `new` end. The caller cuts them out.
+        """
         same_bytes = len(os.path.commonprefix([old, new]))  # noqa: RUF071 - byte by byte
         start = old.rfind(b"\n", 0, same_bytes) + 1  # of the first line that differs
         moving = new[start:]

@@ -1,7 +1,7 @@
-"""When the helper exits, with which status, and whether it unblocks the blocked addresses (routes.py) when it does.
+"""When the helper exits, with what status, and whether it lifts the blocking routes (routes.py) on its way out.
 
-All the rules are in `Lifetime`. There are two layouts: either the launcher has started the only agent, or the helper
-listens and serves one agent after another.
+`Lifetime` is a pure state machine that holds all the rules. They depend on the layout: either the launcher has started
+the only agent, or the helper listens on a socket and serves one agent after another.
 
     what happens                  the launcher's agent     a listening helper
     the agent disconnects         exit 1                   exit 0 after `linger`, unless another agent connects
@@ -17,8 +17,9 @@ listens and serves one agent after another.
 **Only STOP unblocks addresses.** It is a signal, so it comes from an administrator and never from an agent. With a
 successor not even STOP unblocks them, because it may be part of a shutdown during which other services still send.
 
-RESTART is a signal too, or means that the hosts file has been replaced. The next helper takes over the blocked
-addresses. A successor also takes over the link with its key, peers and routes, so that no packet is lost.
+RESTART comes from a signal too, or from the hosts file being replaced. The next helper always inherits the blocked
+addresses. A *successor*, which the service manager starts right away, also inherits the link with its key, peers and
+routes, so no packet is lost.
 """
 
 from dataclasses import dataclass, replace

@@ -36,7 +36,7 @@ _IFA_F_NODAD: Final = 0x2  # no duplicate address detection, since nobody on thi
 _ALREADY_GONE: Final = (errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL, errno.ENOENT)
 
 RULE_PRIORITY: Final = 100
-"""The usual number of our rule. The kernel consults lower numbers first, and most other VPNs use higher ones."""
+"""Our rule's usual priority. The kernel consults lower numbers first, and most other VPNs use higher ones."""
 _LOWEST_RULE_PRIORITY: Final = 10
 """wg-quick needs a few numbers below ours, or the kernel puts its rules in the wrong order."""
 
@@ -170,8 +170,11 @@ class Link:
     # --- repairing what other programs have changed
 
     def check(self) -> list[str] | None:
-        """Repair what other programs have changed, and return words for the log about it, or None if the link is gone.
-        A lost address or tunnel route is only noted, for the next `assign` and `route` to restore."""
+        """Undo other programs' changes to the link, its routes and the rule.
+
+        Return a short label for each thing that was wrong, or None if the link is gone. A lost address or tunnel route
+        is only noted here, and restored by the next `assign` and `route`.
+        """
         (answer,) = self.routing.ask(host.GET_LINK, [self._link_message()])
         if answer is None:
             return None
@@ -187,7 +190,7 @@ class Link:
         return found
 
     def _repair_settings(self, link: host.HostLink) -> list[str]:
-        """Restore the link's alias and MTU and bring it up, and return words for the log about what was wrong."""
+        """Restore the link's alias and MTU and bring it up. Return a label for each thing that was wrong."""
         found = []
         if link.alias != host.ALIAS:
             found.append("alias")
@@ -229,8 +232,10 @@ class Link:
         self._add_routes(self.pinned.accepted_subnets, self._tunnel_route)
 
     def _reconcile(self, networks: host.HostNetworks) -> list[str]:
-        """Repair our blocking and direct routes, note a lost address or tunnel route, and return words for the log. The
-        first call takes over what the previous helper has left."""
+        """Repair our blocking and direct routes, note a lost address or tunnel route, and return labels for the log.
+
+        The first call adopts whatever the previous helper left behind.
+        """
         addresses = {address.local for address in networks.addresses if address.index == self.index}
         shadowed = self._delete_shadowed_routes(networks)
         routed, blocked = self._find_own_routes(networks, without=shadowed)
@@ -306,7 +311,7 @@ class Link:
         return bool(lost)
 
     def _update_direct_routes(self, networks: host.HostNetworks, subnets: Collection[Network]) -> None:
-        """Give a direct route to those of `subnets` that this host is attached to, and delete all other ones."""
+        """Add a direct route for each of `subnets` that this host is attached to, and delete any others of ours."""
         interface = self.pinned.interface
         wanted = host.find_attachments(networks, subnets)
         present: set[tuple[Network, int]] = set()
@@ -333,8 +338,7 @@ class Link:
         flags: int = 0,
         on_done: Callable[[T], object] | None = None,
     ) -> None:
-        """Add a route to each destination. `on_done` is called for each one that has its route now, even if another
-        fails."""
+        """Add a route to each destination, calling `on_done` for each success even if others fail."""
         codes = self.routing.attempt(routes.NEW_ROUTE, [encode(to) for to in destinations], CREATE | flags)
         _settle(zip(destinations, codes, strict=True), (errno.EEXIST,), on_done)
 

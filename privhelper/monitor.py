@@ -1,8 +1,9 @@
 """Carry out the agent's requests: the bytes of a request go in, and the bytes of its reply come out.
 
-As in OpenSSH's monitor, every request takes the same steps. `protocol` decodes it, PERMITTED says whether it may come
-now, `policy` decides which peers are accepted, and `tunnels` changes the host. After a `Violation`, the helper removes
-all tunnels and exits. If the kernel merely refuses a change, the reply is marked FAILED and the helper carries on.
+As in OpenSSH's monitor, every request takes the same steps: `protocol` decodes it, PERMITTED says whether it is allowed
+in the current phase, `policy` decides which peers to accept, and `tunnels` changes the host. A `Violation` at any step
+makes the helper remove all tunnels and exit. If the kernel merely refuses a change, the reply is marked FAILED and the
+helper carries on.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +19,7 @@ from privhelper.tunnels import Tunnels
 
 
 class Phase(Enum):
-    """How far the agent has come."""
+    """The stage that the agent's session has reached."""
 
     NEW = auto()  # it has connected
     GREETED = auto()  # it has sent HELLO
@@ -40,7 +41,7 @@ PERMITTED: Final[Mapping[Op, Sequence[Phase]]] = {
     Op.BYE: _IDLE,
     Op.REVOKE: _IDLE,
 }
-"""The phases in which each request may come. In any other phase it is a Violation."""
+"""The phases in which each request is allowed. In any other phase it is a Violation."""
 
 _UNIQUE: Final[Mapping[ViolationCode, Callable[[Peer], object]]] = {
     ViolationCode.DUPLICATE_KEY: lambda peer: peer.public_key,

@@ -1,4 +1,4 @@
-"""Netlink: requests to the kernel and its answers, as bytes over one socket (netlink(7)).
+"""A minimal netlink client (netlink(7)): framing, attributes, and matching the kernel's answers to our requests.
 
 A message consists of a header, a struct that depends on its type, and attributes, which may be nested.
 
@@ -161,8 +161,10 @@ class Netlink:
         return [code for code, _ in self._exchange(kind, bodies, flags)]
 
     def change_together(self, changes: Sequence[Change]) -> None:
-        """Request `changes` in one datagram, as nftables needs it for a transaction. Raises OSError for the first that
-        the kernel refuses. It answers only those, and does so before `send` returns."""
+        """Send `changes` in one datagram, as an nftables transaction requires. Raises OSError for the first refusal.
+
+        The kernel answers only the changes that it refuses, and does so before `send` returns.
+        """
         self._read_errors()  # a previous process may have left some in the socket
         self.socket.send(b"".join(_pack_request(change.kind, change.flags, 0, change.body) for change in changes))
         for code in self._read_errors():

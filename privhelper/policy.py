@@ -1,4 +1,4 @@
-"""Decide, by the pinned options, which of the peers that the agent wants are accepted. Everything here is pure.
+"""Decide which of the peers that the agent asks for are acceptable under the pinned options. No I/O happens here.
 
 Each peer gets two verdicts: the *peer verdict* decides on its tunnel and route, the *hosts verdict* only on its line in
 the hosts file. A refusal is not a `Violation`, because a hostile node can provoke one through an honest agent.
@@ -79,7 +79,9 @@ NOT_HOSTS: Final[dict[int, tuple[Network, ...]]] = {
         IPv6Network("ff00::/8"),  # multicast
     ),
 }
-"""The ranges that can't hold an endpoint, by IP version. 169.254.0.0/16 can: two hosts joined by a cable use it."""
+"""The ranges that can't contain an endpoint, by IP version. 169.254.0.0/16 is not among them, because two hosts joined
+by a cable use it.
+"""
 
 MIN_NAT_PORT: Final = 1024
 _GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
@@ -355,8 +357,9 @@ def needs_certificate(pinned: Pinned, name: str) -> bool:
 def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -> bool:
     """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and `*` matches any text.
 
-    A token's node chooses all but the first `prefix_length` characters of its name. That part counts only for a pattern
-    that starts with the prefix, or a token for `web-*` would get what `*-admin` allows.
+    A token-admitted node chooses all but the first `prefix_length` characters of its name. The chosen part counts only
+    for patterns that start with the token's prefix; otherwise a token for `web-*` could obtain whatever `*-admin`
+    allows.
     """
     if not patterns:
         return True
@@ -370,7 +373,7 @@ def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -
 
 
 def select_access_rules(rules: Iterable[AccessRule], peer: Peer) -> list[AccessRule]:
-    """Return the rules that name `peer`, which must have been admitted."""
+    """Return the rules that match `peer`, which must have been admitted."""
     prefix_length = get_prefix_length(peer)
     return [rule for rule in rules if matches_name([rule.pattern], peer.name, prefix_length)]
 
@@ -436,7 +439,7 @@ def covering(networks: Collection[Network], addresses: Collection[Address]) -> l
 
 
 def is_foreign_unicast(address: Address) -> bool:
-    """Return whether `address` is of a kind at which another host can be reached."""
+    """Return whether `address` could be another host's unicast address."""
     return not covers(NOT_HOSTS[address.version], address)
 
 

@@ -53,7 +53,7 @@ LEARNED: Final = IPv6Address(0)
 
 
 class Op(IntEnum):
-    """The operation of a message. EVENT is the only one that the helper sends unasked."""
+    """A message's operation. EVENT is the only one that the helper sends unprompted."""
 
     HELLO = 1
     ACTIVE_PEERS = 2
@@ -76,7 +76,7 @@ class Flag(IntFlag):
 
 
 class Event(IntEnum):
-    """What the helper tells the agent unasked."""
+    """The notifications that the helper sends to the agent."""
 
     TERMINATE = 1  # the helper has been told to stop
     RELOAD = 2  # the helper has received SIGHUP
@@ -138,7 +138,7 @@ class Peer:
     relay_port: int = 0  # if not 0, the endpoint is the overlay address of a relay that forwards from this port
     subnets: int = 0  # a bit mask: bit n is set if the peer is the gateway for subnet n of --accept-routes
     is_reset: bool = field(default=False, compare=False)
-    """Makes WireGuard drop the session and any endpoint it has learned. This is a one-time order, not state."""
+    """Makes WireGuard drop the session and any endpoint it has learned. This is a one-off command, not state."""
     nat_port: int = 0  # if not 0, the endpoint is the public address of the peer's NAT, which has mapped this port
 
     @property
@@ -292,7 +292,7 @@ def pack_text(text: str) -> tuple[int, bytes]:
 
 
 def unpack_text(length: int, padded: bytes) -> str:
-    """Raises Violation unless the text is printable ASCII without spaces, not empty, and padded with zeros."""
+    """Decode a text. Raises Violation unless it is non-empty printable ASCII without spaces, padded with zeros."""
     text, padding = padded[:length], padded[length:]
     if length > len(padded) or any(padding):
         raise Violation(ViolationCode.PADDING)
@@ -307,7 +307,7 @@ def pack_address(address: Address) -> tuple[int, bytes]:
 
 
 def unpack_address(version: int, padded: bytes) -> Address:
-    """Raises Violation for an unknown IP version, or if the rest of an IPv4 address's field isn't zero."""
+    """Decode an address. Raises Violation for an unknown IP version, or an IPv4 address with non-zero padding."""
     if version == 6:
         return IPv6Address(padded)
     if version != 4:

@@ -1,9 +1,9 @@
-"""wesher's routes and its routing rule as rtnetlink messages: how each is written, and how it is recognised again.
+"""Encode wesher's routes and its routing rule as rtnetlink messages, and recognise them in the kernel's tables.
 
-An address with a tunnel has two routes: the *tunnel route* to the link, and behind it an `unreachable` *blocking
-route*. If the tunnel goes away, packets for the address are dropped instead of being sent unencrypted. An address with
-a blocking route is *blocked*. That route needs no link, so it survives when the link is deleted or the helper is
-killed. Its values are chosen as follows:
+This is what makes the mesh fail closed. Every address with a tunnel has two routes: the *tunnel route* to the link, and
+behind it an `unreachable` *blocking route*. If the tunnel goes away, packets for the address are dropped instead of
+being sent unencrypted, and we call the address *blocked*. The blocking route isn't tied to a link, so it survives when
+the link is deleted or the helper is killed. Its attributes are chosen as follows:
 
     metric      The kernel takes the route with the lowest metric, and the first among equals. In IPv4, both routes
                 have 0. In IPv6, the tunnel route has 1 and the blocking route 2. Other programs use higher metrics,
@@ -12,10 +12,10 @@ killed. Its values are chosen as follows:
     scope       "global", so that the kernel still accepts the address as a gateway
     ssthresh    marks which instance of wesher made the route. No packet takes the route, so it has no other effect
 
-An accepted subnet has the same two routes. They never change, because WireGuard knows which peer is the gateway. Their
-metrics are higher than those of other routes, so a local network with the same prefix wins. A wider local network
-would lose against the longer prefix, so while the host is attached to one, a *direct route* takes the subnet there. The
-other two stay behind it, and apply again as soon as the kernel removes it along with its link or address.
+An accepted subnet has the same two routes, which never change, because a failover only touches WireGuard's allowed IPs.
+Their metrics are high, so a local network with the same prefix wins. A wider local network would lose to the longer
+prefix, so while the host is attached to one, we add a *direct route* that sends the subnet's traffic there. The other
+two take over again as soon as the kernel removes it along with its link or address.
 
 Another VPN may keep its routes in a table of its own, which the kernel consults before the main table. Our *routing
 rule* comes earlier still: for overlay addresses, the main table's host routes decide first, and the other VPN keeps the

@@ -89,8 +89,11 @@ def describe_layer_failure(layer: str, reason: str) -> str:
 
 
 def drop_privileges(keep: Collection[int] = ()) -> None:
-    """Drop all capabilities except `keep`, which become neither inheritable nor ambient. Rule out new privileges, new
-    executable memory, and access to our memory by other processes. Raises OSError, as when we lack one of `keep`."""
+    """Drop all capabilities except `keep`, which become neither inheritable nor ambient.
+
+    This also rules out gaining privileges, mapping new executable memory, and other processes reading ours. Raises
+    OSError, for example if we don't hold one of `keep`.
+    """
     # The sandbox would keep these from being loaded on first use: the time zone, and the code that prints a traceback.
     time.localtime()
     traceback.format_exception(ValueError())

@@ -1,4 +1,4 @@
-"""The helper's main loop: it serves one agent after another, and handles signals, deadlines and changes by others.
+"""The helper's main loop: it serves agents one at a time, and handles signals, timers and changes to the host.
 
 lifetime.py decides when the helper exits. A second agent has to wait until the first has disconnected, and an agent
 that exceeds its CPU budget has its next request read later. Changes by other programs are repaired as soon as the
@@ -91,7 +91,7 @@ class Server:
     agent: socket.socket | None = None  # the current agent; at first the launcher's, if there is one
     listener: socket.socket | None = None
     agent_uid: int = -1  # the only user who may connect to `listener`
-    linger: float = 0.0  # seconds for which the tunnels stay up without an agent
+    linger: float = 0.0  # how long the tunnels stay up without an agent, in seconds
     has_successor: bool = False  # the service manager starts another helper after this one
     record: BlockedRecord | None = None
 
@@ -163,7 +163,7 @@ class Server:
         self._watch(self.listener, partial(self._on_connection, self.listener))
 
     def _on_connection(self, listener: socket.socket) -> None:
-        """Accept a connection. If it has the agent's uid, serve it and accept no others meanwhile; if not, close it."""
+        """Accept a connection if it comes from the agent's uid, and stop listening while we serve it."""
         try:
             agent, _ = listener.accept()
         except OSError:  # the agent disconnected while it was waiting
@@ -188,8 +188,11 @@ class Server:
         self._resume_reading()
 
     def _on_agent_readable(self, agent: socket.socket) -> None:
-        """Carry out one request, save the blocked addresses, reply, notify the service manager, and pause reading if
-        the CPU budget is spent. On EOF or a version mismatch, detach the agent instead. Raises Violation."""
+        """Handle one request from the agent. Raises Violation.
+
+        If the request has used up the CPU budget, reading pauses for a while. EOF or a version mismatch detaches the
+        agent.
+        """
         # With recv instead of recvmsg, the kernel drops any passed file descriptors. An empty packet counts as EOF.
         try:
             data = agent.recv(protocol.MAX_MESSAGE + 1)
@@ -258,7 +261,7 @@ class Server:
             self._detach_agent()
 
     def _detach_agent(self) -> None:
-        """Close the agent's connection, if any, advance the lifetime, and await the next agent if one may come."""
+        """Close the agent's connection, if any, and listen for the next agent if there can be one."""
         if self.agent is None:
             return
         if self._is_reading_paused():
@@ -373,7 +376,7 @@ class Server:
             return False
         was_replaced = self._is_hosts_file_replaced
         self._is_hosts_file_replaced = hosts.is_replaced()
-        # It takes an agent, whose next connection makes the service manager start the next helper.
+        # This needs an agent, because it is the agent's next connection that makes systemd start the next helper.
         can_restart = self.has_successor and self.agent is not None and now > self.lifetime.started + CHECK_INTERVAL_S
         if can_restart and hosts.has_replacement():
             log.warning("another file has replaced the hosts file; restarting to open it, while the tunnels stay up")

@@ -1,4 +1,4 @@
-"""The owner's signatures. Nothing else in this package uses PyNaCl.
+"""Verify an owner's SSH signatures. This is the only module in the package that uses PyNaCl.
 
 The helper imports this module only if the administrator has pinned an owner, and before it enters the sandbox. An owner
 signs with `ssh-keygen -Y sign`, whose signature covers more than the statement (PROTOCOL.sshsig in OpenSSH):

@@ -1,21 +1,22 @@
 """This host's part of the mesh: its own address, its peers with their tunnels and routes, and their hosts lines.
 
-The *wanted set* is the peers of the agent's last SET_PEERS. `_converge` makes the host match it, changing only what
-differs. The same code deals with changes by other programs, networks that come and go, and changes that failed halfway.
+The peers in the agent's last SET_PEERS are the *wanted set*, and `_converge` makes the host match it, changing only
+what differs. Because it compares instead of replaying, the same code also copes with interference from other programs,
+networks that come and go, and changes that failed halfway.
 
 One `Tunnels` serves all agents, one after another. Its methods raise OSError if a change is refused, and `TunnelsLost`
 if the link or its key is gone.
 
 Once an address has had a tunnel it is *blocked*: packets for it go through a tunnel or nowhere (routes.py). No request
-from an agent unblocks it. That happens only when
+from an agent can unblock it. That happens only when:
 
-    the administrator leaves the mesh, stops a helper that was started by hand, or configures a network there
-    it has had no tunnel for BLOCKED_FOR_S
-    no packet ever came through its tunnel, and the same is true of at least --max-peers addresses blocked after it
-    only tokens' nodes have had it, and the same is true of at least --max-peers idle addresses blocked after it
+    - the administrator leaves the mesh, stops a helper that was started by hand, or configures a network that covers it
+    - it has been *idle*, without a tunnel, for BLOCKED_FOR_S
+    - it is idle and no packet ever came through its tunnel, and there are --max-peers newer addresses like it
+    - it is idle and has only ever belonged to token-admitted nodes, and there are --max-peers newer addresses like it
 
-The last two rules keep invented and short-lived nodes from filling the routing table, without letting them unblock the
-address of a node that stays.
+The last two rules keep fake and short-lived nodes from filling the routing table, without letting them push out the
+address of a long-lived node.
 """
 
 import errno
@@ -63,7 +64,7 @@ class Tunnels:
     append_revoked: Callable[[bytes], int]  # writes to the file of revoked keys, and returns how many bytes it wrote
     revoked: frozenset[bytes] = frozenset()  # the public keys that an owner has revoked
     private_gossip_key: bytes = field(default=b"", repr=False)  # only passed on to the agent
-    transient: set[Address] = field(default_factory=set)  # the blocked addresses that only tokens' nodes have had
+    transient: set[Address] = field(default_factory=set)  # blocked addresses that only token-admitted nodes have had
     access: "AccessSets | None" = None  # None without --allow
     failures: list[OSError] = field(default_factory=list)  # the errors of the last `take_down`
 
@@ -140,8 +141,10 @@ class Tunnels:
         return self.hosts.write(self._safe_lines())
 
     def status(self) -> list[PeerStatus]:
-        """Read the status of every peer, or of none if another program has replaced the device's key. A peer with an
-        all-zero key is left out, because in a STATUS record that key marks an overlap (protocol.py)."""
+        """Return the status of every peer, or an empty list if another program has replaced the device's key.
+
+        A peer with an all-zero key is left out, because in a STATUS record that key marks an overlap (protocol.py).
+        """
         readings = self.device.read() or {}
         return [status for status in readings if any(status.public_key)]
 
@@ -288,8 +291,11 @@ class Tunnels:
             self.access.admit(accepted)
 
     def _needs_reading(self, allowed: Mapping[bytes, AllowedIps]) -> bool:
-        """Return whether to read the device before its peers get the IPs in `allowed`: if we don't know what it has, or
-        if a peer is about to be removed or readdressed, which is the last chance to see that its address was used."""
+        """Return whether the device must be read before its peers get the IPs in `allowed`.
+
+        It must if we don't know its state, or if a peer is about to be removed or readdressed, because that is the last
+        chance to see whether its address carried traffic.
+        """
         if self._on_device is None or self._resets:
             return True
         return any(allowed.get(key) != ips for key, ips in self._on_device.items())
@@ -377,10 +383,10 @@ class Tunnels:
         except OSError:
             return None
 
-    # --- repairing what other programs have changed; a list[str] holds words for the log about what was found
+    # --- repairing what other programs have changed; each method returns short labels for what it found
 
     def check(self) -> list[str]:
-        """Repair whatever differs between the host and the wanted set, and return words for the log about it.
+        """Repair whatever differs between the host and the wanted set, and return labels for the log.
 
         Raises TunnelsLost. If a step fails with OSError, the others still run, and the first such error is raised.
         """
@@ -407,7 +413,7 @@ class Tunnels:
         return found
 
     def judge_again(self) -> list[str]:
-        """Judge the wanted peers by the host's current networks, apply the result, and return words for the log."""
+        """Judge the wanted peers against the host's current networks, apply that, and return labels for the log."""
         if self._is_down or not self._has_set:
             return []
         old_keys = set(self._active)
@@ -424,7 +430,7 @@ class Tunnels:
         return found
 
     def _repair_link(self) -> list[str]:
-        """Repair the link and its routes, and return words for the log. Raises TunnelsLost if it has been deleted."""
+        """Repair the link and its routes, and return labels for the log. Raises TunnelsLost if it has been deleted."""
         found = self.link.check()
         if found is None:
             raise TunnelsLost(f"interface {self.pinned.interface} was deleted")

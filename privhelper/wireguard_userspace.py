@@ -30,7 +30,7 @@ PEERS_PER_REQUEST: Final = 64
 MAX_ERRNO: Final = 4095  # the kernel's highest; a much higher one wouldn't fit into our reply to the agent
 
 MAX_ANSWER: Final = 16 * 1024 * 1024
-"""Bytes. 4000 peers take 1.4 MB, so only a broken or hostile wireguard-go sends more."""
+"""In bytes. 4000 peers take 1.4 MB, so only a broken or hostile wireguard-go sends more."""
 
 
 class UserspaceDevice:
