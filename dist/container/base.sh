@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# sudo dist/container/base.sh [SUITE]: make the Debian base image localhost/debian:SUITE, if no registry can be reached.
-# Then build with --build-arg BASE=localhost/debian:SUITE. The default suite is trixie. The image has the mirrors and
-# proxies of this machine's apt, because a build installs packages from them, so don't publish it if a proxy has a
-# password. ENGINE=docker uses Docker, and ENGINE="podman --root DIR" another storage.
+# sudo dist/container/base.sh [SUITE]
+# Build the Debian base image localhost/debian:SUITE (default: trixie) on a machine that can't reach a registry, for use
+# with --build-arg BASE=localhost/debian:SUITE. The image inherits this machine's apt mirrors and proxies, so don't
+# publish it if a proxy has a password. Set ENGINE=docker for Docker, or ENGINE="podman --root DIR" for different
+# storage.
 set -euo pipefail
 umask 022
 

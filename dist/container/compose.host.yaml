@@ -1,5 +1,5 @@
-# wesher for the machine itself. Its containers share the network and /etc/hosts of the machine. Prepare the cluster key
-# as in compose.yaml. No name or address is necessary, because the node has those of the machine.
+# Makes the host itself a node: the containers share its network and its /etc/hosts, so there is no name or address to
+# set. Prepare the cluster key as described in compose.yaml, then run:
 #
 #   docker compose -f dist/container/compose.host.yaml up -d --build
 name: wesher-host
@@ -46,7 +46,7 @@ services:
       - run:/run/wesher
       - state:/var/lib/wesher
 
-  # Only for a kernel without WireGuard. The process gives up NET_ADMIN when it has made the interface.
+  # Only needed if the kernel has no WireGuard. It drops NET_ADMIN once it has created the interface.
   # wireguard-go:
   #   <<: *confined
   #   build: { context: ../.., dockerfile: dist/container/Containerfile, target: wireguard-go }

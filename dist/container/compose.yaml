@@ -1,20 +1,20 @@
-# wesher for an application that has its own network. Run `podman-compose` or `docker compose` in the checkout:
+# wesher as a sidecar for an application with a network of its own. Run `docker compose` or `podman-compose` from the
+# root of the checkout:
 #
 #   docker compose -f dist/container/compose.yaml up -d --build
 #
 # Before the first start, run as root:
 #   install -d -m 755 /etc/wesher
-#   printf '127.0.0.1 localhost\n::1 localhost\n' >/etc/wesher/hosts        # for the members' names
+#   printf '127.0.0.1 localhost\n::1 localhost\n' >/etc/wesher/hosts        # for the nodes' names
 #   install -m 400 -o 61001 -g 61001 /dev/stdin /etc/wesher/cluster-key     # paste the key, Enter, Ctrl-D
-# Set these variables in the environment or in a file .env: WESHER_NODE_NAME (the name of this node),
-# WESHER_ADVERTISE_ADDR (its address for other nodes), WESHER_JOIN (a member), and WESHER_OVERLAY_NET. The last one must
-# be the same on all nodes, and outside of podman's own networks, which are in 10.0.0.0/8. In a mesh with an owner, also
-# set WESHER_OWNER.
+# Then set these variables, in the environment or in a .env file: WESHER_NODE_NAME, WESHER_ADVERTISE_ADDR (where other
+# nodes reach this one), WESHER_JOIN (an existing node), WESHER_OVERLAY_NET and, if the mesh has an owner, WESHER_OWNER.
+# The overlay net must be the same on every node, and must not overlap Podman's networks, which lie in 10.0.0.0/8.
 #
-# The container `node` has the network that all containers share. It keeps running when the others restart. Agent and
-# helper do not depend on each other, so both stop at the same time, and the node leaves the mesh. If only the agent
-# stops, the node does not leave. If the agent finds no helper at the start, it ends, and is started again. After a new
-# build, `up -d agent` restarts only the agent, and the tunnels stay.
+# The `node` container only holds the shared network, so that it survives restarts of the others. The agent and the
+# helper deliberately don't depend on each other, so they stop together and the node leaves the mesh, which it doesn't
+# if only the agent stops. An agent that finds no helper at startup exits and is restarted. After a rebuild,
+# `up -d agent` replaces just the agent, and the tunnels stay up.
 name: wesher
 
 x-confined: &confined
@@ -71,13 +71,13 @@ services:
       - run:/run/wesher
       - state:/var/lib/wesher
 
-  # Your own container. It can reach the members by their names.
+  # Your application, which can reach the other nodes by name.
   # application:
   #   image: …
   #   network_mode: service:node
   #   volumes: ["/etc/wesher/hosts:/etc/hosts:ro"]
 
-  # Only for a kernel without WireGuard. The process gives up NET_ADMIN when it has made the interface.
+  # Only needed if the kernel has no WireGuard. It drops NET_ADMIN once it has created the interface.
   # wireguard-go:
   #   <<: *confined
   #   build: { <<: *build, target: wireguard-go }

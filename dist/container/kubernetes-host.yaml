@@ -1,12 +1,12 @@
-# wesher for the machines of a Kubernetes cluster. The pods of this DaemonSet share the network and /etc/hosts of their
-# machine. kubernetes.yaml explains the cluster key, the order of starts and stops, and the fields.
+# Makes every machine of a Kubernetes cluster a node: the pods of this DaemonSet share their host's network and
+# /etc/hosts. See kubernetes.yaml for the cluster key, the start and stop order, and comments on the fields.
 #
 #   kubectl apply -f dist/container/kubernetes-host.yaml
 #
-# wesher uses the machine's ports 7946 TCP, 7946 UDP and 51820 UDP. If another program such as MetalLB's speaker uses
-# 7946, set WESHER_CLUSTER_PORT. WESHER_JOIN names the service wesher-host, which has the addresses of all machines of
-# this cluster. The state is in the machine's own /var/lib/wesher, so a new pod has the same overlay address. The node
-# key is in /var/lib/wesher-priv, for a mesh with WESHER_OWNER.
+# wesher uses the host's ports 7946 (TCP and UDP) and 51820 (UDP). If something else has 7946, as MetalLB's speaker
+# does, set WESHER_CLUSTER_PORT. Nodes find each other through the headless Service wesher-host. The state is kept in
+# the host's /var/lib/wesher, so a new pod keeps its overlay address, and with WESHER_OWNER the node key is kept in
+# /var/lib/wesher-priv.
 apiVersion: v1
 kind: Service
 metadata:
@@ -49,7 +49,7 @@ spec:
         supplementalGroups: []
         seccompProfile: { type: RuntimeDefault }
       initContainers:
-        # The machine's directory belongs to root, and fsGroup does not change that. So give it to the agent's user.
+        # The host's directory belongs to root, and fsGroup doesn't change that, so hand it to the agent's user.
         - name: state
           image: wesher-agent
           imagePullPolicy: IfNotPresent

@@ -1,22 +1,22 @@
-# wesher in the pod of an application: two containers that share the pod's network. The node has the pod's name, and its
-# overlay address follows from that. So this is a StatefulSet, whose pods keep their names. Run in its namespace:
+# wesher as two containers in an application's pod. The node is named after the pod, and its overlay address is derived
+# from that name, so this is a StatefulSet, whose pods keep their names. Run this in the application's namespace:
 #
 #   head -c 32 /dev/urandom | base64 | kubectl create secret generic wesher --from-file=cluster-key=/dev/stdin
 #   kubectl apply -f dist/container/kubernetes.yaml
 #   kubectl exec wesher-0 -c agent -- wesher status
 #
-# Neither container is a sidecar in initContainers, which would stop after the others. So both stop at the same time,
-# and the node leaves the mesh. If only the agent stops, the node does not leave. The kubelet starts the containers in
-# this order, and the agent waits until the helper's postStart has ended.
+# Neither container is a native sidecar (in initContainers), because both must stop together: if the agent stopped
+# first, the node wouldn't leave the mesh. The kubelet starts them in the order below, and the helper's postStart hook
+# holds the agent back until the socket exists.
 #
-# `kubectl set image pod/wesher-0 agent=…` restarts only the agent with a new image, and the tunnels stay. A change of
-# the StatefulSet's template makes new pods, so each node leaves the mesh and joins again.
+# `kubectl set image pod/wesher-0 agent=…` replaces just the agent, and the tunnels stay up. Changing the StatefulSet's
+# template recreates the pods, so each node leaves the mesh and joins again.
 #
-# The members' names are in the pod's /etc/hosts, which all containers of the pod share. The kubelet replaces this file
-# when it starts a container. The helper then adds the names again, after half a minute or when the agent is back.
+# The nodes' names go into the pod's /etc/hosts, which all its containers share. The kubelet rewrites that file whenever
+# it starts a container, and the helper restores the names within half a minute, or as soon as the agent is back.
 #
-# The machines need WireGuard in their kernel (Linux 5.6). The pods use their own ports 7946 TCP, 7946 UDP and 51820
-# UDP. If there is a NetworkPolicy, it must allow them.
+# The hosts need WireGuard in their kernel. If you have a NetworkPolicy, it must allow the pods' ports 7946 (TCP and
+# UDP) and 51820 (UDP).
 apiVersion: v1
 kind: Service
 metadata:
@@ -24,7 +24,7 @@ metadata:
   labels: { app.kubernetes.io/name: wesher }
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # otherwise two nodes that start together would wait for each other for ever
+  publishNotReadyAddresses: true # otherwise two nodes that start together would wait for each other forever
   selector: { app.kubernetes.io/name: wesher }
   ports:
     - { name: gossip-tcp, port: 7946, protocol: TCP }
@@ -51,8 +51,8 @@ spec:
       shareProcessNamespace: false
       terminationGracePeriodSeconds: 60
       securityContext:
-        # The key's file and the volumes can belong to a group, but not to a user. An emptyDir belongs to root. So the
-        # agent makes its own directories in it (WESHER_STATE_DIR, WESHER_RUNTIME_DIR).
+        # Volumes can be given to a group but not to a user, and an emptyDir belongs to root. The agent therefore
+        # creates its own directories inside them (WESHER_STATE_DIR, WESHER_RUNTIME_DIR).
         fsGroup: 61001
         fsGroupChangePolicy: OnRootMismatch
         supplementalGroups: []
@@ -62,7 +62,7 @@ spec:
           image: wesher-helper
           imagePullPolicy: IfNotPresent
           env:
-            - { name: WESHER_OVERLAY_NET, value: 100.64.0.0/16 } # must differ from the networks of pods and services
+            - { name: WESHER_OVERLAY_NET, value: 100.64.0.0/16 } # must not overlap the pod or service networks
           lifecycle:
             postStart:
               exec: { command: [sh, -c, 'until [ -S "$WESHER_LISTEN" ]; do sleep 0.1; done'] }
@@ -98,7 +98,7 @@ spec:
             - { name: gossip-tcp, containerPort: 7946, protocol: TCP }
             - { name: gossip-udp, containerPort: 7946, protocol: UDP }
             - { name: wireguard, containerPort: 51820, protocol: UDP }
-          # This only checks whether the daemon answers. A restart repairs no problem that `status --check` reports.
+          # Only check that the daemon answers. A restart wouldn't fix anything that `status --check` reports.
           livenessProbe:
             exec: { command: [wesher, status] }
             initialDelaySeconds: 30
@@ -126,12 +126,12 @@ spec:
             - { name: run, mountPath: /run/wesher }
             - { name: state, mountPath: /var/lib/wesher }
             - { name: cluster-key, mountPath: /run/secrets/wesher, readOnly: true }
-        # Add your own containers here. They can reach the members by their names.
+        # Add your own containers here. They can reach the other nodes by name.
       volumes:
         - { name: line, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
         - { name: run, emptyDir: { medium: Memory, sizeLimit: 1Mi } }
-        # To keep the state and the node key without the pod, use volumeClaimTemplates. In a mesh with an owner, both
-        # containers need WESHER_OWNER, and without these volumes, an owner must approve each new pod.
+        # Use volumeClaimTemplates if the state and the node key should outlive the pod. In a mesh with an owner, where
+        # both containers need WESHER_OWNER, every new pod would otherwise have to be approved again.
         - { name: state, emptyDir: { sizeLimit: 16Mi } }
         - { name: keys, emptyDir: { sizeLimit: 1Mi } }
         - { name: cluster-key, secret: { secretName: wesher, defaultMode: 0440 } }
