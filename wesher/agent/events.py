@@ -1,5 +1,4 @@
-"""What the agent tells the operator as things happen: the history behind `wesher events`, and the log lines about
-members.
+"""The history behind `wesher events`, and the log lines about members.
 
 The history holds the last hour's changes of members, cluster keys, gateways and problems. Nothing notifies the agent of
 a problem, so the current problems are compared with the previous ones after every push/pull and whenever a reader

@@ -1,13 +1,14 @@
 """Problems that a node can only infer from gossip: it is unreachable, its name is taken, or a clock is wrong.
 
-Reachability. To a node that can reach the others but can't be reached, everything looks fine, except that they keep
-suspecting it and it keeps refuting that. If it chooses its own address, it goes on to detect that it is hidden, which
-solves the problem. Hidden nodes in turn reach each other only through a public one.
+A node that can connect out but can't be reached sees nothing wrong, except that the others keep suspecting it and it
+keeps refuting that. Unless its address is configured, it goes on to detect that it is hidden, which solves the problem
+as long as some public node can relay for it.
 
-Clocks. A node takes its first incarnation from its clock, and ignores members whose incarnation is more than a day
-ahead of it. One of the two clocks is then wrong, and only an operator can tell which; a host without a battery-backed
-clock may ignore every member at first. Also, WireGuard rejects a handshake that is older than the last one with the
-same key, so a node that keeps its key while its clock is set back may have no tunnels until the clock catches up.
+Clocks matter in two ways. A node takes its first incarnation from its clock, and ignores members whose incarnation is
+more than a day ahead of it. One of the two clocks is then wrong, and only an operator can tell which; a host without a
+battery-backed clock may ignore every member at first. WireGuard also rejects a handshake that is older than the last
+one with the same key, so a node that keeps its key while its clock is set back may have no tunnels until the clock
+catches up.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The parts of the agent that decide which underlay address this node advertises."""
+"""Wires together the two parts that choose this node's advertised address: advertised.py and outer.py."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """NAT detection: learning this node's outer address, the one that others see, and whether they can connect to it.
 
 A cloud server sees only the private address that its public one is translated to, and a node behind NAT or a firewall
-can't accept connections at all. Only other nodes can tell, so a node that chooses its own address asks some members to
-call it back before it joins them (address requests in wire/extensions.py).
+can't accept connections at all. Neither can tell that by itself, so unless its address is configured, a node asks a few
+members to call it back before it joins them (address requests in wire/extensions.py).
 
     the answer                            the node is    it advertises
     reached at an address of this host    public         this host's own address
@@ -10,14 +10,15 @@ call it back before it joins them (address requests in wire/extensions.py).
     not reached                           hidden         its overlay address, with its own as the local address
     none, or only from Go members         public         this host's own address
 
-The farthest member's answer counts: the Internet ranks above another private network, which ranks above this link.
-Within private networks, a member that sees a translated address outranks one that doesn't, because a hypervisor reaches
-its virtual machine directly but translates the address for everyone else. An answer over the other IP version says
-little about the advertised address, but it reveals the node's alternate one.
+If the answers differ, the farthest member wins: the Internet beats another private network, which beats this link.
+Among private networks, a member that sees a translated address beats one that doesn't, because a hypervisor reaches its
+virtual machine directly but translates the address for everyone else. An answer over the other IP version says little
+about the advertised address, but it does reveal the node's alternate one.
 
 The node asks again when a farther member appears, after a suspicion or missed pings, when its own address changes, and
-every few minutes while it is hidden. It remembers the result across reboots, because there may be nobody to ask then:
-a server whose members are all hidden learns its address only from their requests, and those need the address."""
+every ten minutes while it is hidden. The result is saved across reboots, because there may be nobody to ask afterwards:
+a server whose peers are all hidden learns its address only from their requests, and they need that address to send one.
+"""
 
 from __future__ import annotations
 

@@ -4,8 +4,8 @@ These are separate facts, since a member that gossip considers failed may still 
 also lists the members that gossip has dropped, and nodes of which only a certificate is known. Of all those,
 `build_status` keeps only the failed ones.
 
-A failed node that a token has admitted has most likely been terminated, so `build_status` leaves it out, unless a
-subnet depends on it. If it has only been cut off, it reports that itself.
+A failed node that joined with an autoscaling token has most likely been terminated, so `build_status` leaves it out
+unless a subnet depends on it. If it has merely been cut off, its own status says so.
 """
 
 from __future__ import annotations

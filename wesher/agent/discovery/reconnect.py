@@ -1,7 +1,7 @@
-"""Reconnecting: every remembered member that isn't alive is tried at all its addresses until it answers or is
-forgotten.
+"""Reconnecting to remembered members that have gone missing.
 
-One answer is enough to heal the whole mesh, because a member that was wrongly declared failed refutes that by gossip.
+Each is tried at all its known addresses until it answers or is forgotten. One answer is enough to heal the whole mesh,
+because a member that was wrongly declared failed refutes that by gossip.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Visiting the known doors (mesh/known_doors.py), so that no member can keep a revocation from this node."""
+"""The task that polls the known doors (mesh/known_doors.py), so that no member can hide a revocation from this node."""
 
 from __future__ import annotations
 

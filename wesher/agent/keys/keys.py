@@ -1,4 +1,4 @@
-"""The parts of the agent that decide who belongs to the mesh: the cluster keys, and the owner's statements."""
+"""Wires together the parts that decide who belongs to the mesh: the cluster keys and the owner's statements."""
 
 from __future__ import annotations
 

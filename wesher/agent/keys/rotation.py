@@ -11,8 +11,8 @@ If the disk is full, only step 4 is skipped, so the node still understands the o
 idempotent, so running the command again on any node resumes an interrupted rotation. With `--key-file`, it calls
 `replace_keys` instead.
 
-A mesh with an owner never rotates its key, which admits nobody there. Nobody sends or trusts key records, or a stolen
-node could cut a member off by giving it a key of its own.
+A mesh with an owner never rotates its cluster key, because the key admits nobody there. Key records are neither sent
+nor trusted in such a mesh, since a stolen node could use them to cut a member off with a key that nobody else has.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """The relay's part in NAT traversal (mesh/traversal/).
 
-It tells a client where that client's own packets come from. When two clients are ready for an attempt, it stops
-forwarding between them, and then signals both at once. The signal takes the same tunnel as the forwarded packets, so
-none of those arrives after it and moves WireGuard back to the relay.
+The relay tells each client its public endpoint, as seen from outside its NAT. When two clients are ready for an
+attempt, it stops forwarding between them and signals both at once. The signal travels through the same tunnel as the
+forwarded packets, so none of those can arrive after it and make WireGuard roam back to the relay.
 
-It takes both ends to pause a pair, so a client can't disturb anyone else's tunnel."""
+It takes both ends to pause a pair, so a client can't disturb anyone else's tunnel.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """A hidden node's part in NAT traversal. mesh/traversal/ describes the procedure and has its rules.
 
-Each hidden peer has at most one task at a time, which makes an attempt or watches the direct path. Whether there is
-such a path is for mesh/paths.py to say, which goes by WireGuard's endpoint. So the two ends agree in the end, whatever
-messages were lost, and a restarted agent carries on with the paths that it finds."""
+Each hidden peer has at most one task at a time, which either makes an attempt or watches the direct path. The tasks
+don't decide whether such a path exists: mesh/paths.py does, from the endpoint that WireGuard reports. The two ends
+therefore converge whichever messages were lost, and a restarted agent picks up the paths that it finds.
+"""
 
 from __future__ import annotations
 

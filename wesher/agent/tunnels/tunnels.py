@@ -1,4 +1,4 @@
-"""The parts of the agent that turn members into working WireGuard tunnels."""
+"""Wires together the parts of the agent that turn members into working WireGuard tunnels."""
 
 from __future__ import annotations
 
