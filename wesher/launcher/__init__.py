@@ -1,2 +1,4 @@
-"""The launcher: it sets up a start with privilege, reads nothing from the network, and execs the helper or the
-agent."""
+"""The launcher, which does the privileged setup for a start and then execs the helper or the agent.
+
+It never reads from the network.
+"""

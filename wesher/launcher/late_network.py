@@ -1,4 +1,4 @@
-"""At boot, the agent's service may start before the host has an address.
+"""Wait for the network at boot, when the agent's service may start before the host has an address.
 
 Units that are ordered after wesher.service expect a working mesh, so the launcher waits for the address instead of
 failing at once. If none comes, the agent still sets the overlay address before it fails, so that those units can at

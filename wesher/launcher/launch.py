@@ -1,4 +1,4 @@
-"""Start wesher's processes. The launcher runs as root, prepares everything, and ends by becoming the helper.
+"""Start wesher's processes. The launcher runs as root, prepares everything, and finally execs the helper.
 
     process         user          file descriptors from 3 up
     log process     helper's      a pipe that it merely holds open (`kill_when_pipe_closes`)

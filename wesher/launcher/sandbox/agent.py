@@ -4,9 +4,9 @@
              with --routes, read the verdicts of `wesher gateway`
     TCP      connect to the cluster port, to the ports in --join and --routes, and to 53 for long DNS answers
 
-The agent may read as much of /etc as its uid may, because the resolver's files are replaced by rename when the network
-changes, and landlock's rules follow files rather than names. The real resolv.conf is often under /run, so its directory
-is readable too.
+Landlock rules follow files rather than names, and the resolver's files are replaced by rename whenever the network
+changes. The agent therefore gets to read whatever its uid can in /etc, and in the directory of the real resolv.conf,
+which is often under /run.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def build_grants(config: AgentConfig) -> Grants:
 
 def prepare_agent_sandbox(config: AgentConfig) -> PreparedSandbox:
     """Build the agent's sandbox. With --routes, also create GATEWAY_DIR. Raises NoSandbox."""
-    if config.routes:  # landlock can only grant what exists, and `wesher gateway` may run later
+    if config.routes:  # Landlock can only grant what exists, and `wesher gateway` may run later
         with suppress(OSError), umask(0o022):
             os.mkdir(GATEWAY_DIR)
     return prepare_sandbox(config.sandbox, AGENT_PROFILE, build_grants(config))

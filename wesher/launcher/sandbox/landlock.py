@@ -1,4 +1,4 @@
-"""Build a landlock ruleset: the files that a process may open, and the TCP ports that it may connect to.
+"""Build a Landlock ruleset: the files that a process may open, and the TCP ports that it may connect to.
 
 Open file descriptors stay usable. stat(2) and UDP are not restricted, and neither are connections to Unix sockets with
 a path before ABI 9. ABI 1 is Linux 5.13, 2 is 5.19, 3 is 6.2 (truncate), 4 is 6.7 (TCP), 5 is 6.10 (device ioctl), and
@@ -58,7 +58,7 @@ class Grants:
 
 
 def get_abi_version() -> int:
-    """Return the version of the kernel's landlock ABI, or 0 if landlock cannot be used."""
+    """Return the version of the kernel's Landlock ABI, or 0 if Landlock cannot be used."""
     with skip_library_search():
         try:
             return abi_version()

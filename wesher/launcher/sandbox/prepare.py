@@ -1,4 +1,4 @@
-"""Build a process's sandbox before it starts: a seccomp filter and a landlock ruleset, each as a file descriptor.
+"""Build a process's sandbox before it starts: a seccomp filter and a Landlock ruleset, each as a file descriptor.
 
 --sandbox decides what happens if the kernel lacks one of these layers, or if a layer doesn't work:
 
@@ -26,7 +26,7 @@ _MDWE: Final = "MDWE (Linux 6.3)"
 
 @dataclass(frozen=True, slots=True)
 class PreparedSandbox:
-    """A sandbox that is ready to be entered. `ruleset` (landlock) and `program` (seccomp) are file descriptors, or None
+    """A sandbox that is ready to be entered. `ruleset` (Landlock) and `program` (seccomp) are file descriptors, or None
     without that layer. `remark` is a warning for the log."""
 
     ruleset: int | None

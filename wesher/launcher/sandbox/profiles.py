@@ -120,12 +120,12 @@ AGENT_PROFILE: Final[Profile] = (
     *_FLAGS,
     *_make_rules("poll ppoll epoll_wait epoll_pwait epoll_ctl"),
     *_make_rules("recvfrom recvmsg connect shutdown accept accept4 getsockname getpeername"),
-    # MSG_FASTOPEN is not allowed, because it opens a TCP connection that landlock does not check.
+    # MSG_FASTOPEN is not allowed, because it opens a TCP connection that Landlock does not check.
     *_make_rules("sendto", (3, "lacks", socket.MSG_FASTOPEN)),
     *_make_rules("sendmsg", (2, "lacks", socket.MSG_FASTOPEN)),
     *_make_rules("sendmmsg", (3, "lacks", socket.MSG_FASTOPEN)),
     # asyncio calls listen(2) again on listening sockets, so pretend that it succeeds. With the real call, an attacker
-    # could get a port past landlock, or shorten the control socket's backlog.
+    # could get a port past Landlock, or shorten the control socket's backlog.
     *_make_rules("listen", error_number=0),
     *(
         row
@@ -156,7 +156,7 @@ AGENT_PROFILE: Final[Profile] = (
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", _IPV6_RECVERR)),
     # To find the address from which packets leave this host.
     *_make_rules("setsockopt", (1, "==", socket.IPPROTO_IPV6), (2, "==", IPV6_ADDR_PREFERENCES)),
-    *_make_rules("open openat stat lstat newfstatat statx"),  # landlock restricts the files
+    *_make_rules("open openat stat lstat newfstatat statx"),  # Landlock restricts the files
     *_make_rules("rename renameat renameat2 unlink unlinkat fsync fdatasync"),  # the state file
     *_make_rules("access faccessat faccessat2 readlink readlinkat", error_number=errno.EPERM),
     # To find new addresses, and WireGuard's interface.
@@ -182,7 +182,7 @@ WIREGUARD_GO_PROFILE: Final[Profile] = (
     *_STREAMS,
     *_FLAGS,
     *_make_rules_by_value("fcntl", 1, (fcntl.F_DUPFD_CLOEXEC,)),
-    # Needed once. Later it is harmless: landlock restricts the programs, and they stay in this sandbox.
+    # Needed once. Later it is harmless: Landlock restricts the programs, and they stay in this sandbox.
     *_make_rules("execve"),
     # Calls for every packet. The kernel allows them without running the filter, because they have no conditions.
     *_make_rules("sendto sendmsg sendmmsg recvfrom recvmsg recvmmsg getsockopt epoll_pwait epoll_wait poll ppoll"),
@@ -237,7 +237,7 @@ LOG_PROFILE: Final[Profile] = (
     *_OWN_PROCESS,
     *_STREAMS,
     *_FLAGS,
-    *_make_rules("execve fork vfork wait4"),  # the shell starts cat; landlock restricts the programs
+    *_make_rules("execve fork vfork wait4"),  # the shell starts cat; Landlock restricts the programs
     *_make_rules("clone", (_CLONE_FLAGS, "lacks", _NAMESPACES)),
     *_make_rules("dup dup2 dup3 arch_prctl set_thread_area set_tls set_tid_address uname getppid getcwd"),
     *_make_rules("poll ppoll"),  # Rust's runtime aborts without it, and Ubuntu's cat is written in Rust

@@ -1,1 +1,1 @@
-"""The WireGuard link of this host, wireguard-go, and the routes and rules around them."""
+"""Setting up this host's WireGuard link, wireguard-go, and the routes and firewall rules that go with them."""
