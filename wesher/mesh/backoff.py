@@ -1,8 +1,9 @@
 """When to retry missing nodes: exponential backoff with jitter, forever.
 
 The first steps match the Go wesher's (0.5 s, times 1.5), but we never give up, and the delay is capped so that a node
-that comes back is reached within half a minute. A member that has left is retried less and less often. It is retried at
-all because an attacker can forge a leave."""
+that comes back is reached within half a minute. A member that has left is retried far less often, and only because an
+attacker could have forged its leave.
+"""
 
 from __future__ import annotations
 

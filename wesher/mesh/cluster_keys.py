@@ -74,7 +74,7 @@ class HeldKey:
     """A cluster key that this node holds. Values out of range raise ValueError.
 
     key             32 bytes
-    epoch           when the key was made, in seconds since 2020, u32; 0 for the cluster's first key
+    epoch           when the key was made, in seconds since 2020, u32; 0 for the mesh's first key
     grace           seconds for which the keys that it replaces are kept, u32
     seconds_left    seconds until it is dropped; None for the primary key
     """

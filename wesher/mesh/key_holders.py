@@ -28,7 +28,7 @@ class KeyHolders:
     failed_nodes: tuple[str, ...]
 
     def get_members_without(self, fingerprint: bytes) -> list[str]:
-        """Return the names of the live members that do not announce this key, sorted. Go nodes are left out."""
+        """Return the names of the live members that don't advertise this key, sorted. Go nodes are left out."""
         return sorted(name for name, keys in self.fingerprints.items() if fingerprint not in keys)
 
     def get_undetermined_members(self, fingerprint: bytes) -> list[str]:
@@ -43,7 +43,7 @@ class KeyHolders:
 
 
 def find_key_holders(members: Iterable[Member], known_nodes: Iterable[SavedNode]) -> KeyHolders:
-    """Return the keys that the live `members` announce, and the Go and failed nodes among them and `known_nodes`."""
+    """Return the keys that the live `members` advertise, and the Go and failed nodes among them and `known_nodes`."""
     keys: dict[str, tuple[bytes, ...]] = {}
     live_go = []
     for member in members:

@@ -1,15 +1,15 @@
-"""Known doors: the addresses at which public members have answered this node, and where it goes to ask for revocations.
+"""Known doors: addresses at which public members have answered this node, and which it polls for revocations.
 
-Until a laptop that was asleep hears of a revocation, the revoked node is still a member to it. That member can tell it
-to forget all the others, or that they have moved to addresses which never answer, and no encryption helps against a
-member's lie. So each node keeps a list that gossip cannot change, and visits two of its entries every 15 s. It gets
-round all sixteen in two minutes.
+A laptop that slept through a revocation still regards the revoked node as a member. That node can tell it to forget all
+the others, or that they have moved to addresses that never answer, and encryption is no defence against a member that
+lies. So each node keeps a list that gossip cannot change, and visits two of its entries every 15 s, which covers all
+sixteen in two minutes.
 
-Only a completed push/pull adds an entry, and each WireGuard key has at most one, so a thief occupies a single slot.
-Nodes that a token has admitted get none, because a token's holder can make any number of keys.
+Only a completed push/pull adds an entry, and each WireGuard key gets at most one, so a stolen node occupies a single
+slot. Token-admitted nodes get none, because whoever holds a token can create any number of keys.
 
-A member says itself where it is, but a thief can mislead it about that while he is still a member, by a false address
-report. So a member that has moved is visited at both addresses, until the former one has proved dead.
+Each address comes from the member itself, but a stolen node that hasn't been revoked yet can mislead that member with a
+false address report. A member that has moved is therefore visited at both addresses until the old one has proved dead.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def find_door(event: PushPullFinished) -> KnownDoor | None:
     """Return the door of the member that has answered a push/pull, if an owner has signed it and it isn't hidden.
 
     Only the member's own word, inside its envelope, says where it is. The dialled address alone proves nothing, because
-    a thief can forward connections from his address to every member, and stop once he has all the slots."""
+    an attacker can forward connections from their own address to every member, and stop once they hold every slot."""
     certificate, own, dialled = read_chain(event.chain), event.first_entry, event.dialled
     if certificate is None or certificate.token is not None or own is None or own.name != certificate.name:
         return None

@@ -9,12 +9,13 @@ halves, so it is kept in the state file.
     forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node that is alone, or sees
                  only hidden members, never forgets anyone
 
-Nodes that a token has admitted are *transient*: most of those that fail have been terminated, and one that comes back
-calls the nodes that stay. They are forgotten after ten minutes, or by a node that is alone after `--forget-after`, and
-give way to any other member if the list is full.
+Token-admitted nodes are *transient*: most of those that fail have been terminated, and one that does come back will
+contact the permanent nodes itself. They are forgotten after ten minutes (or after `--forget-after`, if this node is
+alone), and are the first to go if the list is full.
 
 The order decides which member is tried first, and who gets a slot if there are too many (swim/admission.py). A name
-that no peer may have is not stored, because long names could make the state file too large to load."""
+that no peer may have is not stored, because long names could make the state file too large to load.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +133,7 @@ class KnownNodes:
         if len(self._nodes) < self._max_nodes:
             return True
         rank = is_transient(meta), not has_answered
-        if all(rank):  # a token's holder can announce any number of these
+        if all(rank):  # whoever holds a token can announce any number of these
             return False
         last = max(reversed(self._nodes.values()), key=_rank)
         if _rank(last) <= rank:

@@ -23,7 +23,7 @@ that use the other. This module reads both, and writes whichever the caller choo
     kind 5              the subnets that the node advertises (mesh/advertised_subnets.py)
     kind 6              the node's public address in the IP version that it does not advertise, 4 or 16 bytes
 
-Flag bit 0 means that the node relays packets between hidden members (agent/relay.py).
+Flag bit 0 means that the node relays packets between hidden members (agent/relay/forwarding.py).
 
 The fingerprints are those of the cluster keys on the node's disk, primary first. During a rotation, they tell the
 operator which members are ready. If the list is truncated, the member counts as having no keys.
@@ -219,7 +219,7 @@ def encode(meta: NodeMeta) -> bytes:
 
 
 def check_room_for_token(subnets: Sequence[Network]) -> None:
-    """Raise ValueError unless the metadata of a token's node with these subnets will always fit, whatever addresses,
+    """Raise ValueError unless a token-admitted node's metadata with these subnets always fits, whatever addresses,
     cluster keys and version it has later. That of any other node does, even with the longest --routes."""
     if not subnets:
         return

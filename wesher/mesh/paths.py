@@ -63,7 +63,7 @@ class Path(NamedTuple):
 
     @property
     def is_direct(self) -> bool:
-        """Whether the path leads to one of the addresses that gossip knows."""
+        """Whether the path goes to one of the addresses that gossip knows."""
         return not self.relay_port and not self.nat_port and self.endpoint != LEARNED
 
 

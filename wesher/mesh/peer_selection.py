@@ -5,7 +5,7 @@ protocol violation, so the peers chosen here have printable names and unique key
 then trick an honest agent into a violation.
 
 Each overlay address, key and name (ignoring case) belongs to one peer, and a member that loses any of the three gets no
-tunnel. A token's node loses against any other. Otherwise conflicts are settled as follows:
+tunnel. A token-admitted node loses to any other kind. Otherwise conflicts are settled as follows:
 
     key, name    A member with an active tunnel keeps it for as long as it claims it. Otherwise it goes to the member
                  that has changed least since its last tunnel, and then to the lower name, which is arbitrary but the
@@ -17,7 +17,8 @@ rest aren't sent to the helper, which would prefer active peers. A member that t
 takes up no slot, but is still sent, because the reason may go away.
 
 Retained peers (retention.py) get only what no live member does, with one exception: one with a recent handshake keeps
-its address, since only gossip says that it has failed."""
+its address, since only gossip says that it has failed.
+"""
 
 from __future__ import annotations
 

@@ -329,7 +329,7 @@ def _reject_constant(_: str) -> NoReturn:
 
 
 def _parse_cluster_key(value: _Json) -> bytes | None:
-    """Return None if there is no key, and raise StateError if it is invalid."""
+    """Return None if the key is absent, and raise StateError if it is invalid."""
     if value is None:
         return None
     key = _decode_base64(value)

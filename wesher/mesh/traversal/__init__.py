@@ -13,6 +13,6 @@ arrives through the relay moves it back there. An attempt therefore interrupts t
     5. Both set the other's endpoint and send probes. An end that hears none returns to the relay.
     6. A direct path is kept for as long as it works, even if it is idle (liveness.py).
 
-wire/traversal.py has the messages. agent/tunnels/hole_punching.py plays the end, and agent/relay/rendezvous.py the
-relay, which never tells one node about another's endpoint.
+The messages are in wire/traversal.py. agent/tunnels/hole_punching.py implements the two ends, and
+agent/relay/rendezvous.py the relay, which never tells one node about another's endpoint.
 """

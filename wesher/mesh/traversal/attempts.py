@@ -1,4 +1,4 @@
-"""Which attempt two hidden nodes make next, and when. Both ends derive that from the same two offers.
+"""Plan the next hole punching attempt between two hidden nodes. Both ends derive the plan from the same two offers.
 
 IPv6 comes first if both have it, because it has only firewalls to open. Three attempts over IPv4 follow, which differ
 in who sends first. That matters to a Linux router that accepts packets for itself: it tracks a probe that arrives too
@@ -9,8 +9,9 @@ refusing connections instead of ignoring them.
     one end                   that end, that end, nobody
     both, or neither          nobody, the lower public key, the higher one
 
-Two such routers open only if the first probes cross on their way. A symmetric NAT, which maps a new port for each
-destination, can't be traversed at all, so its attempts are few and brief."""
+Between two such routers, the first probes must cross in flight. A symmetric NAT, which maps a new port for each
+destination, can't be traversed at all, so its attempts are few and brief.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Whether a relayed tunnel is in use, so that a direct path is worth an attempt.
+"""Detect whether a relayed tunnel is in use, which is what makes hole punching worth an attempt.
 
-A ping per second is less than gossip sends in a small mesh, so no threshold on WireGuard's counter can tell the two
-apart. But the agent knows what it has sent itself. The remainder fills a leaky bucket, which keepalives and test
-packets can't fill, and which a few pings or keystrokes do."""
+One ping per second is less traffic than gossip causes in a small mesh, so no threshold on WireGuard's counter can tell
+the two apart. The agent knows how much it has sent itself, though, and subtracts that. The rest goes into a leaky
+bucket, sized so that keepalives and test packets never fill it but a few pings or keystrokes do.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""When a punched path needs a test, judged by WireGuard's byte counters. One that carries replies needs none.
+"""Decide from WireGuard's byte counters when a punched path needs testing. One that carries replies never does.
 
-Such a path dies whenever either router gets a new address or forgets the flow, and no gossip may be crossing it to
-notice. So it is watched more closely than other tunnels (mesh/tunnel_silence.py): at worst, the reading before the
-first unanswered one still shows a reply, and the verdict takes two intervals and a test."""
+A punched path dies whenever either router gets a new address or forgets the flow, and there may be no gossip on it to
+reveal that. It is therefore watched more closely than other tunnels (mesh/tunnel_silence.py). In the worst case,
+detecting a dead path takes two reading intervals plus one test.
+"""
 
 from __future__ import annotations
 
