@@ -1,4 +1,4 @@
-"""The interfaces that a subnet behind this gateway is on, according to the routing tables.
+"""Find the interfaces through which this gateway reaches each of its subnets, according to the routing tables.
 
 A default route doesn't count. When the link to an office goes down, the kernel falls back to that route, and would hand
 the office's traffic to the provider unencrypted.

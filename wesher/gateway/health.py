@@ -1,4 +1,4 @@
-"""Whether this host really forwards to each subnet, once wesher's own rules are in place."""
+"""Check that this host really forwards to each subnet, once wesher's own rules are in place."""
 
 from __future__ import annotations
 

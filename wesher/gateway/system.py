@@ -1,10 +1,10 @@
 """Turn the kernel's forwarding on and off, and load wesher's nftables table.
 
-If forwarding is off, nothing on this host has needed it yet, and turning it on would let every neighbour use the host
-as a router. The interfaces that exist at that moment therefore stay closed to forwarded packets. Container engines and
-virtual machines that start later create interfaces of their own, which stay open, but a later interface with a default
-route is an uplink, and is closed too. Kubernetes nodes may forward each other's packets between any interfaces, so none
-of theirs is closed.
+If forwarding is off, nothing on this host has needed it yet, and simply turning it on would let every neighbour use the
+host as a router. So we *close* the interfaces that exist at that moment: the table drops packets that other hosts ask
+us to forward through them. Interfaces that container engines and virtual machines create later stay open, unless one
+has a default route, which makes it an uplink. On a Kubernetes node nothing is closed, because such nodes may forward
+each other's packets between any interfaces.
 
 The kernel forgets all this at a reboot. Until then, a file in /run lists the closed interfaces.
 """

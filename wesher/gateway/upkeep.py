@@ -1,4 +1,4 @@
-"""Make the kernel follow the plan, check the result, and leave a verdict for the agents: once, or continuously."""
+"""Apply the forwarding plan, check the result, and record a verdict for the agents, either once or continuously."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Root's side of the name server: tell it whom to serve, start it, and see whether it answers.
+"""Root's side of the guests' name server: configure it, start it, and check that it answers.
 
 The server may not read the guests' file, which has a private key. `wesher gateway` writes what it needs to a file that
 everyone can read: the address to listen on, and then each guest that may ask, with the interface of its mesh. The

@@ -1,4 +1,4 @@
-"""Where the name server gets its knowledge: the nodes of a mesh, and this host's resolvers."""
+"""The name server's data sources: the nodes' names from the hosts file, and the resolvers from resolv.conf."""
 
 from __future__ import annotations
 
