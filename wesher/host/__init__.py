@@ -1,1 +1,1 @@
-"""This host as every process sees it: addresses, clocks, users, files, processes, programs and systemd."""
+"""Access to the host, shared by all processes: addresses, clocks, users, files, processes, programs and systemd."""

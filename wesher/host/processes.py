@@ -1,4 +1,4 @@
-"""The processes in /proc. Every user chooses what their own look like, so never grant anything on this evidence."""
+"""List the processes in /proc. Any user can disguise their own, so never base a security decision on this."""
 
 from __future__ import annotations
 

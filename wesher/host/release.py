@@ -1,4 +1,4 @@
-"""The release directory that this process may be running from, with its own Python and glibc (dist/build.sh)."""
+"""Detect whether this process runs from a release directory, which has its own Python and glibc (dist/build.sh)."""
 
 from __future__ import annotations
 

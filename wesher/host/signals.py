@@ -1,4 +1,4 @@
-"""For commands that may cut off the very login from which they were started, and must finish all the same."""
+"""Ignoring signals, for commands that must finish even if they cut off the login that started them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""System calls that a Python built for an old C library lacks, as conda-forge's does, even if the kernel has them."""
+"""Wrappers for system calls that Python omits when it is built against an old C library, as conda-forge's is."""
 
 from __future__ import annotations
 

@@ -122,7 +122,7 @@ def close_fds_from(first_fd: int) -> None:
     # Unless both Python and the kernel know close_range(2), os.closerange would try two billion numbers one by one.
     for fd in map(int, os.listdir("/proc/self/fd")):
         if fd >= first_fd:
-            with suppress(OSError):  # the listing's own descriptor is already closed
+            with suppress(OSError):  # the listing's own file descriptor is already closed
                 os.close(fd)
 
 
