@@ -1,8 +1,8 @@
 """Changing this node's address at run time, when its host gets a new one.
 
-Members never accept a new address for a live member, or an attacker could steal its traffic (name_takeovers.py). The
-node therefore announces a leave first, and the new address once the leave has spread. A member that received the new
-address first would see a name conflict, which a Go node would log.
+Members don't normally accept a new address for a live member, because an attacker could use that to steal its traffic
+(name_takeovers.py). The node therefore announces a leave first, and the new address once the leave has spread. A member
+that received the new address first would see a name conflict, which a Go node would log.
 
 wesher nodes handle a packet's messages in order, so they get the leave and the new address in one packet. Given only
 the leave, they would remove the tunnel after a second, so that packet is resent in case it gets lost.

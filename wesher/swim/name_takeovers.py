@@ -12,6 +12,9 @@ counts as evidence of a missed leave.
 
 A member that returns at the same endpoint with the other form of its IPv4 address (4 or 16 bytes) answers the probe of
 the old address itself. The takeover is accepted if it answers twice without refuting the leave.
+
+None of this is needed when every member has a certificate and the announcement carries the member's own key, since
+nobody else can have that name (`Membership` in membership.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The data of a probe, which checks whether a member is alive (protocol 5.7), and of a ping for another member."""
+"""The state of a running probe (protocol 5.7), and of a ping sent on another member's behalf."""
 
 from __future__ import annotations
 

@@ -1,17 +1,17 @@
 """Whom to probe in each probe interval.
 
-SWIM probes every member in turn. A probe of a hidden member takes a tunnel and usually a relay, though, and hidden
-members are the ones that pay for their traffic. So each has a *watcher*, a public member that probes it every second
-interval. That notices a failure as soon as everybody's random turns would, and lets the others skip theirs:
+SWIM probes every member in turn. But probing a hidden member takes a tunnel and usually a relay, and hidden members are
+the ones most likely to pay for their traffic. So each of them gets a *watcher*, a public member that probes it every
+other interval. That detects a failure as quickly as everyone's random turns would, and lets the others skip theirs:
 
     a watched member that has answered through its tunnel    rests for RESTING_ROUNDS
     a public node, at the turn of a resting member           goes on to the next one
     a hidden node, at the turn of a resting member           probes nobody
     a hidden node, after a probe of a public member          pauses, if there are public members to probe each other
 
-All of that holds only while nothing happens. Any change in the table, a suspicion included, ends every rest. A node
-with a bad health score takes all its turns, and so does a hidden one that misses its watcher's pings: either its path
-has broken, which its own packets may repair, or the watcher has failed.
+These savings apply only while the mesh is quiet: any change in the table, even a suspicion, cancels every rest. A node
+with a bad health score takes all its turns, and so does a hidden node that stops hearing from its watcher. Either its
+path has broken, which its own packets may repair, or the watcher has failed.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
-"""Serving the streams that other nodes open: push/pulls, view queries and pings, and in a mesh with an owner the
-requests of strangers (door.py). streams.py reads a request, and hands it over once it is complete."""
+"""The server side of streams, which answers other nodes' push/pulls, view queries and pings.
+
+In a mesh with an owner it also answers strangers (door.py). streams.py reads each request, and hands it over once it is
+complete.
+"""
 
 from __future__ import annotations
 

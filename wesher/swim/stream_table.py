@@ -104,7 +104,7 @@ class StreamTable:
     ) -> int | None:
         """Register an outgoing stream and return its number, or None if there are too many. The caller opens the
         connection. A ping's stream expires with its probe. There is always room for a knock: they are rare, and a
-        thief could otherwise keep his revocation away by keeping this node's streams busy."""
+        stolen node could otherwise hide its revocation by keeping this node's streams busy."""
         if purpose is not StreamPurpose.KNOCK and len(self._by_stream) - len(self._list_accepted()) >= MAX_STREAMS:
             return None
         self._last_dialled += 2

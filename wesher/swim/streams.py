@@ -1,8 +1,8 @@
 """This node's requests over streams: push/pulls, view queries and pings (protocol 4). stream_server.py answers them.
 
-In a mesh with an owner, a request and its answer travel in envelopes (door.py). A node that dials a mere address
-doesn't know whom to seal the request for, so it knocks, and repeats the request for the certificate in the door's
-answer. It does the same if it has guessed wrong.
+In a mesh with an owner, a request and its answer travel in envelopes (door.py). A node that dials a bare address
+doesn't know whose key to seal the request with, so it knocks first, and sends the request once the door's answer has
+supplied a certificate. It does the same if it guessed the wrong member.
 """
 
 from __future__ import annotations

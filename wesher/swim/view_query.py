@@ -41,8 +41,9 @@ CALLBACK_TIMEOUT_S: Final = 2.0
 """How long to wait for an AddressRequest's answer. A member needs up to 1.2 s to give up on calling back."""
 
 REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, AddressRequest: 1.5}
-"""Seconds for which an answer waits for the report. The helper needs some hundredths of a second. For a tunnel report
-and an address report, the agent also opens a connection."""
+"""How long an answer waits for its report, in seconds. The helper needs a few hundredths of a second, but for a tunnel
+report or an address report the agent also has to open a connection.
+"""
 
 
 def make_view_query(request: ReportRequest | None) -> PushPull:

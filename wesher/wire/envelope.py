@@ -8,7 +8,7 @@ libsodium's `crypto_kx` on the two nodes' gossip keys, which gives each directio
 the header, followed in the answer on a stream by the nonce of the request. docs/internals/envelopes.md has the whole
 construction, with test vectors.
 
-Nothing here checks a certificate; swim/door.py has that done before it opens anything. This module loads PyNaCl, so
+Nothing here checks certificates; swim/door.py sees to that before it opens an envelope. This module loads PyNaCl, so
 only a node with an owner imports it.
 """
 

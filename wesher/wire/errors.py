@@ -10,10 +10,10 @@ class Reason(StrEnum):
     EMPTY = "empty"  # no bytes, or a layer without content
     TOO_LARGE = "too_large"  # larger than limits.py allows, or announces such a size
     TRUNCATED = "truncated"  # shorter than announced
-    LABEL = "label"  # has a label (protocol 1.8), so it belongs to another cluster
+    LABEL = "label"  # has a label (protocol 1.8), so it belongs to another mesh
     PLAINTEXT = "plaintext"  # not encrypted
     ENCRYPTION_VERSION = "encryption_version"  # not version 1
-    UNDECRYPTABLE = "undecryptable"  # no key of the keyring fits: another cluster, an attacker, or damage
+    UNDECRYPTABLE = "undecryptable"  # no key of the keyring fits: another mesh, an attacker, or damage
     CRC = "crc"
     # about a layer inside
     COMPRESSION = "compression"  # not LZW, or not a valid code stream

@@ -21,10 +21,10 @@ They travel in user messages and in a push/pull's user state, which the Go weshe
                                                                    source: an address; zeros: none
                                                                    count: of port ranges; 255: nothing is filtered
                                                                    refusal: the remaining bytes, ASCII
-    address request     kind 11: 16 bytes | name               I, `name`, have reached you at this address. From which
-                                                                   one do I come, and do you reach me there?
-    address report      kind 12: 16 bytes | u8                 from this address; 1 if I reach you there, 2 if the
-                                                                   connection is refused, else 0
+    address request     kind 11: 16 bytes | name                   the address that the sender `name` dialled; asks the
+                                                                   receiver to call it back at its source address
+    address report      kind 12: 16 bytes | u8                     that source address, and the result of calling back:
+                                                                   1 reached, 2 refused, 0 otherwise
 
 A node with more than MAX_HANDSHAKES tunnels sends several reports. Addresses are 16 bytes, with IPv4 in mapped form.
 
@@ -190,7 +190,7 @@ class TunnelReport:
     tx_bytes         bytes that were sent into the tunnel, u64
     missed_pings     pings in a row that the member has not answered over UDP, at most 255
     is_tcp_open      whether the member's gossip port has just accepted a connection; None if that is unknown
-    source_ip        the address from which the tunnel's packets come, if that is not the announced one
+    source_ip        the address from which the tunnel's packets come, if that is not the advertised one
     refusal          the reason why the member has no tunnel, as `Fault.encode` writes it, or an empty string
     open_ports       the ranges of ports that the sender's --allow opens to the member; None if it may send anything
     """

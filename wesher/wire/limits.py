@@ -7,8 +7,8 @@ This is the most that one datagram or stream can cost. The first column adds rec
 the limit of a stream, which `wesher/swim/stream_table.py` sets: 2.2 MiB for 1000 peers.
 
                           bytes            parts, entries  memory while it is read      work, in lines of Python
-    a datagram            64 Ki + 64 Ki    512             6 MiB                        8 a byte, 128 a part
-    a stream              limit + limit    8192            7 times the limit, 4 MiB     8 a byte, 128 an entry
+    a datagram            64 Ki + 64 Ki    512             6 MiB                        8/byte, 128/part
+    a stream              limit + limit    8192            7 times the limit, 4 MiB     8/byte, 128/entry
     an incomplete stream  limit            -               the blob, and an eighth      a few for each received piece
 
 Memory: msgpack needs 4 MiB, because it makes room for the values of an array as soon as it reads the array's header. An

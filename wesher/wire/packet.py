@@ -1,4 +1,4 @@
-"""Add the layers of a UDP datagram, and remove them.
+"""Encode and decode UDP datagrams, layer by layer.
 
     message or compound -> compress -> CRC -> encryption                              (protocol 1.2)
 
