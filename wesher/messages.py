@@ -1,5 +1,7 @@
-"""Errors and warnings for the user, one line each on standard error. Commands use this instead of the log, as does any
-code that runs before the log is set up."""
+"""Errors and warnings for the user, one line each on standard error.
+
+Commands use these instead of the log, as does any code that runs before logging is set up.
+"""
 
 from __future__ import annotations
 

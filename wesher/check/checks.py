@@ -1,4 +1,4 @@
-"""All checks, in the order of the output."""
+"""The list of all checks, in the order in which `wesher check` prints them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks of this host: privileges, users, the sandbox, directories, keys, the hosts file and the systemd unit."""
+"""Checks on this host: privileges, users, the sandbox, directories, keys, the hosts file and the systemd unit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks of the network: gossip's sockets, the nodes to join, WireGuard, the overlay net and subnet routes."""
+"""Checks on the network: gossip's sockets, the nodes to join, WireGuard, the overlay net and subnet routes."""
 
 from __future__ import annotations
 

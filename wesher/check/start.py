@@ -1,7 +1,8 @@
-"""What every check is given and what it yields: the planned start, and findings.
+"""The input and output of every check: the planned start, and findings.
 
-The start is planned once, by the same functions as a real one. A check may simply raise: `run_check` turns the
-exception into a finding, which is an error unless the failure might only be due to who is asking.
+The start is planned once, by the same functions as a real one. A check is free to raise, and `run_check` turns the
+exception into a finding. That is an error, unless the cause may be the caller's lack of privileges or a wesher that is
+already running.
 """
 
 from __future__ import annotations

@@ -220,7 +220,7 @@ def _get_command_name(words: Sequence[str]) -> str:
 
 def _reopen_closed_streams() -> None:
     """Give sys.stdout and sys.stderr a file if they are None, as Python leaves them when their file descriptor was
-    closed at startup. By now, such a descriptor is open on /dev/null."""
+    closed at startup. By now, such a file descriptor is open on /dev/null."""
     sys.stdout = sys.stdout or open(1, "w", closefd=False)  # noqa: SIM115 - open until the end
     sys.stderr = sys.stderr or open(2, "w", closefd=False)  # noqa: SIM115
 

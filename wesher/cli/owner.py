@@ -127,8 +127,11 @@ def approve(
 
 
 def _select_for_this_node(mesh: OwnedMesh, statements: Statements) -> Statements:
-    """Return the statements that can stand in the way of this node's approval. If it is approved already, those of
-    other owners don't, or the thief of an owner's key could sign a double of each node and so block his replacement."""
+    """Return the statements that could prevent this node's approval.
+
+    Once it is approved, other owners' statements don't count. Otherwise someone with a stolen owner key could sign a
+    double of every node, and so prevent that key from being replaced.
+    """
     if not any(one.name.raw == mesh.own_name and mesh.is_signed(one) for one in mesh.read_members()):
         return statements
     return Statements(one for one in statements if mesh.has_signed(one))
@@ -153,8 +156,9 @@ def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
 
 
 def _list_addresses_in_use(mesh: OwnedMesh) -> list[Address]:
-    """Return the addresses of the other live nodes that any owner has approved. This node couldn't use one of them,
-    whoever signed it. A token's node doesn't count, because it gives way."""
+    """Return the addresses of the other live nodes that any owner has approved, which this node can't use whoever signs
+    it. Token-admitted nodes don't count, because they move out of the way.
+    """
     others = (one for one in mesh.read_members() if one.name.raw != mesh.own_name and one.state in _LIVE_STATES)
     return [one.overlay_addr for one in others if one.overlay_addr and one.token is None and mesh.is_signed(one)]
 

@@ -1,7 +1,7 @@
-"""`wesher uninstall`, and `wesher service`: steps that the systemd units and the release files run. Those aren't meant
-to be typed, so the help leaves them out.
+"""`wesher uninstall`, and the `wesher service` steps that the systemd units and the installers run.
 
-Every start of the service imports this module, so the installer is only imported where it is used.
+The latter aren't meant to be typed, so --help leaves them out. Every start of the service imports this module, so the
+installer is imported only where it is used.
 """
 
 from __future__ import annotations

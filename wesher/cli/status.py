@@ -1,4 +1,4 @@
-"""`wesher status`, `members`, `events`, `leave` and `forget`, and the tables of the first two.
+"""The commands `wesher status`, `members`, `events`, `leave` and `forget`, and the tables that they print.
 
 Problems come first, followed by the nodes that have one. On a terminal, the least useful columns are dropped until a
 table fits. Anywhere else it keeps all of them, because scripts and bug reports need them.

@@ -1,4 +1,4 @@
-"""The commands' use of the terminal: coloured output that fits its width, progress lines, and reading a secret."""
+"""Terminal handling for the commands: coloured output that fits the width, progress lines, and reading a secret."""
 
 from __future__ import annotations
 

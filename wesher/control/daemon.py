@@ -1,4 +1,4 @@
-"""The running daemon that a command talks to."""
+"""A command's handle on the daemon: where its control socket is, and typed requests to it."""
 
 from __future__ import annotations
 

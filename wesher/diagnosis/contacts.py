@@ -1,7 +1,7 @@
 """Resolve the hosts in --join, probe their addresses, and turn the results into faults.
 
-Root never parses their answers itself, but has the agent's user send the probes. If that user doesn't exist yet,
-`nobody` stands in, and gets no cluster key, because other processes of `nobody` could read it.
+The answers may be hostile, so root never parses them, and runs the probes as the agent's user instead. If that user
+doesn't exist yet, `nobody` stands in, but without the cluster key, which other processes of `nobody` could read.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """The rules of `wesher status --check`, which decide from the daemon's status whether the node is degraded.
 
-Settings that the operator chose are not faults, and neither are nodes that have left. The daemon can't know whether an
+Neither a setting that the operator chose nor a node that has left counts as a fault. The daemon can't know whether an
 idle tunnel works, so the command tests the tunnels itself (proof.py).
 
-The operator will open whatever port a fix names, and the daemon may be compromised. A port that only the daemon vouches
-for is therefore named by its option, unless it is the default.
+An operator will open whatever port a fix names, and the daemon may be compromised. So if our only source for a
+non-default port is the daemon, the fix names the option instead of the number.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whether a tunnel is direct or relayed, and why, in the words of `status`, `why` and `ping`."""
+"""Describe whether a tunnel is direct or relayed, and why, for `wesher status`, `why` and `ping`."""
 
 from __future__ import annotations
 

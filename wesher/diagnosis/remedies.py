@@ -3,8 +3,8 @@
 For a node that is unapproved or revoked, the agent reports only the fault's code. A compromised agent could otherwise
 get another key approved, or another file deleted, so the values come from the helper (host/running_helper.py).
 
-If the helper is out of sight, for example in another container, the agent's values have to do, and the fix tells the
-user to compare the key with the interface's.
+If the helper isn't visible, for example because it runs in another container, we fall back on the agent's values, and
+the fix tells the user to compare the key with the interface's.
 """
 
 from __future__ import annotations

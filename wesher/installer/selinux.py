@@ -1,4 +1,4 @@
-"""What wesher needs on a host with SELinux: the helper's drop-in, and the labels that the policy gives to its paths."""
+"""SELinux support: install the helper's drop-in, and restore the file labels that the policy expects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the release's take-over.sh, which replaces a Go wesher and puts it back."""
+"""Run the release's take-over.sh, which replaces a Go wesher and can restore it."""
 
 from __future__ import annotations
 

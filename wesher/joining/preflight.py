@@ -1,5 +1,7 @@
-"""What `wesher join` verifies before it changes anything: that the mesh answers and has room for this node's name, and
-that joining won't cut the host off from another mesh."""
+"""The checks that `wesher join` runs before it changes anything.
+
+The mesh must answer, this node's name must be free in it, and joining must not cut the host off from another mesh.
+"""
 
 from __future__ import annotations
 

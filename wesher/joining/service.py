@@ -1,4 +1,4 @@
-"""The service that `wesher join` configures: systemd's, which it also starts, or one that is started by hand."""
+"""The service that `wesher join` configures: either the systemd unit, which it also starts, or a manual setup."""
 
 from __future__ import annotations
 

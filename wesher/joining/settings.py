@@ -1,8 +1,8 @@
 """The settings that `wesher join` writes to an environment file.
 
-A token may come from a stranger, so it only fills in what the administrator hasn't set. Each line is preceded by a
-comment that repeats it, and the next `join` replaces such pairs. Editing either half makes the line the administrator's
-own. Our lines go before the others, because the last assignment wins.
+A token may come from a stranger, so it only fills in what the administrator hasn't set. To recognise our own lines
+later, we put a comment above each that repeats it. The next `join` replaces only intact pairs, so editing either half
+makes the line the administrator's. Our lines go first, because the last assignment wins.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Sign statements with the owner's SSH key, by running `ssh-keygen -Y sign`.
 
-This is for a key on the node itself, an ordinary pair of FILE and FILE.pub; remote.py has the recommended way.
-ssh-keygen runs as the key's user.
+This handles a key that is stored on the node itself, as an ordinary pair of FILE and FILE.pub, and runs ssh-keygen as
+the user who owns it. The recommended setup keeps the key on the owner's computer instead (remote.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The owner at the other end of standard input and output: dist/wesher-owner, which passes `--owner-key -`.
+"""Sign through dist/wesher-owner, which passes `--owner-key -` and talks to us over standard input and output.
 
     to this host     owner KEY                the public key, as in --owner
                      the record (record.py), then an empty line

@@ -1,4 +1,4 @@
-"""Tokens with which machines admit themselves: `wesher invite --for 'web-*'`.
+"""Autoscaling tokens, with which machines admit themselves: `wesher invite --for 'web-*'`.
 
 Such a token holds an Ed25519 key, which an owner has signed for a prefix of names. A new node signs its own certificate
 with that key, and then forgets it. The members store only the owner's statement, so nodes can come and go without a

@@ -1,1 +1,1 @@
-"""`wesher set`: checking a change of the settings, trying it on the running node, and taking it back."""
+"""`wesher set`: validate a change to the settings, try it on the running node, and roll it back if it does harm."""

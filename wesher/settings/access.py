@@ -1,7 +1,7 @@
-"""What new access rules would do to a running node: which connections they cut off, and which of them name nobody.
+"""Predict the effect of new access rules: which connections they would cut off, and which rules match no node.
 
-This is worked out beforehand, because trying the rules proves nothing. A connection that is older than connection
-tracking may survive them, and its owner would only find out at the next login.
+This has to be worked out in advance, because a trial proves nothing. A connection that predates connection tracking may
+survive the new rules, and its user would only notice at the next login.
 """
 
 from __future__ import annotations

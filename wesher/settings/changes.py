@@ -1,6 +1,6 @@
-"""Turn words such as `mtu=1380` into the new text of a settings file, or refuse them.
+"""Turn arguments such as `mtu=1380` into the new text of a settings file, or reject them.
 
-Settings and changes map variables to their text. As in the file, an empty text stands for the default.
+Both settings and changes are mappings from variable names to text. As in the file, an empty value means the default.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Who is connected to this host, and whether their connections still have a path.
+"""List the inbound connections to this host, and check whether they still have a route.
 
-A login is an inbound TCP connection, whoever serves it. The kernel's table shows them all, including those of other
-administrators, and unlike $SSH_CONNECTION it survives sudo and tmux.
+Any inbound TCP connection counts as a login, whichever program serves it. We read the kernel's table because, unlike
+$SSH_CONNECTION, it includes other administrators' sessions and still works under sudo and tmux.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The settings file of a service, and the way back from a change that hasn't proved itself yet.
+"""A service's settings file, and the rollback of a change that is still on trial.
 
-During a trial, the previous file has a second name, and the command holds a lock. A second name without the lock means
-that the command never finished, so whoever finds that restores the file: a guard if the command was killed, and the
-service's next start after a power cut. Going back only renames, and so works on a full disk.
+During a trial, the previous file is kept under a backup name, and the command holds a lock. A backup without the lock
+means that the command never finished, and whoever finds it restores the file: the guard process if the command was
+killed, or the service's next start after a power cut. A rollback is just a rename, so it works on a full disk.
 
 Every start of the service imports this module, so keep its imports light.
 """

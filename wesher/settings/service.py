@@ -1,4 +1,4 @@
-"""Restart a service, see how its start went, and clean up after a trial that was abandoned.
+"""Restart a service, report how its start went, and clean up after an abandoned trial.
 
 Every start of the service imports this module, so keep its imports light.
 """

@@ -1,7 +1,7 @@
-"""Try new settings on a running node, and go back to the previous ones if it works less well with them.
+"""Try new settings on a running node, and roll them back if they make anything worse.
 
-The administrator may be logged in through the very tunnels that are at stake. So nothing here prints, since a write to
-a stalled terminal can block, and a hangup doesn't end the trial.
+The administrator may be logged in through the very tunnels that are at stake. So the trial survives a hangup, and
+nothing here prints, because writing to a stalled terminal can block.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Does the node work as well with its new settings as it did before?
 
-`observe` gathers the facts, once before the restart and repeatedly after it, and `find_regression` compares them. What
-was seen to be broken before may stay broken, so that a broken node can still be repaired.
+`observe` gathers the facts, once before the restart and repeatedly after it, and `find_regression` compares them.
+Anything that was already broken is allowed to stay broken, or a broken node could never be repaired step by step.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def _list_problems(status: NodeStatus) -> dict[Fault, str]:
 
 
 def _list_carriers(status: NodeStatus, address: Address) -> list[ListedPeer]:
-    """Return the peers whose tunnels may lead to `address`: the gateway of its subnet, or the node itself. A replaced
+    """Return the peers whose tunnels may route to `address`: the gateway of its subnet, or the node itself. A replaced
     or hostile node may claim the same address."""
     gateways = [accepted.gateway for accepted in status.subnets if address in accepted.subnet]
     peers = (peer for peer in status.peers if peer.state != "left")
