@@ -67,7 +67,7 @@ read_arguments() {
 
 check_host() {
   local needed=(patchelf python3-venv xz-utils ca-certificates debian-archive-keyring) missing
-  command -v apt-get >/dev/null || fail "this needs Debian or Ubuntu; docs/install.md has a command for a container"
+  command -v apt-get >/dev/null || fail "this needs Debian or Ubuntu; docs/reference/installation.md has a command for a container"
   ! wants rpm || needed+=(rpm)
   missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
   [[ -z $missing ]] || fail "some packages are missing; run: sudo apt-get install $missing"

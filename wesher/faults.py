@@ -392,7 +392,7 @@ class Fault(Enum):
         "{path}.left")
     IN_OTHER_NETWORK = ("this host has no route to {name} at {ip}, where the other nodes reach it",
         "connect this host to the network of {ip}, or instead of joining, make it reachable through a gateway that is "
-        "on both networks (docs/office-network.md)")
+        "on both networks (docs/guides/subnets.md)")
     ONLY_MEMBER = "this host created the token, and is the only node", "use the token on another host"
     # fmt: on
 

@@ -1,4 +1,4 @@
-"""docs/autoscaling.md, with real cloud-init: instances boot from the page's one file of user data, and come and go.
+"""docs/guides/fleets.md, with real cloud-init: instances boot from the page's one file of user data, and come and go.
 
 Set WESHER_TEST_INSTANCES=20 for a larger group.
 """
@@ -28,7 +28,7 @@ from tests.matrix.pages import find_commands
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-PAGE: Final = "docs/autoscaling.md"
+PAGE: Final = "docs/guides/fleets.md"
 
 INSTANCES: Final = int(os.environ.get("WESHER_TEST_INSTANCES", "3"))
 

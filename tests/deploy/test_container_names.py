@@ -1,4 +1,4 @@
-"""Containers on a node resolve the mesh's names as docs/networking.md says, with Debian's Docker and Podman."""
+"""Containers on a node resolve the mesh's names as docs/reference/networking.md says, with Debian's Docker and Podman."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_running_container_follows_the_names(
     engine: str, factory: MachineFactory, releases: Path, layers: Callable[..., Layers]
 ) -> None:
     """It also keeps them through a restart of wesher. Without the option, a container knows no node that joins."""
-    command = find_commands("docs/networking.md", "sudo docker run").replace("sudo docker", engine)
+    command = find_commands("docs/reference/networking.md", "sudo docker run").replace("sudo docker", engine)
     with Lab(2) as lan, boot_with_packages(factory, releases, layers(RUN), PACKAGES[engine], NESTING) as machine:
         _, member = lan.nodes
         plug_in(machine, lan, "port100")

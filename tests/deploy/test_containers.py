@@ -1,4 +1,4 @@
-"""wesher in containers, as docs/containers.md and dist/container start it. The tests read the rights of the running
+"""wesher in containers, as docs/guides/containers.md and dist/container start it. The tests read the rights of the running
 processes, and check that the containers are a mesh."""
 
 from __future__ import annotations
@@ -347,7 +347,7 @@ DOCUMENT = (CHECKOUT / "docs" / "containers.md").read_text()
 
 
 def commands(heading: str, block: int = 1) -> list[str]:
-    """Return the commands in a block below a heading of docs/containers.md. They are for root, and without those that
+    """Return the commands in a block below a heading of docs/guides/containers.md. They are for root, and without those that
     build images."""
     section = DOCUMENT.partition(f"\n### {heading}\n")[2]
     text = section.split("```\n")[2 * block - 1].replace("\\\n", "")

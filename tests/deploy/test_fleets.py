@@ -1,4 +1,4 @@
-"""Each method in docs/fleets.md, on new machines: ssh, cloud-init and the Ansible role."""
+"""Each method in docs/guides/fleets.md, on new machines: ssh, cloud-init and the Ansible role."""
 
 from __future__ import annotations
 
@@ -64,8 +64,8 @@ def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[M
 
 
 def read_blocks() -> list[str]:
-    """Return the blocks of docs/fleets.md, in order."""
-    return re.findall(r"^```\n(.*?)^```$", (CHECKOUT / "docs/fleets.md").read_text(), re.MULTILINE | re.DOTALL)
+    """Return the blocks of docs/guides/fleets.md, in order."""
+    return re.findall(r"^```\n(.*?)^```$", (CHECKOUT / "docs/guides/fleets.md").read_text(), re.MULTILINE | re.DOTALL)
 
 
 def run(directory: Path, *command: str | Path) -> str:

@@ -161,10 +161,10 @@ def test_a_member_moves_to_another_mesh_with_the_printed_command(machines: tuple
 
 
 def test_a_host_joins_a_second_mesh_with_an_instance_of_the_service(machines: tuple[Machine, Machine]) -> None:
-    """Both hosts run the commands of docs/services.md. The second one gets ports, net and suffix from the token."""
+    """Both hosts run the commands of docs/reference/services.md. The second one gets ports, net and suffix from the token."""
     first, second = machines
     text = (
-        (Path(__file__).parents[2] / "docs/services.md").read_text().partition("\n## Several clusters on one host\n")[2]
+        (Path(__file__).parents[2] / "docs/reference/services.md").read_text().partition("\n## Several clusters on one host\n")[2]
     )
     prepare, start, join_it = (block.replace("sudo ", "") for block in text.split("```\n")[1:6:2])
     first.run_ok("sh", "-ec", prepare)

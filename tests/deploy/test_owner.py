@@ -1,4 +1,4 @@
-"""docs/owner.md, word for word, from a laptop that is not in the mesh, with a real sshd and sudo on every server."""
+"""docs/guides/owner.md, word for word, from a laptop that is not in the mesh, with a real sshd and sudo on every server."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.matrix.pages import find_commands
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
-PAGE: Final = "docs/owner.md"
+PAGE: Final = "docs/guides/owner.md"
 NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = "/root/.ssh/wesher.pub"
 RENEW_KEY: Final = "rm /var/lib/wesher-priv/wgoverlay.key; systemctl restart wesher-privhelper wesher"

@@ -368,7 +368,7 @@ def test_an_agent_that_hangs_delays_a_stop_by_ten_seconds(make_lab: Callable[[in
 
 @pytest.mark.guards("C-78")
 def test_an_ordinary_user_with_one_capability_can_run_wesher(make_lab: Callable[[int], Lab]) -> None:
-    """Only the hosts file is not changed, and one warning says so. docs/install.md has the command."""
+    """Only the hosts file is not changed, and one warning says so. docs/reference/installation.md has the command."""
     first, second = make_lab(2).nodes
     start(second)
     until(lambda: status(second), 10, "the other one is up")

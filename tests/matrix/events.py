@@ -47,7 +47,7 @@ def boot_with_late_link(world: World, computer: Computer, checks: Checks) -> flo
 
 
 def upgrade(world: World, computer: Computer, checks: Checks) -> float:
-    computer.run(f"cd /srv/{LATER}\n{find_commands('docs/install.md', 'sudo sh wesher-')}")
+    computer.run(f"cd /srv/{LATER}\n{find_commands('docs/reference/installation.md', 'sudo sh wesher-')}")
     ended_at = time.monotonic()
     assert LATER in computer.run("wesher --version")
     return ended_at
@@ -139,7 +139,7 @@ def crash_helper(world: World, computer: Computer, checks: Checks) -> float:
 
 def save_ruleset(world: World, computer: Computer, checks: Checks) -> float:
     """The saved file has wesher's table in it, and must load both while wesher runs and at boot."""
-    computer.run(find_commands("docs/access-rules.md", "nft list ruleset >"))
+    computer.run(find_commands("docs/guides/access-rules.md", "nft list ruleset >"))
     computer.run("grep 'table inet wesher-' /etc/nftables.conf; systemctl restart nftables")
     checks.check_recovery(time.monotonic())
     ended_at = reboot(world, computer, checks)

@@ -13,8 +13,8 @@ from tests.matrix.sites import Cafe, CloudRegion, CloudWithDns, DataCenter, Home
 from tests.matrix.world import Layout, World
 
 README: Final = "README.md"
-OWNER: Final = "docs/owner.md"
-AUTOSCALING: Final = "docs/autoscaling.md"
+OWNER: Final = "docs/guides/owner.md"
+AUTOSCALING: Final = "docs/guides/fleets.md"
 
 
 @dataclass(frozen=True)
@@ -45,16 +45,16 @@ def follow_quick_start(world: World) -> None:
 
 
 def follow_office_page(world: World) -> None:
-    _add_subnet(world, "docs/office-network.md", "192.168.7.0/24", "192.168.7.20")
+    _add_subnet(world, "docs/guides/subnets.md", "192.168.7.0/24", "192.168.7.20")
 
 
 def follow_nas_page(world: World) -> None:
-    _add_subnet(world, "docs/nas-at-home.md", "192.168.1.20/32", "192.168.1.20")
+    _add_subnet(world, "docs/guides/subnets.md", "192.168.1.20/32", "192.168.1.20")
 
 
 def follow_phone_page(world: World) -> None:
     """wg-quick stands in for the app. The guest has an exit, and so names too."""
-    page = "docs/phones.md"
+    page = "docs/guides/phones.md"
     follow_quick_start(world)
     server, phone = next(iter(world.computers.values())), world.add_device()
     server.run(find_commands(page, "sudo wesher guest add laptop --exit"))
@@ -73,7 +73,7 @@ def follow_owner_page(world: World) -> None:
 def follow_access_rules_page(world: World) -> None:
     """The database is also the relay between the other two."""
     _make_owned_mesh(world)
-    world.first.run(find_commands("docs/access-rules.md", "sudo wesher set allow='"))
+    world.first.run(find_commands("docs/guides/access-rules.md", "sudo wesher set allow='"))
     world.expect_mesh({("web1", "db1"): 5432, ("admin1", "db1"): 8042})
 
 

@@ -138,7 +138,7 @@ class Home:
 
 
 class Office(Home):
-    """The network of docs/office-network.md."""
+    """The network of docs/guides/subnets.md."""
 
     prefix = "192.168.7"
 

@@ -1,4 +1,4 @@
-"""Write a token's settings to files for the helper's and the agent's containers (docs/containers.md)."""
+"""Write a token's settings to files for the helper's and the agent's containers (docs/guides/containers.md)."""
 
 from __future__ import annotations
 

@@ -129,7 +129,7 @@ def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str
     if unsigned and not options.owner:
         raise ValueError("--unsigned requires --owner; set both or neither")
     if options.allow and not options.owner:
-        raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/owner.md")
+        raise ValueError("--allow requires --owner, or any node could take an allowed name; see docs/guides/owner.md")
     if options.allow and "" in unsigned:
         raise ValueError(
             "--allow protects nothing with --unsigned all, because any node could take an allowed name; set only one "

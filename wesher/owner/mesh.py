@@ -117,14 +117,14 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
         )
     if not owners:
         raise CommandError(
-            "this mesh has no owner to sign anything; see docs/owner.md to add one, or "
-            "docs/keys.md#replace-a-leaked-key if a node was stolen"
+            "this mesh has no owner to sign anything; see docs/guides/owner.md to add one, or "
+            "docs/reference/keys.md#replace-a-leaked-key if a node was stolen"
         )
     key = RemoteKey.read() if owner_key == "-" else find_owner_key(owner_key)
     if key.public_key not in parse_owners(owners):
         raise CommandError(
             f"{f'{key.path}.pub' if isinstance(key, OwnerKey) else 'your key'} is not in this node's --owner; use the "
-            "right key, or if that is lost or the node has missed its replacement, see docs/owner.md#replace-the-owner"
+            "right key, or if that is lost or the node has missed its replacement, see docs/guides/owner.md#replace-the-owner"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")

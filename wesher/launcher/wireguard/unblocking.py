@@ -96,7 +96,7 @@ def describe_blocked(interface: str) -> list[str]:
         return []
     return [
         "the nodes' overlay addresses stay blocked, so that packets for them aren't sent unencrypted; to unblock them, "
-        f"run: sudo wesher leave --interface {interface} (docs/containers.md has the command for containers)"
+        f"run: sudo wesher leave --interface {interface} (docs/guides/containers.md has the command for containers)"
     ]
 
 

@@ -1,4 +1,4 @@
-# Install or upgrade wesher, and make each machine a member of one mesh. See docs/fleets.md.
+# Install or upgrade wesher, and make each machine a member of one mesh. See docs/guides/fleets.md.
 - name: Look for a member
   ansible.builtin.stat:
     path: /var/lib/wesher/wgoverlay.json
