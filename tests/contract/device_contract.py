@@ -72,9 +72,6 @@ class Device(Protocol):
     def listen(self) -> None:
         """Set the port again, and let the kernel choose the source address of packets again."""
 
-    def destroy(self) -> None:
-        """Remove the key and all peers."""
-
 
 class Subject(Protocol):
     """A device under test, and a second way to read and change it."""

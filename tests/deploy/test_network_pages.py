@@ -130,9 +130,5 @@ def test_the_page_about_an_office_leads_a_laptop_there_through_two_gateways(
         assert "nothing" in second.run_ok("wesher", "gateway")
 
 
-def has_no_problem(machine: Machine) -> bool:
-    return machine.run("wesher", "status", "--check").out == ""
-
-
 def reaches(machine: Machine, address: str) -> bool:
     return machine.run("ping", "-n", "-c1", "-W1", address).status == 0

@@ -17,7 +17,7 @@ HEADER: Final = struct.Struct("!BBHHI")
 PEER: Final = struct.Struct("!32sB16sB16sB64sH3s")
 HELLO: Final = struct.Struct("!B31s")
 
-MORE, REPLY, FAILED = 1, 2, 4
+MORE = 1
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,6 @@ NEXT_HOP: Final = "10.77.13.1"
 OTHERS_ADDRESS, OTHERS_ROUTE, OTHERS_NET = "10.77.14.1", "10.77.14.2", "10.77.15.0/24"
 """The own address, a peer and the overlay net of another instance of wesher."""
 MULTIPATH: Final = "10.77.13.128/26"
-LAN6: Final = "fd00:77::800/120"
 ANYIP: Final = "203.0.113.128/25"
 """Addresses that belong to this host, but to none of its links (`ip route add local`)."""
 

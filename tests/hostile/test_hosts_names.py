@@ -97,9 +97,6 @@ def test_a_valid_host_name_gets_a_hosts_line_if_its_domain_is_not_foreign(machin
     check_verdict(machine, row)
 
 
-IN_SUFFIX = (member("here.mesh.example"), member("there.mesh.example"))
-
-
 @rows(
     Row("a name in another domain", member(add_number("www.bank.example{}")), ACCEPTED, H.OTHER_DOMAIN, options=SUFFIX),
     Row(

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.root, pytest.mark.go]
 WHOLE_WITHIN = 10
 """Seconds after which each change must be known on all nodes, also on the Go nodes with WAN timings."""
 
-PYTHON, GO = (1, 3, 5, 7, 9), (2, 4, 6, 8, 10)
+GO = (2, 4, 6, 8, 10)
 WIDE = (1, 2, 5, 6, 10)
 """Machines that announce their address in 16 bytes, as nodes on a private network do without --bind-addr."""
 SPLIT = 9

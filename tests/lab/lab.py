@@ -315,18 +315,6 @@ class Node:
         """Plug the cable in again."""
         self._lan.ip(f"link set dev {self.port} up")
 
-    def netem(self, *arguments: str) -> None:
-        """Disturb the packets that the node sends. Without arguments, stop that.
-
-        The arguments are those of `tc netem`, such as "loss", "5%", "delay", "9ms".
-        """
-        try:
-            self.inside.tc(
-                "qdisc", "replace", "dev", "eth0", "root", *(("netem", *arguments) if arguments else ("pfifo",))
-            )
-        except RuntimeError as error:
-            raise RuntimeError(f"no packet loss or delay here: the kernel's sch_netem is needed ({error})") from error
-
     def close(self) -> None:
         """Kill everything in the node."""
         self.inside.close()

@@ -8,8 +8,6 @@ of these times in seconds, for the profile `mesh`:
     SUSPICION  14    The longest suspicion among up to 10 members: five intervals, four times as long with one accuser
     RETRY      18    The time between two attempts to reach a missing member. At first it is shorter: see `join_wait`
     STREAM     10    A full exchange without an answer
-    FORGET     74    Failed members get messages for 60 s. They are forgotten after the next round of probes, if not
-                     earlier
     SYNC       11    The current and the next set of peers, with two requests of at most 1.5 s each, and 5 s after a
                      refusal
     GREETING    5    A slow start of a session with the helper: three requests of at most 1.5 s
@@ -50,7 +48,6 @@ SPREAD: Final = 2 * MESH.push_pull_interval
 PROBE: Final = MESH.probe_interval * MESH.probe_overlap * MESH.awareness_max_multiplier
 RETRY: Final = 1.5 * MAX_DELAY_S
 STREAM: Final = MESH.stream_timeout
-FORGET: Final = MESH.gossip_to_the_dead + 2 * 10 * MESH.probe_interval
 SYNC: Final = 4 * SLOWEST + RETRY_INTERVAL_S
 GREETING: Final = 3 * SLOWEST + 0.5
 MOVES: Final = sum(1.5 * INITIAL_MOVE_DELAY_S * 2**move + SLOWEST + 0.5 for move in range(5))

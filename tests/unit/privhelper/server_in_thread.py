@@ -76,18 +76,15 @@ class Manager:
         self._socket.bind("")  # the kernel chooses an abstract name
         self._socket.setblocking(False)
         self.messages: list[str] = []
-        self.status_lines: list[str] = []
         self.environment = {"NOTIFY_SOCKET": "@" + self._socket.getsockname()[1:].decode()}
         if watchdog_usec is not None:
             self.environment |= {"WATCHDOG_USEC": str(watchdog_usec), "WATCHDOG_PID": str(os.getpid())}
 
     def read_messages(self) -> list[str]:
-        """Return the first line of each message so far. `status_lines` gets the lines for people."""
+        """Return the first line of each message so far."""
         with suppress(BlockingIOError):
             while True:
-                lines = self._socket.recv(4096).decode().split("\n")
-                self.messages.append(lines[0])
-                self.status_lines += [line for line in lines if line.startswith("STATUS=")]
+                self.messages.append(self._socket.recv(4096).decode().partition("\n")[0])
         return self.messages
 
     def close(self) -> None:

@@ -9,13 +9,12 @@ from typing import Any
 from hypothesis import strategies as st
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedSubnet, Pinned
-from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer, PeerStatus
+from privhelper.policy import Pinned
+from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer
 from tests.lab.helper_protocol import (
     Bye,
     GetActivePeers,
     Hello,
-    Overlap,
     Request,
     SetAddr,
     SetPeers,
@@ -28,7 +27,7 @@ PRINTABLE = [chr(code) for code in range(0x21, 0x7F)]
 keys = st.binary(min_size=32, max_size=32)
 addresses = st.ip_addresses()
 sequences = st.integers(0, 2**32 - 1)
-u8, u16, u64 = st.integers(0, 2**8 - 1), st.integers(0, 2**16 - 1), st.integers(0, 2**64 - 1)
+u16 = st.integers(0, 2**16 - 1)
 
 
 def printable(longest: int) -> st.SearchStrategy[str]:
@@ -45,12 +44,6 @@ def networks(draw: st.DrawFn) -> Network:
 
 peers = st.builds(Peer, keys, addresses | st.just(LEARNED), addresses, printable(64), relay_port=u16, subnets=u16)
 peers |= st.builds(Peer, keys, addresses, addresses, printable(64), nat_port=u16)
-statuses = st.builds(PeerStatus, keys.filter(any), st.none() | addresses, u64, u64, u64, u16) | st.builds(
-    Overlap, networks()
-)
-
-
-accepted_subnets = st.builds(AcceptedSubnet, networks(), st.lists(printable(64), max_size=3).map(tuple))
 
 
 def tuples_of(elements: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[tuple[Any, ...]]:

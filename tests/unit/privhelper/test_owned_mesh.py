@@ -50,7 +50,7 @@ from wesher.agent.tunnels.helper_client import PinnedPolicy
 
 KEY = b"k" * 32
 SIGNATURE = b"s" * 64
-SIGNED_A, SIGNED_B, SIGNED_C = map(signed, (A, B, C))
+SIGNED_A, SIGNED_B = map(signed, (A, B))
 NOT_SIGNED = (PeerVerdict.NOT_SIGNED, HostsVerdict.NO_PEER)
 REVOKED = (PeerVerdict.REVOKED, HostsVerdict.NO_PEER)
 

@@ -15,7 +15,6 @@ from wesher.swim.members import Members
 from wesher.wire.messages import Alive, NodeState
 
 LIVE = (NodeState.ALIVE, NodeState.SUSPECT)
-GONE = (NodeState.DEAD, NodeState.LEFT)
 
 
 def member(name: str, state: NodeState = NodeState.ALIVE, since: float = 0.0) -> Member:
