@@ -7,8 +7,6 @@ refuse() {
 if [ "$(cat /opt/wesher/package 2>/dev/null)" != @FORMAT@ ]; then
   [ ! -e /opt/wesher/current ] ||
     refuse "wesher is already installed from another kind of file; remove it first: sudo wesher uninstall"
-  [ ! -e /usr/local/lib/wesher/current ] ||
-    refuse "wesher is already installed in /usr/local; remove it first: sudo /usr/local/lib/wesher/current/uninstall.sh"
   for file in /usr/bin/wesher /usr/lib/systemd/system/wesher.service; do
     [ ! -e $file ] || dpkg-query --search $file ${file#/usr} 2>/dev/null | grep -q . || rpm -qf $file >/dev/null 2>&1 ||
       refuse "this package would overwrite $file; move a program to /usr/local/sbin, or a unit to /etc/systemd/system"

@@ -42,7 +42,6 @@ REFUSALS = {
     "/opt is read-only": ("mount -t tmpfs -o ro opt /opt", f"sh {FILE}", "/opt is read-only"),
     "/opt is noexec": ("mount -t tmpfs -o noexec opt /opt", f"sh {FILE}", "/opt is mounted noexec"),
     "/usr is full": (FILL.format("/usr/share/man"), f"sh {FILE}", "No space left on device"),
-    "in /usr/local": ("mkdir -p /usr/local/lib/wesher/current", f"sh {FILE}", "already installed in /usr/local"),
     "pip": ("touch /usr/local/bin/wesher", f"sh {FILE}", "another wesher is installed (/usr/local/bin/wesher)"),
     "locked": ("", f"flock /run/wesher-install.lock sh {FILE}", "already being installed"),
 }

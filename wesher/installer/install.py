@@ -24,7 +24,6 @@ from wesher.messages import UserError, warn
 
 SETTINGS_FILE: Final = "/etc/default/wesher"
 
-_EARLIER_INSTALLATION: Final = "/usr/local/lib/wesher/current"
 _WIREGUARD_GO: Final = "wesher-wireguard-go"
 
 
@@ -77,10 +76,6 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
     package = layout.get_package_format()
     if package and not is_packaged:
         raise UserError(f"wesher is installed as a .{package} package; upgrade that, or run: sudo wesher uninstall")
-    if os.path.exists(_EARLIER_INSTALLATION):
-        raise UserError(
-            f"wesher is already installed in /usr/local; remove it first: sudo {_EARLIER_INSTALLATION}/uninstall.sh"
-        )
     go_files = run_take_over(release, "--list")
     if take_over:
         run_take_over(release, "--check")
