@@ -124,7 +124,8 @@ def open_mesh(owner_key: str | None, daemon: Daemon) -> OwnedMesh:
     if key.public_key not in parse_owners(owners):
         raise CommandError(
             f"{f'{key.path}.pub' if isinstance(key, OwnerKey) else 'your key'} is not in this node's --owner; use the "
-            "right key, or if that is lost or the node has missed its replacement, see docs/guides/owner.md#replace-the-owner"
+            "right key, or if that is lost or the node has missed its replacement, see "
+            "docs/guides/owner.md#replace-the-owner"
         )
     net = settings.get("overlay-net", reported_net)
     name, public_key = settings.find("node-name"), settings.find("public-key")

@@ -18,11 +18,13 @@ from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, check_subnets
 from wesher.settings.file import JOIN_MARK
 
 _NEEDS_DROP_IN: Final = "it needs a drop-in for the service; see docs/reference/services.md"
+_BELONGS_TO_UNITS: Final = "the units decide that; see docs/reference/services.md"
+_IS_KEY: Final = "keys don't belong in the settings; see docs/reference/keys.md"
 
 _REFUSALS: Final = {
-    **dict.fromkeys(("cluster-key", "cluster-key-file"), "keys don't belong in the settings; see docs/reference/keys.md"),
+    **dict.fromkeys(("cluster-key", "cluster-key-file"), _IS_KEY),
     **dict.fromkeys(("state-dir", "runtime-dir", "key-dir", "hosts-file", "no-etc-hosts"), _NEEDS_DROP_IN),
-    **dict.fromkeys(("user", "agent-uid", "listen", "helper-socket"), "the units decide that; see docs/reference/services.md"),
+    **dict.fromkeys(("user", "agent-uid", "listen", "helper-socket"), _BELONGS_TO_UNITS),
     "init": "every start would create a new mesh; to leave this one, run: sudo wesher leave",
     "interface": "it renames the node's files, which can't be undone safely; see docs/configuration.md",
     "ip-as-name": "a service doesn't support it; set node-name instead",
