@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from tests.lab import until
+from tests.lab import pages, until
 
 ROOT: Final = Path(__file__).parent.parent.parent
 KEY: Final = "bm90IGEga2V5LCBidXQgYXMgbG9uZyBhcyBvbmUgaXM="
@@ -44,7 +44,7 @@ def find_blocks(path: Path) -> list[str]:
     """Return the blocks of commands in which a command reads from the terminal. A document has them between fences. A
     comment, or the output of a script, has them indented."""
     text = path.read_text()
-    fenced = re.findall(r"^```\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    fenced = pages.Page(str(path)).list_blocks()
     indented = re.findall(r"(?:^#? {2,}\S.*\n)+", text, re.MULTILINE)
     return [block for block in (*fenced, *indented) if READS_TERMINAL.search(block)]
 
@@ -66,7 +66,7 @@ def test_a_command_that_needs_root_has_sudo() -> None:
 
 def test_each_container_command_chooses_a_network() -> None:
     """podman's own network needs iptables, which Debian 12 does not install with it."""
-    text = (ROOT / "docs" / "containers.md").read_text().replace("\\\n", "")
+    text = pages.CONTAINERS.read().replace("\\\n", "")
     commands = re.findall(r"(?m)^sudo podman (?:run|build) .*", text)
     assert len(commands) > 5
     assert [command for command in commands if " --network " not in command] == []
@@ -76,7 +76,7 @@ def test_a_command_that_reads_the_terminal_is_the_last_of_its_block() -> None:
     """Such blocks are in the documents, and in the first lines of files for containers."""
     files = [*DOCUMENTS, *(ROOT / "dist" / "container").rglob("*.*")]
     found = [(path.name, block) for path in files if path.is_file() for block in find_blocks(path)]
-    assert {"install.md", "containers.md", "compose.yaml"} <= {name for name, _ in found}
+    assert {"installation.md", "get-started.md", "compose.yaml"} <= {name for name, _ in found}
     # If a line ends like this, the shell reads the next one, too, before it runs the commands.
     commands = [(name, re.sub(r"(&&|\\)\n", "", block).splitlines()) for name, block in found]
     assert [name for name, lines in commands if any(map(READS_TERMINAL.search, lines[:-1]))] == []

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from typing import Final
 
 from tests.deploy.machine import Machine, Result
 from tests.deploy.mesh import status
 from tests.deploy.releases import NOW
+from tests.lab import pages
 
-README: Final = Path(__file__).parent.parent.parent / "README.md"
 NETWORKS: Final = """
 hostname {name}
 ip address add 192.168.77.{number}/24 dev host0
@@ -27,10 +25,13 @@ needs the README's step for that."""
 SUDO: Final = '#!/bin/sh\nexec "$@"\n'
 
 
-def read_quick_start() -> list[str]:
-    """Return the blocks of commands, in order."""
-    section = README.read_text().partition("\n## Quick start\n")[2].partition("\n## ")[0]
-    return re.findall(r"^```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+def read_quick_start() -> tuple[str, str, str]:
+    """Return the commands that install wesher, start the first node, and add another."""
+    return (
+        pages.README.find("sudo sh wesher-"),
+        pages.README.find("sudo wesher set overlay-net="),
+        pages.README.find("sudo wesher invite --installer"),
+    )
 
 
 def has_members(machine: Machine, number: int) -> bool:

@@ -1,4 +1,4 @@
-"""docs/guides/fleets.md, with real cloud-init: instances boot from the page's one file of user data, and come and go.
+"""Autoscaling, with real cloud-init: instances boot from the guide's one file of user data, and come and go.
 
 Set WESHER_TEST_INSTANCES=20 for a larger group.
 """
@@ -22,13 +22,11 @@ import pytest
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.quick_start import has_members, pings
 from tests.deploy.releases import NOW, RUN, Layers
-from tests.lab import Lab, until
+from tests.lab import Lab, pages, until
 from tests.lab.terminal import SIGN, run_on_terminal
-from tests.matrix.pages import find_commands
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-PAGE: Final = "docs/guides/fleets.md"
 
 INSTANCES: Final = int(os.environ.get("WESHER_TEST_INSTANCES", "3"))
 
@@ -138,7 +136,7 @@ def as_owner(db1: Machine, command: str) -> str:
 
 
 def create_token(db1: Machine) -> str:
-    command = find_commands(PAGE, "wesher-owner db1 invite --for").replace("db1.example.com", "192.168.77.10")
+    command = pages.FLEETS.find("wesher-owner db1 invite --for").replace("db1.example.com", "192.168.77.10")
     (token,) = re.findall(r"wesher1_\S+", as_owner(db1, command))
     return str(token)
 
@@ -171,7 +169,7 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     start_owned_mesh(db1)
     owner = db1.run_ok("cat", "/root/.ssh/wesher.pub").split()[1]
     token = create_token(db1)
-    user_data = find_commands(PAGE, "#cloud-config").replace("KEY", owner).replace(" TOKEN ", f" {token} ")
+    user_data = pages.FLEETS.find("#cloud-config").replace("KEY", owner).replace(" TOKEN ", f" {token} ")
 
     names = [f"web-{number}" for number in range(1, INSTANCES + 1)]
     group = dict(zip(names, pool.map(cloud.boot, names, range(101, 250), [user_data] * INSTANCES), strict=True))
@@ -197,9 +195,9 @@ def test_instances_from_one_file_come_and_go_until_their_token_is_revoked(
     await_health({"db1": db1, **group, "web-twin": twin})
     group["web-twin"] = twin = cloud.boot("web-1", 23, user_data, twin.layer())  # the cloud still calls it web-1
     await_health({"db1": db1, **group})
-    twin.run_ok("sh", "-c", find_commands(PAGE, "sudo wesher ping").replace("sudo ", ""))
+    twin.run_ok("sh", "-c", pages.FLEETS.find("sudo wesher ping").replace("sudo ", ""))
 
-    as_owner(db1, find_commands(PAGE, "wesher-owner db1 revoke"))
+    as_owner(db1, pages.FLEETS.find("wesher-owner db1 revoke"))
     await_health({"db1": db1})
     assert not any(pings(db1, name) for name in group)
     late = cloud.boot("web-late", 22, user_data)

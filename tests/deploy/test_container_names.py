@@ -1,4 +1,4 @@
-"""Containers on a node resolve the mesh's names as docs/reference/networking.md says, with Debian's Docker and Podman."""
+"""Containers on a node resolve the mesh's names as the guide says, with Debian's Docker and Podman."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.deploy.machine import MachineFactory
 from tests.deploy.packages import boot_with_packages
 from tests.deploy.releases import RUN, Layers
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, overlay_addresses, start
-from tests.lab import Lab, until
-from tests.matrix.pages import find_commands
+from tests.lab import Lab, pages, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -40,7 +39,7 @@ def test_a_running_container_follows_the_names(
     engine: str, factory: MachineFactory, releases: Path, layers: Callable[..., Layers]
 ) -> None:
     """It also keeps them through a restart of wesher. Without the option, a container knows no node that joins."""
-    command = find_commands("docs/reference/networking.md", "sudo docker run").replace("sudo docker", engine)
+    command = pages.CONTAINERS.find("sudo docker run").replace("sudo docker", engine)
     with Lab(2) as lan, boot_with_packages(factory, releases, layers(RUN), PACKAGES[engine], NESTING) as machine:
         _, member = lan.nodes
         plug_in(machine, lan, "port100")

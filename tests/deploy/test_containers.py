@@ -1,4 +1,4 @@
-"""wesher in containers, as docs/guides/containers.md and dist/container start it. The tests read the rights of the running
+"""wesher in containers, as the guide and dist/container start it. The tests read the rights of the running
 processes, and check that the containers are a mesh."""
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from tests.deploy.containers import READ_ONLY, RECIPES, Machine, images
-from tests.deploy.machine import CHECKOUT
 from tests.e2e.mesh import (
     AGENT_UID,
     CLUSTER_KEY_TEXT,
@@ -27,7 +26,7 @@ from tests.e2e.mesh import (
     pings_by_name,
     public_key,
 )
-from tests.lab import Lab, Node, Pinging, until
+from tests.lab import Lab, Node, Pinging, pages, until
 from tests.lab.owner import Owner
 
 pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the images
@@ -343,16 +342,9 @@ def test_the_helper_refuses_another_uid_from_another_container(machines: Callabl
 # --- the documented commands ------------------------------------------------------------------------------------------
 
 
-DOCUMENT = (CHECKOUT / "docs" / "containers.md").read_text()
-
-
-def commands(heading: str, block: int = 1) -> list[str]:
-    """Return the commands in a block below a heading of docs/guides/containers.md. They are for root, and without those that
-    build images."""
-    section = DOCUMENT.partition(f"\n### {heading}\n")[2]
-    text = section.split("```\n")[2 * block - 1].replace("\\\n", "")
-    found = [line.removeprefix("sudo ") for line in text.splitlines()]
-    return [line for line in found if not line.startswith("podman build ")]
+def split_commands(block: str) -> list[str]:
+    """Return the commands of a block in the guide, for root."""
+    return [line.removeprefix("sudo ") for line in block.replace("\\\n", "").splitlines()]
 
 
 def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[int], list[Machine]]) -> None:
@@ -362,9 +354,11 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
     def run(machine: Machine, command: str) -> str:
         return machine.node.run("sh", "-c", f"TMPDIR=/tmp; export TMPDIR; {command}", timeout=60).stdout
 
-    (wireguard,), (helper, agent) = commands("Kernel without WireGuard"), commands("Start the first member")
+    (wireguard,) = split_commands(pages.CONTAINERS.find("sudo podman run -d --name wesher-wireguard-go"))
+    helper, agent = split_commands(pages.CONTAINERS.find("sudo podman run -d --name wesher-helper"))
     helper = helper.replace(" --volume ", " --volume wesher-wireguard:/run/wireguard --volume ", 1)
-    (invite,), (mkdir, join) = commands("Add a member"), commands("Add a member", block=2)
+    (invite,) = split_commands(pages.CONTAINERS.find("sudo podman exec"))
+    mkdir, join = split_commands(pages.CONTAINERS.find("sudo mkdir -p /etc/wesher"))
 
     def provide_wireguard(machine: Machine) -> None:
         run(machine, wireguard)
@@ -380,18 +374,18 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
     provide_wireguard(second)
     for command, image in ((helper, "wesher-helper"), (agent, "wesher-agent")):
         (options,) = re.findall(
-            rf"^\| {image.removeprefix('wesher-')} \| `(--env-file .*)` \|$", DOCUMENT, re.MULTILINE
+            rf"^\| {image.removeprefix('wesher-')} \| `(--env-file .*)` \|$", pages.CONTAINERS.read(), re.MULTILINE
         )
         run(second, f"{command.removesuffix(image)} {options} {image}")
     await_mesh(first, second)
 
-    (leave,) = commands("Leave the mesh")
+    (leave,) = split_commands(pages.CONTAINERS.find("sudo podman stop"))
     run(first, leave)
     until(lambda: not managed_names(second.node), 5, "the other node has removed its name")
     assert {} == managed_names(first.node)
     assert first.get_output("wesher-helper") == ""
     assert closed_addresses(first.node) == 1
-    (open_addresses,) = commands("Leave the mesh", block=2)
+    (open_addresses,) = split_commands(pages.CONTAINERS.find("sudo podman run --rm"))
     assert "addresses are unblocked" in run(first, open_addresses)
     assert closed_addresses(first.node) == 0
 
@@ -585,9 +579,8 @@ def test_a_check_in_a_container_names_everything_that_is_missing(machines: Calla
 def test_the_documented_container_makes_the_machine_forward_packets(machines: Callable[[int], list[Machine]]) -> None:
     """A second run removes the rules, and switches forwarding off again."""
     (machine,) = machines(1)
-    page = (CHECKOUT / "docs" / "containers.md").read_text()
-    machine.node.run("mkdir", "-p", "/run/wesher.gateway")
-    (command,) = re.findall(r"^sudo (podman run .* wesher-gateway .*)$", page, re.MULTILINE)
+    mkdir, command = split_commands(pages.CONTAINERS.find("sudo mkdir -p /run/wesher.gateway"))
+    machine.node.run(*mkdir.split())
     podman, *words = command.replace(" wesher-gateway ", " localhost/wesher-gateway ").split()
     assert podman == "podman"
 

@@ -1,4 +1,4 @@
-"""Each method in docs/guides/fleets.md, on new machines: ssh, cloud-init and the Ansible role."""
+"""The ways to add many machines to a mesh without an owner: ssh, cloud-init and the Ansible role."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from tests.deploy.machine import CHECKOUT, Machine, MachineFactory
 from tests.deploy.quick_start import NETWORKS, has_members, pings
 from tests.deploy.releases import LATER, NOW, RUN
-from tests.lab import Lab, until
+from tests.lab import Lab, pages, until
 from tests.lab.ci import skip_but_in_ci
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -63,11 +63,6 @@ def fleet(factory: MachineFactory, releases: Path, tmp_path: Path) -> Iterator[M
         yield machines
 
 
-def read_blocks() -> list[str]:
-    """Return the blocks of docs/guides/fleets.md, in order."""
-    return re.findall(r"^```\n(.*?)^```$", (CHECKOUT / "docs/guides/fleets.md").read_text(), re.MULTILINE | re.DOTALL)
-
-
 def run(directory: Path, *command: str | Path) -> str:
     """Run a command on the controller, and return its output."""
     environment = {
@@ -98,11 +93,10 @@ def test_machines_join_by_ssh_and_at_their_first_boot(fleet: Mapping[str, Machin
     """cloud-init runs the commands of `runcmd` one after the other. curl gets the installer from a file here."""
     assert RUN.install(fleet["db1"]).status == 0
     fleet["db1"].run_ok("systemctl", "enable", "--now", "wesher")
-    (by_ssh,) = (block for block in read_blocks() if block.startswith("ssh "))
-    run(tmp_path, "bash", "-ec", by_ssh)
+    run(tmp_path, "bash", "-ec", pages.GET_STARTED.find("ssh db1").replace("db1.example.com", "192.168.77.11"))
 
     fleet["web2"].write("/usr/local/bin/curl", f"#!/bin/sh\ncat {RUN.locate()}\n", "755")
-    (user_data,) = (block for block in read_blocks() if block.startswith("#cloud-config"))
+    user_data = pages.FLEETS.find("#cloud-config").replace(" --owner KEY", "")
     token = fleet["db1"].run_ok("wesher", "invite").split()[-1]
     for command in re.findall(r"^  - (.*)$", user_data.replace("TOKEN", token), re.MULTILINE):
         fleet["web2"].run_ok("sh", "-c", command)
@@ -115,7 +109,7 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     """All machines are new, also the first member. Later, the role changes a setting and installs a newer release."""
     if not ANSIBLE.exists():
         skip_but_in_ci("Ansible is not there; run: sudo dist/test-deploy.sh")
-    playbook = next(block for block in read_blocks() if block.startswith("- hosts:"))
+    playbook = pages.FLEETS.find("- hosts:")
     (tmp_path / "site.yml").write_text(playbook)
     (tmp_path / "inventory").write_text("[servers]\n" + "\n".join(NAMES))
 

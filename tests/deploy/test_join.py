@@ -17,7 +17,7 @@ from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, main_pid, public_key
 from tests.deploy.quick_start import NETWORKS, has_members, join, pings
 from tests.deploy.releases import RUN, Layers, Way
-from tests.lab import Lab, until
+from tests.lab import Lab, pages, until
 from tests.lab.owner import Owner, as_argument
 from wesher.control import daemon as control
 from wesher.control.answers import AcceptedStatements
@@ -161,12 +161,9 @@ def test_a_member_moves_to_another_mesh_with_the_printed_command(machines: tuple
 
 
 def test_a_host_joins_a_second_mesh_with_an_instance_of_the_service(machines: tuple[Machine, Machine]) -> None:
-    """Both hosts run the commands of docs/reference/services.md. The second one gets ports, net and suffix from the token."""
+    """Both hosts run the documented commands. The second one gets ports, net and suffix from the token."""
     first, second = machines
-    text = (
-        (Path(__file__).parents[2] / "docs/reference/services.md").read_text().partition("\n## Several clusters on one host\n")[2]
-    )
-    prepare, start, join_it = (block.replace("sudo ", "") for block in text.split("```\n")[1:6:2])
+    prepare, start, join_it = (block.replace("sudo ", "") for block in pages.SERVICES.list_blocks())
     first.run_ok("sh", "-ec", prepare)
     second.run_ok("sh", "-ec", join_it.splitlines()[0])  # makes the users
     for machine in machines:

@@ -10,9 +10,9 @@ from functools import partial
 
 import pytest
 
-from tests.deploy.kubernetes import API, KUBECONFIG, PODS, SERVICES, Cluster, call, find_missing_programs, kubectl
+from tests.deploy.kubernetes import API, KUBECONFIG, Cluster, call, find_missing_programs, kubectl
 from tests.e2e.mesh import managed_names, start, status
-from tests.lab import Lab, until
+from tests.lab import Lab, pages, until
 
 pytestmark = [
     pytest.mark.root,
@@ -22,7 +22,8 @@ pytestmark = [
     ),
 ]
 
-ROUTES = f"{PODS},{SERVICES}={API}:443"
+ROUTES = pages.SUBNETS.find("sudo wesher set routes=10.42.").partition("=")[2].strip()
+ACCEPTED = pages.SUBNETS.find("sudo wesher set accept-routes+=10.42.").partition("=")[2].strip()
 WITHIN_S = 6.0
 """Seconds after which another gateway is in use, at most."""
 
@@ -40,7 +41,7 @@ def test_members_reach_services_also_after_the_machine_of_the_api_server_has_fai
             assert gateway.wesher("gateway").stderr == ""
         start(server, "--routes", ROUTES)
         until(lambda: status(server), 10, "the first gateway is up")
-        start(member, "--join", server.address, "--accept-routes", f"{PODS},{SERVICES}")
+        start(member, "--join", server.address, "--accept-routes", ACCEPTED)
         for address in (*services[0], *services[1]):
             until(partial(call, member, address), 15, f"the member reaches {address}")
         start(other, "--join", server.address, "--routes", ROUTES)

@@ -1,4 +1,4 @@
-"""docs/guides/owner.md, word for word, from a laptop that is not in the mesh, with a real sshd and sudo on every server."""
+"""The owner's guide, word for word, from a laptop outside the mesh, with a real sshd and sudo on every server."""
 
 from __future__ import annotations
 
@@ -23,13 +23,11 @@ from tests.deploy.mesh import count_lost_packets, status
 from tests.deploy.quick_start import NETWORKS, SUDO, has_members, join, pings
 from tests.deploy.releases import ARCHITECTURE, NOW, RUN, Layers, Way
 from tests.interop.go import GoPeer, WesherMeta
-from tests.lab import Cloud, Lab, Router, until
+from tests.lab import Cloud, Lab, Router, pages, until
 from tests.lab.terminal import CTRL_C, SIGN, Session, run_on_terminal
-from tests.matrix.pages import find_commands
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(2400)]
 
-PAGE: Final = "docs/guides/owner.md"
 NET: Final = ip_network("10.70.0.0/16")
 OWNER: Final = "/root/.ssh/wesher.pub"
 RENEW_KEY: Final = "rm /var/lib/wesher-priv/wgoverlay.key; systemctl restart wesher-privhelper wesher"
@@ -88,9 +86,9 @@ class Site:
         server.run_ok("sh", "-ec", f"{setup}\nsystemctl start ssh", "sh", PASSWORD)
         self.laptop.run_ok("tee", "-a", "/root/.ssh/config", stdin=f"Host {name}\n{route}\nUser {user}\n")
 
-    def follow(self, start: str) -> Session:
-        """Type the guide's commands that begin with `start`, which must succeed."""
-        session = self.type(find_commands(PAGE, start))
+    def follow(self, commands: str) -> Session:
+        """Type commands that must succeed."""
+        session = self.type(commands)
         assert session.status == 0, session.screen
         return session
 
@@ -148,7 +146,7 @@ def make_site(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
                 server = start(name, number, layers(RUN) if name in installed else ())
                 site.add_server(name, server, f"Hostname 192.168.77.{number}")
             site.servers[installed[0]].run_ok("wesher", "set", f"overlay-net={NET}")
-            site.follow("scp ")
+            site.follow(pages.OWNER.find("scp "))
             return site
 
         yield make
@@ -173,7 +171,7 @@ def scattered(factory: MachineFactory, releases: Path, layers: Callable[[Way], L
         site.add_server("nas", machines["nas"], "Hostname 192.168.1.11")
         site.add_server("office", machines["office"], "ProxyJump db1")
         machines["db1"].run_ok("wesher", "set", f"overlay-net={NET}")
-        site.follow("scp ")
+        site.follow(pages.OWNER.find("scp "))
         yield site, public
 
 
@@ -189,30 +187,30 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     assert "owner=" not in db1.run_ok("wesher", "set")
 
     with site.losing_no_packet(*four):
-        asked = site.follow("wesher-owner init").asked
+        asked = site.follow(pages.OWNER.find("wesher-owner init")).asked
     assert len(asked) == 5, "web2's password, a new passphrase twice, the signatures, and the passphrase"
     for name in four:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
     site.await_no_complaint(*four)
 
-    assert "web3 is in the mesh" in site.follow("wesher-owner add db1").screen
+    assert "web3 is in the mesh" in site.follow(pages.OWNER.find("wesher-owner add db1")).screen
     site.await_mesh(*four, "web3")
 
-    assert "  revoke web1, key " in site.follow("wesher-owner db1 revoke").screen
+    assert "  revoke web1, key " in site.follow(pages.OWNER.find("wesher-owner db1 revoke")).screen
     staying = "db1", "db2", "web2", "web3"
     for name in staying:
         until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
-    assert "revoked" in site.follow("wesher-owner db2 members").screen
+    assert "revoked" in site.follow(pages.OWNER.find("wesher-owner db2 members")).screen
     site.await_no_complaint(*staying)
 
     # The thief of the key brings web1 back, and the laptop is left without the key.
     web1.run_ok("sh", "-ec", RENEW_KEY)
-    site.follow("wesher-owner web1 approve")
+    site.follow(pages.OWNER.find("wesher-owner web1 approve"))
     site.await_mesh("db1", "web1")
     site.laptop.run_ok("sh", "-ec", "mkdir ~/thief; mv ~/.ssh/wesher* ~/thief")
 
     with site.losing_no_packet(*staying):
-        screen = site.follow("wesher-owner replace").screen
+        screen = site.follow(pages.OWNER.find("wesher-owner replace")).screen
     assert "shut out until you approve them again: web1\n" in screen
     for name in staying:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")

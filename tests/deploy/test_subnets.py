@@ -1,13 +1,11 @@
-"""The commands of the pages about networks and groups of servers, word for word, on installed machines with systemd."""
+"""The guide to subnets, word for word, on installed machines with systemd."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from textwrap import dedent
 from typing import Final
 
 import pytest
@@ -15,11 +13,14 @@ import pytest
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.quick_start import SUDO, has_members, pings, run
 from tests.deploy.releases import RUN, Layers, Way
-from tests.lab import Lab, Router, until
+from tests.lab import Lab, Router, pages, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
-DOCS: Final = Path(__file__).parent.parent.parent / "docs"
+WHY: Final = pages.SUBNETS.find("sudo wesher why")
+STOP_ACCEPTING: Final = pages.SUBNETS.find("sudo wesher set accept-routes=\n")
+STOP_ADVERTISING: Final = pages.SUBNETS.find("sudo wesher set routes=\n")
+
 NAS: Final = "192.168.1.20"
 DESK: Final = "192.168.7.20"
 NETWORK: Final = """
@@ -60,14 +61,7 @@ def make_mesh(
         yield make
 
 
-def read_blocks(page: str) -> list[str]:
-    """Return the blocks of commands of a page, in order."""
-    blocks = re.findall(r"^( *)```\n(.*?)^\1```$", (DOCS / page).read_text(), re.MULTILINE | re.DOTALL)
-    return [dedent(block) for _, block in blocks]
-
-
-def test_the_page_about_a_nas_leads_a_laptop_there_and_back(make_mesh: Callable[..., list[Machine]]) -> None:
-    lead, accept, look, end_laptop, end_home = read_blocks("nas-at-home.md")
+def test_a_laptop_reaches_a_nas_until_the_route_is_withdrawn(make_mesh: Callable[..., list[Machine]]) -> None:
     with Lab(1) as lab:
         (nas,) = lab.nodes
         home, away = Router(lab), Router(lab)
@@ -78,26 +72,27 @@ def test_the_page_about_a_nas_leads_a_laptop_there_and_back(make_mesh: Callable[
         )
         assert not reaches(laptop, NAS)
 
-        run(gateway, lead)
-        run(laptop, accept)
+        run(gateway, pages.SUBNETS.find("sudo wesher set routes=192.168.1."))
+        run(laptop, pages.SUBNETS.find("sudo wesher set accept-routes+=192.168.1."))
         until(partial(reaches, laptop, NAS), 30, "the laptop reaches the NAS")
-        assert "No step is broken" in run(laptop, look)
+        assert "No step is broken" in run(laptop, WHY.replace(DESK, NAS))
         gateway.run_ok("sh", "-ec", "nft flush ruleset; echo 0 >/proc/sys/net/ipv4/ip_forward")
         until(partial(reaches, laptop, NAS), 30, "the gateway has restored its rules")
 
-        run(laptop, end_laptop)
-        run(gateway, end_home)
+        run(laptop, STOP_ACCEPTING)
+        run(gateway, STOP_ADVERTISING)
         until(partial(has_members, laptop, 2), 30, "all are members again")
         assert not reaches(laptop, NAS)
         assert NAS not in laptop.run_ok("ip", "route")
         assert NAS not in gateway.run_ok("wesher", "gateway")
 
 
-def test_the_page_about_an_office_leads_a_laptop_there_through_two_gateways(
+def test_a_laptop_reaches_an_office_through_either_of_two_gateways(
     make_mesh: Callable[..., list[Machine]],
 ) -> None:
     """The laptop has a tunnel to the second gateway, and not through the first one. Then the first one is unplugged."""
-    lead, accept, look, table, *_, end_laptop, end_office = read_blocks("office-network.md")
+    advertise = pages.SUBNETS.find("sudo wesher set routes=192.168.7.")
+    (table,) = pages.SUBNETS.list_blocks("text")
     with Lab(1) as lab:
         (desk,) = lab.nodes
         office, away = Router(lab), Router(lab)
@@ -109,11 +104,11 @@ def test_the_page_about_an_office_leads_a_laptop_there_through_two_gateways(
             ("gw2", "net1", "192.168.7.11/24"),
             ("laptop", "net2", "192.168.1.10/24"),
         )
-        assert "nodes on wgoverlay may reach 192.168.7.0/24" in run(first, lead)
-        run(laptop, accept)
+        assert "nodes on wgoverlay may reach 192.168.7.0/24" in run(first, advertise)
+        run(laptop, pages.SUBNETS.find("sudo wesher set accept-routes+=192.168.7."))
         until(partial(reaches, laptop, DESK), 30, "the laptop reaches the office")
-        assert "No step is broken" in run(laptop, look)
-        run(second, lead)
+        assert "No step is broken" in run(laptop, WHY)
+        run(second, advertise)
         until(lambda: "gw1      gw2\n" in laptop.run_ok("wesher", "status"), 30, "there are two gateways")
         until(partial(pings, laptop, "gw2"), 30, "the laptop reaches the second one")
         assert "routed through the overlay" not in laptop.run_ok("journalctl", "--unit=wesher", "--no-pager")
@@ -124,8 +119,8 @@ def test_the_page_about_an_office_leads_a_laptop_there_through_two_gateways(
         assert heading in (shown := laptop.run_ok("wesher", "status"))
         assert row.partition("gw1")[0] in shown
 
-        run(laptop, end_laptop)
-        run(second, end_office)
+        run(laptop, STOP_ACCEPTING)
+        run(second, STOP_ADVERTISING)
         assert not reaches(laptop, DESK)
         assert "nothing" in second.run_ok("wesher", "gateway")
 

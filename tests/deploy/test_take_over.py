@@ -10,9 +10,12 @@ import pytest
 from tests.deploy.machine import Machine, differences
 from tests.deploy.mesh import AGENT, connect, main_pid, start_pair, status
 from tests.deploy.releases import DEB, LATER, NOW, ROOT, RPM, RUN, Way, on_each_debian
-from tests.lab import until
+from tests.lab import pages, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+TAKE_OVER = pages.FROM_GO.find("sudo sh wesher-").removeprefix("sudo ")
+MOVE_BACK = pages.FROM_GO.find("sudo wesher uninstall").removeprefix("sudo ")
 
 GO_UNIT = """
 [Unit]
@@ -88,7 +91,7 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     """Key, state and options stay the same. At the end, everything is as before, and the Go wesher runs."""
     before = go_machine.snapshot("/var/lib/wesher")
     if way is RUN:
-        done = RUN.install(go_machine, NOW, "--take-over")
+        done = go_machine.run("sh", "-ec", f"cd /srv/{NOW}\n{TAKE_OVER}")
     else:
         done = go_machine.run(way.install(go_machine).err.split("to replace it, run: ")[1].strip())
     assert done.status == 0, done
@@ -97,7 +100,7 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     until(lambda: status(go_machine), 20, "wesher runs")
     assert GO_KEY == go_machine.run_ok("wesher", "key", "show").strip()
     go_machine.run_ok("ln", "-sfT", "/etc", "/var/lib/wesher/state.json")  # as the agent's user could
-    assert way.uninstall(go_machine).status == 0
+    assert (go_machine.run("sh", "-ec", MOVE_BACK) if way is RUN else way.uninstall(go_machine)).status == 0
     assert "active" == go_machine.run("systemctl", "is-active", AGENT).out.strip()
     assert "sleep" == go_machine.run_ok("cat", f"/proc/{main_pid(go_machine, AGENT)}/comm").strip()
     assert "does not exist" in go_machine.run_ok("cat", "/run/found")  # else it would use the interface of wireguard-go

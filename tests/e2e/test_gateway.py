@@ -5,19 +5,17 @@ The other member is hostile: its user sends packets through the tunnel that its 
 
 from __future__ import annotations
 
-import re
 import signal
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address, IPv4Network, ip_network
-from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
 
 from tests.e2e.mesh import managed_names, public_key, start, start_mesh, status
-from tests.lab import Daemon, Lab, Node, until
+from tests.lab import Daemon, Lab, Node, pages, until
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
 from wesher.gateway.guests import Guest, add_guest
@@ -705,10 +703,8 @@ def test_the_documented_rules_connect_two_offices(lab: Lab) -> None:
     plug(here, "office", desk, "172.20.7.50")
     plug(there, "office", camera, "172.20.8.50")
     use_as_router(desk, "172.20.7.50")
-    page = (Path(__file__).parents[2] / "docs" / "office-network.md").read_text()
-    (rules,) = re.findall(r"^table ip offices \{\n.*?^\}\n", page, re.MULTILINE | re.DOTALL)
     here.run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
-    here.inside.nft(rules)
+    here.inside.nft(pages.FORWARDING.find("table ip offices"))
     configure(there, routes=ELSEWHERE)
     start(here, "--accept-routes", ELSEWHERE)
     until(lambda: status(here), 10, "the first gateway is up")

@@ -11,11 +11,10 @@ from collections.abc import Callable
 from typing import Final
 
 from tests.deploy.releases import LATER
-from tests.lab import until
+from tests.lab import pages, until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
-from tests.matrix.guides import AUTOSCALING, find_owner_command, issue_token
-from tests.matrix.pages import find_commands
+from tests.matrix.guides import issue_token, localize_owner_command
 from tests.matrix.sites import DYNAMIC_NAME
 from tests.matrix.world import World
 
@@ -47,7 +46,7 @@ def boot_with_late_link(world: World, computer: Computer, checks: Checks) -> flo
 
 
 def upgrade(world: World, computer: Computer, checks: Checks) -> float:
-    computer.run(f"cd /srv/{LATER}\n{find_commands('docs/reference/installation.md', 'sudo sh wesher-')}")
+    computer.run(f"cd /srv/{LATER}\n{pages.GET_STARTED.find('sudo sh wesher-')}")
     ended_at = time.monotonic()
     assert LATER in computer.run("wesher --version")
     return ended_at
@@ -123,7 +122,7 @@ def replace_instance(world: World, computer: Computer, checks: Checks) -> float:
 
 def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
     """The instances then get a new token."""
-    computer.run(find_owner_command(AUTOSCALING, "revoke 'web-*'"))
+    computer.run(localize_owner_command(pages.FLEETS.find("wesher-owner db1 revoke")))
     checks.check_eviction(*(instance.name for instance in world.instances))
     issue_token(world)
     for instance in world.instances:
@@ -139,7 +138,7 @@ def crash_helper(world: World, computer: Computer, checks: Checks) -> float:
 
 def save_ruleset(world: World, computer: Computer, checks: Checks) -> float:
     """The saved file has wesher's table in it, and must load both while wesher runs and at boot."""
-    computer.run(find_commands("docs/guides/access-rules.md", "nft list ruleset >"))
+    computer.run(pages.NETWORKING.find("nft list ruleset >"))
     computer.run("grep 'table inet wesher-' /etc/nftables.conf; systemctl restart nftables")
     checks.check_recovery(time.monotonic())
     ended_at = reboot(world, computer, checks)

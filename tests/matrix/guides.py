@@ -7,14 +7,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from tests.e2e.guests import install_resolvconf
+from tests.lab import pages
 from tests.matrix.computer import Computer
-from tests.matrix.pages import find_commands
 from tests.matrix.sites import Cafe, CloudRegion, CloudWithDns, DataCenter, Home, HomeWithServer, Office
 from tests.matrix.world import Layout, World
-
-README: Final = "README.md"
-OWNER: Final = "docs/guides/owner.md"
-AUTOSCALING: Final = "docs/guides/fleets.md"
 
 
 @dataclass(frozen=True)
@@ -36,31 +32,30 @@ class Guide:
 
 def follow_quick_start(world: World) -> None:
     first, *others = world.computers.values()
-    first.run(find_commands(README, "sudo wesher set overlay-net="))
-    first.run(find_commands(README, "sudo systemctl enable --now wesher"))
+    first.run(pages.GET_STARTED.find("sudo wesher set overlay-net="))
+    first.run(pages.GET_STARTED.find("sudo systemctl enable --now wesher"))
     token = _invite(world, first, "sudo wesher invite")
     for computer in others:
-        computer.run(find_commands(README, "sudo wesher join"), piped=token)
+        computer.run(pages.GET_STARTED.find("sudo wesher join"), piped=token)
     world.expect_mesh()
 
 
 def follow_office_page(world: World) -> None:
-    _add_subnet(world, "docs/guides/subnets.md", "192.168.7.0/24", "192.168.7.20")
+    _add_subnet(world, "192.168.7.0/24", "192.168.7.20")
 
 
 def follow_nas_page(world: World) -> None:
-    _add_subnet(world, "docs/guides/subnets.md", "192.168.1.20/32", "192.168.1.20")
+    _add_subnet(world, "192.168.1.20/32", "192.168.1.20")
 
 
 def follow_phone_page(world: World) -> None:
     """wg-quick stands in for the app. The guest has an exit, and so names too."""
-    page = "docs/guides/phones.md"
     follow_quick_start(world)
     server, phone = next(iter(world.computers.values())), world.add_device()
-    server.run(find_commands(page, "sudo wesher guest add laptop --exit"))
+    server.run(pages.PHONES.find("sudo wesher guest add laptop --exit"))
     install_resolvconf(phone)
     phone.write("/tmp/laptop.conf", server.machine.run_ok("cat", "laptop.conf").encode())
-    phone.run("sh", "-ec", f"cd /tmp\n{find_commands(page, 'sudo wg-quick up').removeprefix('sudo ')}")
+    phone.run("sh", "-ec", "cd /tmp\n" + pages.PHONES.find("sudo wg-quick up").removeprefix("sudo "))
     world.expect_guest("phone", phone, server)
     world.expect_exit("phone", server)
 
@@ -73,7 +68,7 @@ def follow_owner_page(world: World) -> None:
 def follow_access_rules_page(world: World) -> None:
     """The database is also the relay between the other two."""
     _make_owned_mesh(world)
-    world.first.run(find_commands("docs/guides/access-rules.md", "sudo wesher set allow='"))
+    world.first.run(pages.ACCESS_RULES.find("sudo wesher set allow='"))
     world.expect_mesh({("web1", "db1"): 5432, ("admin1", "db1"): 8042})
 
 
@@ -83,7 +78,7 @@ def _make_owned_mesh(world: World) -> None:
     _become_owner(first)
     token = _invite(world, first, "sudo wesher invite")
     for computer in others:
-        approval = computer.run(find_commands(README, "sudo wesher join"), piped=token).splitlines()[-1]
+        approval = computer.run(pages.GET_STARTED.find("sudo wesher join"), piped=token).splitlines()[-1]
         first.run(approval)
 
 
@@ -98,18 +93,18 @@ def follow_autoscaling_page(world: World) -> None:
 
 def issue_token(world: World) -> None:
     """Make a token for the instances, which becomes `world.token`."""
-    world.token = _invite(world, world.first, find_owner_command(AUTOSCALING, "invite --for"))
+    world.token = _invite(world, world.first, localize_owner_command(pages.FLEETS.find("wesher-owner db1 invite")))
 
 
-def find_owner_command(page: str, start: str) -> str:
-    """Return what a page passes to db1 through wesher-owner, as a command for the node that has the owner's key."""
-    return find_commands(page, f"wesher-owner db1 {start}").replace("wesher-owner db1", "sudo wesher")
+def localize_owner_command(command: str) -> str:
+    """Turn a command that wesher-owner passes to db1 into one for the node that has the owner's key."""
+    return command.replace("wesher-owner db1", "sudo wesher")
 
 
 def _become_owner(computer: Computer) -> None:
-    computer.run(find_commands(README, "sudo wesher set overlay-net="))
-    computer.run(find_commands(OWNER, "ssh-keygen"), piped="\n\n")
-    computer.run_on_terminal(find_commands(OWNER, "sudo wesher set owner="), typed="y\n")
+    computer.run(pages.GET_STARTED.find("sudo wesher set overlay-net="))
+    computer.run(pages.KEYS.find("ssh-keygen"), piped="\n\n")
+    computer.run_on_terminal(pages.KEYS.find("sudo wesher set owner="), typed="y\n")
 
 
 def _invite(world: World, computer: Computer, commands: str) -> str:
@@ -118,14 +113,14 @@ def _invite(world: World, computer: Computer, commands: str) -> str:
     return f"{max(output.split(), key=len)}\n"
 
 
-def _add_subnet(world: World, page: str, subnet: str, host: str) -> None:
+def _add_subnet(world: World, subnet: str, host: str) -> None:
     """Make a mesh of a server, some gateways and a laptop, and let the laptop reach `host` through the gateways."""
     follow_quick_start(world)
     _, *gateways, laptop = world.computers.values()
     world.add_host(host, gateways[0])
     for gateway in gateways:
-        gateway.run(find_commands(page, f"sudo wesher set routes={subnet}"))
-    laptop.run(find_commands(page, f"sudo wesher set accept-routes={subnet}"))
+        gateway.run(pages.SUBNETS.find(f"sudo wesher set routes={subnet}"))
+    laptop.run(pages.SUBNETS.find(f"sudo wesher set accept-routes+={subnet}"))
     world.expect_subnet(laptop, subnet, host, *gateways)
 
 

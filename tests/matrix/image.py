@@ -15,7 +15,7 @@ from typing import Final
 from tests.deploy.machine import MachineFactory
 from tests.deploy.quick_start import SUDO
 from tests.deploy.releases import NOW, SOURCES, make_releases, read_files
-from tests.matrix.pages import find_commands
+from tests.lab import pages
 
 SUITE: Final = "bookworm"
 
@@ -64,5 +64,5 @@ def _fill(factory: MachineFactory, srv: Path, directory: Path) -> None:
         machine.write("/etc/sysctl.d/60-hardening.conf", HARDENING)
         machine.run_ok("sh", "-c", "rm /usr/lib/sysctl.d/*.conf")  # a container may only change `net`
         machine.run_ok("systemctl", "enable", "systemd-networkd", "nftables")
-        machine.run_ok("sh", "-ec", f"cd /srv/{NOW}\n{find_commands('README.md', 'sudo sh wesher-')}")
+        machine.run_ok("sh", "-ec", f"cd /srv/{NOW}\n{pages.README.find('sudo sh wesher-')}")
         subprocess.run(["cp", "--archive", machine.layer()[0], directory / "installed"], check=True)

@@ -369,7 +369,7 @@ def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) 
 
 
 def stop_and_start() -> None:
-    """Switch to another hosts file as docs/reference/services.md says. Only a stop removes the names from the old one."""
+    """Switch to another hosts file as documented. Only a stop removes the names from the old one."""
     run("systemctl", "stop", HELPER)
     run("systemctl", "start", AGENT)
 
