@@ -36,8 +36,8 @@ class AgentConfig:
     guest_interfaces: Mapping[str, bool]
     """For each of the host's interfaces, whether only containers and VMs are behind it (host/addresses.py)."""
     is_relay: bool
-    allows_direct: bool
     """Whether this node relays traffic between hidden nodes. It never does while it is hidden itself."""
+    allows_direct: bool
     bind_iface: str
     """The interface whose address gossip binds to, or empty without `--bind-iface`."""
     cluster_port: int
