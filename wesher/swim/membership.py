@@ -241,11 +241,11 @@ class Membership:
         if not self._admission.is_transient(member.meta):
             self._ended_incarnations.add(member.name, member.incarnation)
 
-    def on_message(self, message: Alive | Suspect | Dead, now: float) -> None:
-        """Handle a message about a member, which came by gossip or with a push/pull."""
+    def on_message(self, message: Alive | Suspect | Dead, now: float, source: Endpoint | None = None) -> None:
+        """Handle a message about a member, which came by gossip from `source`, or with a push/pull."""
         match message:
             case Alive():
-                self._on_alive(message, now)
+                self._on_alive(message, now, source=source)
             case Suspect():
                 self._on_suspect(message, now)
             case Dead():
@@ -288,7 +288,9 @@ class Membership:
         elif now >= self._address_change.resend_at:
             self._send_address_change(self._address_change.direct_recipients, now)
 
-    def _on_alive(self, message: Alive, now: float, *, is_holder_gone: bool = False) -> None:
+    def _on_alive(
+        self, message: Alive, now: float, *, is_holder_gone: bool = False, source: Endpoint | None = None
+    ) -> None:
         """Ignore an incompatible, unsigned or future-dated announcement, and otherwise carry out `decide_alive`."""
         if not is_protocol_compatible(message.vsn, self._identity.vsn):
             self._counters["protocol version"] += 1
@@ -342,7 +344,8 @@ class Membership:
                 self._refute(message.incarnation)
             case Decision.REPLY_DEAD:
                 own = self._identity.name
-                self._reply_dead(message, Dead(ended, message.node, own) if known is None else known.as_dead(own), now)
+                reply = Dead(ended, message.node, own) if known is None else known.as_dead(own)
+                self._reply_dead(message, reply, source, now)
             case Decision.PROBE_HOLDER:
                 assert known is not None  # noqa: S101 - see the table in members.py
                 is_same_endpoint = make_endpoint(message.addr, message.port) == known.endpoint
@@ -511,7 +514,7 @@ class Membership:
 
     # --- about members that are gone
 
-    def _reply_dead(self, message: Alive, reply: Dead, now: float) -> None:
+    def _reply_dead(self, message: Alive, reply: Dead, source: Endpoint | None, now: float) -> None:
         """Send `reply` to the announced address and, for a forgotten member's last incarnation, a suspicion to a public
         member. Replies are rate-limited and shorter than the announcement, so they cannot amplify an attack."""
         if now >= self._dead_replies_since + DEAD_REPLY_INTERVAL_S:
@@ -524,8 +527,14 @@ class Membership:
         is_current = message.incarnation == reply.incarnation or self._requires_certificates  # `reply` may be forged
         if is_current and self._members.get(message.node) is None:
             # Others think it alive. Without its tunnel there may be no path from here, but they pass suspicions on.
-            for member in self._members.sample(1, self._is_public_other):
+            # The one that has gossiped the announcement is the best choice, since the rest may have forgotten it too.
+            for member in self._find_public_at(source) or self._members.sample(1, self._is_public_other):
                 self._outbox.send_only(member, Suspect(reply.incarnation, reply.node, self._identity.name))
+
+    def _find_public_at(self, source: Endpoint | None) -> list[Member]:
+        """Return at most one other public member that advertises `source` or answers there."""
+        found = (one for one in self._members if source in (one.endpoint, self._outbox.locate(one.endpoint)))
+        return [] if source is None else [member for member in found if self._is_public_other(member)][:1]
 
     def _is_public_other(self, member: Member) -> bool:
         """Return whether `member` is live, not hidden, and not this node."""

@@ -511,7 +511,7 @@ class Node:
         source = sender.endpoint
         match message:
             case Alive():
-                self._membership.on_message(replace(message, port=message.port or self.identity.port), now)
+                self._membership.on_message(replace(message, port=message.port or self.identity.port), now, source)
             case Suspect():
                 self._membership.on_message(message, now)
             case Dead():

@@ -156,6 +156,15 @@ def test_one_public_member_gets_a_suspicion_of_a_forgotten_members_last_incarnat
         assert set(sent) <= {(endpoint(4), Suspect(5, "b", "a")), (endpoint(5), Suspect(5, "b", "a"))}
 
 
+def test_the_suspicion_goes_to_the_member_that_has_gossiped_the_announcement():
+    """All others may have forgotten b as well, and would ignore the suspicion."""
+    node = make_node_that_forgot_b("c")
+    node.receive_datagram(sealed(*(alive(f"p{number}", number) for number in range(4, 10))), STRANGER, LATER)
+    for number in range(4, 10):
+        node.receive_datagram(sealed(alive("b", 2, 5)), endpoint(number), LATER + number)
+        assert take_messages(node, Suspect) == [(endpoint(number), Suspect(5, "b", "a"))]
+
+
 def test_no_suspicion_is_sent_for_a_dead_member_that_is_still_in_the_table():
     """The others have heard of its death too."""
     node = make_node_with("b", "c")
