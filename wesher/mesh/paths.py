@@ -105,7 +105,8 @@ class RelayPeer(NamedTuple):
 class _Tunnel:
     """`endpoint` and `port` are what WireGuard uses, as far as is known. `failed` has the paths tried since the last
     packet arrived. `leaves_at` is when it gives up a path that can no longer be used. `session_relay` is the relay that
-    a punched path can return to without a new session."""
+    a punched path can return to without a new session. `has_moved_in_test` means that a test was still unanswered when
+    the peer last changed the endpoint."""
 
     path: Path
     silence: Silence
@@ -120,6 +121,7 @@ class _Tunnel:
     rests_until: float = -inf
     leaves_at: float = inf
     is_reset: bool = False
+    has_moved_in_test: bool = False
 
     @property
     def has_better_path(self) -> bool:
@@ -234,6 +236,8 @@ class Paths:
                 tunnel.leaves_at = inf
                 continue
             was_in_doubt = tunnel.is_in_doubt
+            if tunnel.endpoint != status.endpoint:
+                tunnel.has_moved_in_test = tunnel.silence.is_testing
             if tunnel.silence.observe(status.rx_bytes, status.tx_bytes, status.last_handshake, now):
                 tested.append(key)
             if status.endpoint is None or status.endpoint in self._former_overlay:
@@ -365,7 +369,10 @@ class Paths:
             tunnel.leaves_at = inf
         else:  # both ends hear of a relay's death at the same moment
             tunnel.leaves_at = min(tunnel.leaves_at, now + delay_s if tunnel.endpoint in overlay else now)
-        if watched.is_direct and tunnel.path.relay_port and not has_news:  # the peer has found the direct path dead
+        # A peer that moves to a relay has found the direct path dead, unless it has restarted and lost the endpoint of
+        # this hidden node. The handshake that would have followed the test tells the two apart.
+        is_untried = is_hidden and tunnel.has_moved_in_test
+        if watched.is_direct and tunnel.path.relay_port and not has_news and not is_untried:
             tunnel.postpone_retry(now)
         verdict = tunnel.silence.verdict
         if tunnel.is_in_doubt and (is_back or (has_news and reach.working is not None)):

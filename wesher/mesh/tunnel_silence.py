@@ -56,6 +56,11 @@ class Silence:
         """The time at which `observe` must be called next, or infinity."""
         return min(self._deadline, self._tested_at + MIN_TEST_INTERVAL_S if self._is_doubted else inf)
 
+    @property
+    def is_testing(self) -> bool:
+        """Whether a test packet is waiting for its reply."""
+        return self._deadline < inf and self._verdict_at_deadline is Verdict.TEST_FAILED
+
     def restart(self, patience_s: float) -> None:
         """Expect a handshake within `patience_s` of `start`. WireGuard's counters begin at zero again."""
         self.verdict, self._counters, self._patience_s, self._deadline = Verdict.UNKNOWN, (0, 0), patience_s, inf

@@ -234,6 +234,25 @@ def test_the_end_that_follows_to_a_relay_does_not_pull_the_tunnel_straight_back(
     assert (node.path, node.resets) == (VIA_R2, [])
 
 
+@pytest.mark.parametrize(("is_hidden", "is_tested"), [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_a_hidden_node_tries_the_direct_path_once_if_the_peer_moves_to_a_relay_during_a_test(
+    is_hidden: bool, is_tested: bool, is_blocked: bool
+) -> None:
+    """The peer may have restarted with the same key, and have had no endpoint to try."""
+    node = Node(ANSWERING, key=HIGHER, is_hidden=is_hidden)
+    node.run(1)
+    if is_tested:
+        node.paths.doubt(PEER.public_key)
+    node.run(1, sent_bytes=0)
+    if is_blocked:
+        node.working.remove(PUBLIC)
+    node.roam(R1.overlay_addr)
+    node.run(FIRST_RETRY_DELAY_S - 1)
+    tries = [Path(PUBLIC), VIA_R1] if is_blocked else [Path(PUBLIC)]
+    assert node.resets == (tries if is_hidden and is_tested else [])
+
+
 @pytest.mark.parametrize("does_peer_move", [False, True])
 def test_when_a_relay_dies_the_higher_key_lets_the_other_end_move_first(does_peer_move: bool) -> None:
     node = Node(HIDDEN, key=HIGHER, is_hidden=True)
