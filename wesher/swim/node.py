@@ -375,6 +375,8 @@ class Node:
         direct_recipients    the names of members that are not Go nodes (address_change.py)
         """
         if not self._leave_broadcast.has_begun and addr != self.identity.addr:
+            if is_hidden and not self.identity.is_hidden and self.get_live_others():
+                self._hasten_push_pull(now)  # the members have been gossiping to an address that they can't reach
             self.identity.change_address(addr, local_ip, is_hidden=is_hidden)
             self._membership.advertise_address(self.me.meta if meta is None else meta, direct_recipients, now)
             self._events.append(LocalNodeUpdated())

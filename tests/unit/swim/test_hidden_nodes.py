@@ -106,6 +106,20 @@ def test_a_failed_probe_hastens_only_a_hidden_nodes_push_pull(is_hidden, is_answ
     assert (node._push_pull_at < START + LAN.push_pull_interval) is (is_hidden and not is_answered)
 
 
+@pytest.mark.parametrize(
+    ("members", "was_hidden", "is_hidden", "is_hastened"),
+    [("b", False, True, True), ("", False, True, False), ("b", True, True, False), ("b", False, False, False)],
+)
+def test_a_node_that_detects_nat_after_its_join_hastens_its_push_pull(
+    members, was_hidden, is_hidden, is_hastened
+) -> None:
+    """It has missed all gossip since then, and a contact that had just restarted may have known nobody."""
+    node = make_node_with(*members)
+    node.identity.is_hidden = was_hidden
+    node.change_address(endpoint(50).ip.packed, START, is_hidden=is_hidden)
+    assert (node._push_pull_at < START + LAN.push_pull_interval) is is_hastened
+
+
 def test_a_failed_join_does_not_hasten_a_hidden_nodes_push_pull() -> None:
     node = make_node_with("b")
     node.identity.is_hidden = True
