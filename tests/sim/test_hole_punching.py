@@ -128,6 +128,18 @@ def test_an_attempt_that_a_stalled_helper_has_missed_is_repeated_soon(cluster: C
     assert (pair.is_direct, pair.attempts) == (True, 2)
 
 
+def test_stalls_in_a_row_do_not_use_up_the_only_attempt_over_ipv6(cluster: Cluster) -> None:
+    pair = start(cluster, "symmetric", "symmetric", versions=BOTH)
+    Traffic(pair.one, pair.other, 0.1)
+    relay, ends = pair.world.hub.agent.core.gossip.relay, (pair.one.overlay_addr, pair.other.overlay_addr)
+    for _ in range(2):
+        cluster.underlay.until(lambda: relay.is_paused(*ends, pair.world.hub.life.loop.time()), within=20)
+        pair.one.helper.pause(cluster.underlay.now + 1)
+        cluster.run(3)
+    cluster.run(MIN_INTERVAL_S + 5)
+    assert (pair.is_direct, pair.attempts) == (True, 3)
+
+
 def test_symmetric_nats_are_bypassed_over_ipv6(cluster: Cluster) -> None:
     pair = start(cluster, "symmetric", "symmetric", versions=BOTH)
     pair.punch()

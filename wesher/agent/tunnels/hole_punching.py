@@ -218,10 +218,12 @@ class HolePuncher:
         """Move the tunnel to the direct path, and back if that stays silent. Return why it would be relayed now."""
         assert pair.signalled_at is not None  # noqa: S101 - see _negotiate
         pair.schedule.attempted_at = pair.signalled_at
+        # Decided in advance, because a stall raises `setup_s`, and would then excuse itself.
+        late_at = pair.signalled_at + attempt.delay_s + PROBING_S / 2 + 2 * self._paths.setup_s
         await asyncio.sleep(pair.signalled_at + attempt.delay_s - monotonic())
         await self._paths.punch(pair.public_key, attempt.endpoint)
         pair.is_heard = False  # only now, or a probe through the relay would vouch for any endpoint
-        is_late = monotonic() > pair.signalled_at + attempt.delay_s + PROBING_S / 2 + 2 * self._paths.setup_s
+        is_late = monotonic() > late_at
         while monotonic() < pair.signalled_at + attempt.pause_s:
             self._send(pair.gossip, Probe(wants_answer=True))
             await asyncio.sleep(PUNCH_PROBE_INTERVAL_S)

@@ -32,6 +32,10 @@ RETRY_DELAY_S: Final = 65.0
 REST_S: Final = 3600.0
 """The wait after all attempts have failed, unless an end gets another endpoint."""
 
+MAX_MISSED_TURNS: Final = 3
+"""How many attempts in a row don't count as failures if this host has stalled. They say nothing about the path, and may
+have been the only one that can succeed, but each interrupts the tunnel."""
+
 STABLE_S: Final = 120.0
 MAX_EARLY_DEATHS: Final = 3
 """A path that dies sooner this many times in a row is given a rest, or it would keep interrupting the tunnel."""
@@ -78,7 +82,7 @@ class Schedule:
     attempted_at: float = -inf
     _failures: int = 0
     _delay_after_failure_s: float = RETRY_DELAY_S
-    _is_repeat: bool = False
+    _missed_turns: int = 0
     _early_deaths: int = 0
     _own_endpoints: object = None
 
@@ -109,9 +113,9 @@ class Schedule:
         return _time_attempt(endpoint, own, theirs, first)
 
     def on_failed(self, now: float, *, is_own_fault: bool = False) -> None:
-        """Record a failed attempt. If this host stalled and missed its turn, it is repeated soon, but only once."""
-        self._is_repeat = is_own_fault and not self._is_repeat
-        if self._is_repeat:
+        """Record a failed attempt. If this host stalled and missed its turn, it is repeated soon."""
+        self._missed_turns = self._missed_turns + 1 if is_own_fault and self._missed_turns < MAX_MISSED_TURNS else 0
+        if self._missed_turns:
             self.retry_at = now + MIN_INTERVAL_S
         else:
             self._failures, self.retry_at = min(self._failures + 1, 0xFF), now + self._delay_after_failure_s

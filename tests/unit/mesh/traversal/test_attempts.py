@@ -113,12 +113,12 @@ def test_a_lost_path_over_ipv6_is_tried_again_before_ipv4() -> None:
     assert ends.fail()[0] == 6
 
 
-def test_a_host_that_keeps_stalling_gets_only_every_other_attempt_for_free() -> None:
+def test_a_host_that_keeps_stalling_gets_only_three_attempts_in_a_row_for_free() -> None:
     schedule, waits = Schedule(is_lower_key=True), []
-    for _ in range(4):
+    for _ in range(8):
         schedule.on_failed(0.0, is_own_fault=True)
         waits.append(schedule.retry_at)
-    assert waits == [MIN_INTERVAL_S, RETRY_DELAY_S] * 2
+    assert waits == [*[MIN_INTERVAL_S] * 3, RETRY_DELAY_S] * 2
 
 
 def test_the_end_that_is_nearer_to_the_relay_waits_until_the_other_has_the_signal() -> None:
