@@ -12,12 +12,12 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
-from wesher.options import HELPER_OPTIONS, LOG_OPTIONS, Option, OptionGroup
 from wesher.cli.main import cli
-from wesher.options import DAEMON_OPTIONS
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, LOG_OPTIONS, Option, OptionGroup
 from wesher.version import VERSION
 
 WESHER = r"""
@@ -182,32 +182,52 @@ def option_rows(options: Sequence[Option]) -> Iterator[str]:
             yield roff(f"{option.help_text}{default} Variable: {option.env_var}.")
 
 
-def command_rows(commands: Iterable[click.Command], before: str = "") -> Iterator[str]:
-    """Yield a paragraph for each command, and one for each of its own options."""
-    for command in commands:
-        name = f"{before}{command.name}"
+class CommandHelp(NamedTuple):
+    """What the manual says about a command. Each of `options` is a flag, its metavar or "", and its description."""
+
+    name: str
+    arguments: list[str]
+    paragraphs: list[str]
+    options: list[tuple[str, str, str]]
+
+
+def describe_commands(group: click.Group = cli, before: str = "") -> Iterator[CommandHelp]:
+    """Yield the commands other than `agent` in alphabetical order, without the options that are documented once."""
+    for word, command in sorted(group.commands.items()):
         if isinstance(command, click.Group):
-            yield from command_rows(command.commands.values(), f"{name} ")
-            continue
-        if name == "agent":
-            continue
-        names = {name for parameter in command.params for name in parameter.opts}
-        takes_all = names > {f"--{option.name}" for option in DAEMON_OPTIONS}
-        hidden = {f"--{option.name}" for option in DAEMON_OPTIONS} if takes_all else {"--interface", "--runtime-dir"}
-        own = [parameter for parameter in command.params if not hidden & set(parameter.opts)]
-        arguments = "".join(
-            rf" \fI{roff(parameter.human_readable_name)}\fR"
-            for parameter in own
-            if isinstance(parameter, click.Argument)
+            yield from describe_commands(command, f"{before}{word} ")
+        elif word != "agent" and not command.hidden:
+            yield _describe_command(f"{before}{word}", command)
+
+
+def _describe_command(name: str, command: click.Command) -> CommandHelp:
+    context = click.Context(command)
+    daemons = {f"--{option.name}" for option in DAEMON_OPTIONS}
+    takes_all = {flag for parameter in command.params for flag in parameter.opts} > daemons
+    shared = daemons if takes_all else {"--interface", "--runtime-dir"}
+    arguments = [piece for parameter in command.params for piece in parameter.get_usage_pieces(context)]
+    options = [
+        (
+            option.opts[0],
+            "" if option.is_flag else option.make_metavar(context),
+            f"{option.help} Default: {option.default}." if option.show_default and option.default else option.help,
         )
-        daemons = r" [\fIdaemon's options\fR]" if takes_all else ""
+        for option in command.params
+        if isinstance(option, click.Option) and option.help and not option.hidden and option.opts[0] not in shared
+    ]
+    paragraphs = [" ".join(text.split()) for text in [*(command.help or "").split("\n\n"), command.epilog] if text]
+    return CommandHelp(name, [*arguments, "[daemon's options]"] if takes_all else arguments, paragraphs, options)
+
+
+def command_rows() -> Iterator[str]:
+    """Yield the paragraphs of each command, and one for each of its own options."""
+    for command in describe_commands():
         yield ".TP"
-        yield rf"\fB{roff(name)}\fR{arguments}{daemons}"
-        yield roff(" ".join((command.help or "").split()))
-        for parameter in own:
-            if isinstance(parameter, click.Option) and parameter.help:
-                metavar = "" if parameter.is_flag else rf" \fI{roff(parameter.make_metavar(click.Context(command)))}\fR"
-                yield from (".RS", ".TP", rf"\fB{roff(parameter.opts[0])}\fR{metavar}", roff(parameter.help), ".RE")
+        yield rf"\fB{roff(command.name)}\fR" + "".join(rf" \fI{roff(word)}\fR" for word in command.arguments)
+        yield "\n.IP\n".join(map(roff, command.paragraphs))
+        for flag, metavar, text in command.options:
+            value = metavar and rf" \fI{roff(metavar)}\fR"
+            yield from (".RS", ".TP", rf"\fB{roff(flag)}\fR{value}", roff(text), ".RE")
 
 
 def page(name: str, *parts: Iterable[str]) -> str:
@@ -221,11 +241,9 @@ def pages() -> dict[str, str]:
     """Return the manual pages by file name."""
     variable = "Each option is also an environment variable. If both are given, the command line wins."
     every = [".SH OPTIONS", variable]
-    documented = [command for command in cli.commands.values() if not command.hidden]
-    commands = sorted(documented, key=lambda command: command.name or "")
     return {
         "wesher.1": page(
-            "wesher", [WESHER, COMMANDS], command_rows(commands), every, option_rows(DAEMON_OPTIONS), [WESHER_END]
+            "wesher", [WESHER, COMMANDS], command_rows(), every, option_rows(DAEMON_OPTIONS), [WESHER_END]
         ),
         "wesher-privhelper.1": page(
             "wesher-privhelper", [PRIVHELPER], every, option_rows((*HELPER_OPTIONS, *LOG_OPTIONS)), [PRIVHELPER_END]

@@ -56,7 +56,7 @@ MIN_MTU_IPV6: Final = 1280
 
 
 class OptionGroup(StrEnum):
-    """The headings of the options in `--help`, the man pages and docs/configuration.md, in this order."""
+    """The headings of the options in `--help`, the man pages and docs/reference/options.md, in this order."""
 
     FIRST_START = "Options for the first start"
     GOSSIP = "Gossip"

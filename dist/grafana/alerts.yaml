@@ -1,7 +1,6 @@
-# Alerts for a mesh, as a rule file of Prometheus. docs/metrics.md explains how to use it. The job that scrapes the nodes
-# must have a name that begins with wesher.
+# Prometheus alerting rules for a mesh; see docs/reference/metrics.md. The scrape job's name must start with wesher.
 #
-# The texts never contain a command with a member's name, because an attacker could choose a name such as $(reboot).
+# No summary puts a node's name into a command, because an attacker could choose a name such as $(reboot).
 groups:
   - name: wesher
     rules:

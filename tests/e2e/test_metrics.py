@@ -20,7 +20,7 @@ from tests.lab import Lab, Node, until
 
 ROOT: Final = Path(__file__).parent.parent.parent
 GRAFANA: Final = ROOT / "dist" / "grafana"
-DOCUMENT: Final = ROOT / "docs" / "metrics.md"
+DOCUMENT: Final = ROOT / "docs" / "reference" / "metrics.md"
 PROGRAMS: Final = Path("/var/cache/wesher/prometheus/usr/bin")  # unpacked by dist/test.sh
 needs_prometheus = pytest.mark.needs((PROGRAMS / "promtool").exists(), "Prometheus; run: sudo dist/test.sh")
 
@@ -120,7 +120,7 @@ def test_a_neighbour_cannot_read_the_metrics_at_the_overlay_address(make_lab: Ca
 @pytest.mark.root
 @needs_prometheus
 def test_each_query_of_the_dashboard_and_of_the_alerts_finds_its_series(make_lab: Callable[[int], Lab]) -> None:
-    """Prometheus has the configuration of docs/metrics.md, and runs on a member. One member fails, and one is refused.
+    """Prometheus has the documented configuration, and runs on a member. One member fails, and one is refused.
     Outside of the tunnels, nobody gets an answer."""
     first, second, lost, stranger = make_lab(4).nodes
     start(first, "--metrics", "overlay:17946", "--accept-routes", "172.20.7.0/24")
@@ -173,7 +173,7 @@ def read_rules(node: Node) -> list[dict[str, Any]]:
 
 
 def run_prometheus(node: Node) -> None:
-    """Start Prometheus with the configuration of docs/metrics.md. Its files are in the node's memory."""
+    """Start Prometheus with the configuration from DOCUMENT. Its files are in the node's memory."""
     (scraping,) = re.findall(r"^scrape_configs:\n.*?^(?=```)", DOCUMENT.read_text(), re.MULTILINE | re.DOTALL)
     node.write("/tmp/alerts.yaml", (GRAFANA / "alerts.yaml").read_bytes(), mode=0o644)
     node.write("/tmp/prometheus.yaml", (CONFIG + scraping).encode(), mode=0o644)

@@ -1,4 +1,4 @@
-"""Every option does what docs/configuration.md says. The tests look at real nodes: the link, WireGuard, the hosts file,
+"""Every option does what its help says. The tests look at real nodes: the link, WireGuard, the hosts file,
 and the other members' view. test_refusals.py has the wrong values."""
 
 import json

@@ -9,7 +9,7 @@ import inspect
 import io
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, redirect_stdout, suppress
 from dataclasses import fields, is_dataclass
 from ipaddress import ip_address, ip_network
@@ -19,6 +19,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, 
 from unittest.mock import MagicMock, patch
 
 import click
+from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.golden.formats import STATE, TOKENS, WIRE
@@ -157,12 +158,17 @@ def list_json_fields() -> Iterator[str]:
     return (f"wesher {name} --json {line}" for name, output in _list_outputs() for line in _list_fields(output))
 
 
-def list_metrics() -> Iterator[str]:
-    """Yield each metric with its labels and its type."""
+def sample_metrics() -> Iterable[Metric]:
+    """Return every metric that a node can serve, with a sample."""
     special = defaultdict(lambda: 1, active_names={_TEXT}, gossip_errors={_TEXT: 1}, punch_results={_TEXT: 1})
     _, *names = inspect.signature(format_metrics).parameters
     page = format_metrics(_make_answer(answers.NodeStatus), **{name: special[name] for name in names})
-    for family in text_string_to_metric_families(page.decode()):
+    return text_string_to_metric_families(page.decode())
+
+
+def list_metrics() -> Iterator[str]:
+    """Yield each metric with its labels and its type."""
+    for family in sample_metrics():
         assert family.samples, f"{family.name} has no sample, so its labels are unknown"
         yield from (f"{one.name}{{{','.join(sorted(one.labels))}}} {family.type}" for one in family.samples)
 

@@ -1,4 +1,4 @@
-"""The daemon's answers, as the commands see them. docs/commands.md explains the fields.
+"""The daemon's answers, as the commands see them. docs/reference/json.md explains the fields.
 
 The command may be root while the agent is compromised, so every field has a type that can hold neither a shell command
 nor a control character (wesher/bounded_json.py). A class with a PATH is the whole answer to the request for that path.

@@ -137,7 +137,7 @@ def test_ctrl_c_ends_the_command_without_an_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize("names", [HOSTILE, []], ids=["hostile names", "no event"])
 def test_the_documented_line_calls_a_program_once_for_each_event(tmp_path: Path, names: list[str]) -> None:
     """The shell changes nothing in the names. A program that reads its input does not get the next events."""
-    page = (ROOT / "docs" / "commands.md").read_text()
+    page = (ROOT / "docs" / "reference" / "json.md").read_text()
     (line,) = re.findall(r"^sudo (wesher events .*/usr/local/bin/on-event.*)$", page, re.MULTILINE)
     calls = tmp_path / "calls"
     calls.touch()

@@ -59,7 +59,7 @@ def test_texts_of_commands_and_their_options_are_sentences(path: str) -> None:
 
 @pytest.mark.parametrize("option", OPTIONS.values(), ids=OPTIONS)
 def test_the_text_of_an_option_is_short(option: Option) -> None:
-    """Longer explanations belong in `dist/configuration.py`."""
+    """Longer explanations belong in docs/."""
     assert option.help_text[0].isupper()
     assert option.help_text.endswith(".")
     assert len(option.help_text) <= 200

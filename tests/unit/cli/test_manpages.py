@@ -47,7 +47,7 @@ def test_no_group_of_options_is_empty(tmp_path: Path) -> None:
 
 def test_no_text_is_read_as_a_command_of_roff(tmp_path: Path) -> None:
     """roff and its macros take each line that begins with a dot for a command."""
-    known = set(".TH .SH .SS .TP .PP .B .I .BR .RB .RI .IR .RS .RE .nf .fi .br".split())
+    known = set(".TH .SH .SS .TP .IP .PP .B .I .BR .RB .RI .IR .RS .RE .nf .fi .br".split())
     for text in make_pages(tmp_path).values():
         for line in text.splitlines():
             assert not line.startswith("'")

@@ -145,7 +145,7 @@ def test_lines_of_join_are_known_after_other_changes() -> None:
 @pytest.mark.parametrize("empty", ["=", ' = ""', "=\nWESHER_MTU=1400\nWESHER_HOSTS_SUFFIX="])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n"])
 def test_an_empty_assignment_sets_nothing(empty: str, end: str) -> None:
-    """docs/configuration.md says so. The last assignment counts, so the new line comes after it."""
+    """The last assignment counts, so the new line comes after it."""
     text = f"WESHER_HOSTS_SUFFIX{empty}{end}"
     assert effective(merge(text, LAB)) == given(LAB)
 

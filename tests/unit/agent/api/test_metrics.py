@@ -82,13 +82,13 @@ def test_a_page_has_the_gateway_of_each_accepted_network_and_whether_own_network
 
 
 def test_a_page_has_the_facts_of_the_status_and_the_counters():
-    """Units are seconds and bytes. A time is a Unix time. docs/metrics.md has each metric."""
+    """Units are seconds and bytes. A time is a Unix time. The reference has each metric."""
     known = peer(name="node-b", state="suspect", last_handshake_s=42, rx_bytes=1, tx_bytes=2048, rtt_ms=1.25)
     answer = status(known, problems=("p", "q"), health_score=3)
     counters = {"queued_broadcasts": 5, "gossip_errors": {"plaintext": 6}}
     counters |= {"helper_requests": 7, "helper_request_bytes": 800, "relayed_packets": 9, "relayed_bytes": 1000}
     found = parse(answer, **counters, punch_results={"direct": 11})
-    document = (Path(__file__).parents[4] / "docs" / "metrics.md").read_text()
+    document = (Path(__file__).parents[4] / "docs" / "reference" / "metrics.md").read_text()
     names = {name for name, _ in found} | {"wesher_refused_members", *OWNED, *OF_NETWORKS}
     assert names == set(re.findall(r"^\| `(wesher_\w+)` \|", document, re.MULTILINE))
     assert found == {
