@@ -176,7 +176,7 @@ class Fault(Enum):
         "replace them, or if they are gone, run: sudo wesher forget NAME")
     OWNER_REVOKES = ("this mesh has an owner, so its cluster key admits nobody and is never rotated",
         "to remove a node, have the owner run: wesher-owner HOST revoke NAME")
-    TOO_MANY_ROUTES = ("--routes does not fit in the bytes that a node can advertise, next to a token's certificate",
+    TOO_MANY_ROUTES = ("--routes does not fit in this node's metadata alongside a token's certificate",
         "choose a shorter LIST, [--routes LIST], and try again")
     KEY_NOT_SAVED = "the state file cannot be written (see the log)", "nothing has changed"
     LEAVE_INTERRUPTED = "the daemon exited before it had left the mesh", "see its log"
@@ -361,7 +361,7 @@ class Fault(Enum):
     NO_HANDSHAKE = "no recent handshake with {names}", "to see why, run: sudo wesher status --check"
     RENAMED = "{name} failed{since}, and {other} has its address now", f"if the host was renamed, {_FORGET}"
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
-    INSTANCE_GONE = ("{name}, which a token has admitted, has been terminated or cut off",
+    INSTANCE_GONE = ("{name}, which joined with a token, has been terminated or cut off",
         "if it is still running, run `sudo wesher status --check` there; otherwise there is nothing to clean up")
     FAILED_TOGETHER = ("{names} failed at the same time{since}",
         "{cure}; if their addresses have changed, look up the new ADDRESS of one, and [--join ADDRESS]")

@@ -9,35 +9,35 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} sends no metrics. Look at its log: journalctl -u wesher"
+          summary: "{{ $labels.instance }} cannot be scraped. Check its log: journalctl -u wesher"
       - alert: WesherMemberFailed
         expr: count by (job, peer) (wesher_peer_state{state="failed"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The member {{ $labels.peer }} has failed. Start it, or take it out of the mesh with: wesher forget NAME"
+          summary: "Node {{ $labels.peer }} has failed. Start it, or remove it from the mesh with: wesher forget NAME"
       - alert: WesherTunnelBroken
-        # An idle tunnel has no handshakes either. So this counts only if packets are sent.
+        # An idle tunnel has no handshakes either, so only alert while packets are being sent.
         expr: time() - wesher_peer_last_handshake_timestamp_seconds > 300 and rate(wesher_peer_sent_bytes_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} sends packets to {{ $labels.peer }}, but gets no answer through the tunnel. Run there: wesher status --check"
+          summary: "{{ $labels.instance }} sends packets to {{ $labels.peer }}, but gets no reply. On that node, run: wesher status --check"
       - alert: WesherMemberRefused
         expr: sum by (job, instance, part, reason) (wesher_refused_members) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value }} members: {{ $labels.reason }}. Their names are there in: wesher status"
+          summary: "{{ $labels.instance }} refuses {{ $value }} nodes: {{ $labels.reason }}. To list them, run on that node: wesher status"
       - alert: WesherProblem
         expr: wesher_problems > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} problems. Run there: wesher status --check"
+          summary: "{{ $labels.instance }} has {{ $value }} problems. On that node, run: wesher status --check"
       - alert: WesherGossipDegraded
         expr: wesher_gossip_health_score >= 4
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gets too few answers from the members. Look for lost packets or a busy processor there"
+          summary: "{{ $labels.instance }} has too many unanswered probes. Check it for packet loss or high CPU load"

@@ -110,7 +110,7 @@ def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None
     before = machine.snapshot(*STATE)
     done = RUN.install(machine, LATER)
     assert done.status == 1
-    assert f"{AGENT} does not start with wesher {LATER}-1. {NOW}-1 is running again" in done.err
+    assert f"{AGENT} failed to start with wesher {LATER}-1. {NOW}-1 is running again" in done.err
     assert status(machine)["version"] == NOW
     assert {} == differences(before, machine.snapshot(*STATE))
 

@@ -624,8 +624,11 @@ def test_a_member_does_not_reach_the_first_address_of_another_ipv6_network(route
 @pytest.mark.parametrize(
     ("variables", "reason"),
     [
-        ({"routes": "172.20.7.1/24"}, "/etc/default/wesher are wrong: '172.20.7.1/24' is not a valid subnet"),
-        ({"interface": "a b", "routes": OFFICE}, "/etc/default/wesher are wrong: 'a b' is not a valid interface name"),
+        ({"routes": "172.20.7.1/24"}, "/etc/default/wesher are invalid: '172.20.7.1/24' is not a valid subnet"),
+        (
+            {"interface": "a b", "routes": OFFICE},
+            "/etc/default/wesher are invalid: 'a b' is not a valid interface name",
+        ),
     ],
 )
 def test_a_wrong_setting_is_refused_with_its_place(router: Router, variables: dict[str, str], reason: str) -> None:

@@ -123,7 +123,7 @@ def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:
         ("--reach", "0.0.0.0/0"): "0.0.0.0/0 cannot be a subnet route",
         ("--net", "192.168.5.0/24"): "the guests already have addresses from 172.31.87.0/24; leave out --net",
         ("--endpoint", "https://vpn.example.org"): "is not a valid endpoint; use HOST or HOST:PORT",
-        ("--net", "192.168.9.1/32"): "pass one network with room for several guests",
+        ("--net", "192.168.9.1/32"): "pass a single network with room for several guests",
     }.items():
         assert reason in server.wesher(*add, *options, "tablet", check=False).stderr
     assert server.read(FILE) == before
@@ -143,7 +143,7 @@ def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:
         assert reason in server.wesher(*add, *options, "tablet", check=False).stderr
     rules = server.run("nft", "list", "ruleset").stdout
     server.run("ip", "link", "add", LINK, "type", "bridge")  # another program has taken the name
-    assert "the guests' link cannot be changed; " in server.wesher(*add, "tablet", check=False).stderr
+    assert "the guest interface cannot be changed; " in server.wesher(*add, "tablet", check=False).stderr
     assert server.run("nft", "list", "ruleset").stdout == rules
     assert server.run("ls", "/etc/wireguard").stdout == ""
 

@@ -216,7 +216,7 @@ SERIES: Final = {
 def test_a_broken_tunnel_raises_an_alert_and_an_idle_one_does_not(tmp_path: Path) -> None:
     """Neither of them has had a handshake for long. Only through the broken one, packets are sent."""
     labels = {"severity": "warning", "instance": "a", "peer": "broken"}
-    summary = "a sends packets to broken, but gets no answer through the tunnel. Run there: wesher status --check"
+    summary = "a sends packets to broken, but gets no reply. On that node, run: wesher status --check"
     tests = {
         "rule_files": [str(GRAFANA / "alerts.yaml")],
         "tests": [

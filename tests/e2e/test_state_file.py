@@ -336,7 +336,7 @@ def test_a_state_file_of_a_newer_version_is_used_and_copied_once(node: Node) -> 
 
     assert cluster_key(node) == KEY_TEXT
     assert said(daemon, node) == [
-        "state file …/wgoverlay.json: wesher ignores a part that this version does not know; the previous file was "
+        "state file …/wgoverlay.json: ignoring a part that this version does not recognize; the previous file was "
         "backed up to …/wgoverlay.json.old-1"
     ]
     assert node.read(f"{FILE}.old-1") == newer_text

@@ -143,7 +143,7 @@ def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab
 
     for suffix in ("", ".pub"):
         web.write(KEY + suffix, db1.read(KEY + suffix))
-    assert_refused(Mesh(web, ()).sign("invite", "--for", "app-*"), "on a node that is here to stay")
+    assert_refused(Mesh(web, ()).sign("invite", "--for", "app-*"), "on an approved node")
     assert_refused(Mesh(web, ()).sign("revoke", "web-*"), "revoke it from another one")
 
 

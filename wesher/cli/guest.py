@@ -89,7 +89,7 @@ def _parse_guest_address_pool(ctx: click.Context, param: click.Parameter, text: 
         return None
     (net, *others) = _parse_networks(ctx, param, text)
     if others or net.num_addresses < _MIN_ADDRESSES:
-        raise click.BadParameter("pass one network with room for several guests, such as 192.168.201.0/24")
+        raise click.BadParameter("pass a single network with room for several guests, such as 192.168.201.0/24")
     return net
 
 

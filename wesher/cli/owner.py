@@ -84,7 +84,7 @@ def approve(
     daemon: Daemon,
 ) -> None:
     """Signs the node's NAME, public KEY and overlay ADDRESS with the owner's key. `wesher status` on that node shows
-    the full command to run. ADDRESS defaults to the one that follows from the name.
+    the full command to run. ADDRESS defaults to the one derived from the name.
 
     Without arguments, approves this node itself, at the next free address if its own was approved for another.
 
@@ -311,7 +311,7 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
     they return. You can revoke several nodes at once.
 
     The mesh must have an owner. A revocation can't be undone; to readmit the host, give it a new key and approve that.
-    It counts for as long as its signer is an owner, so repeat another owner's revocations before you remove that owner.
+    It holds for as long as its signer is an owner, so repeat another owner's revocations before you remove that owner.
 
     A NAME such as 'web-*' stands for every token from `wesher invite --for 'web-*'`, and all nodes that they have
     admitted. To revoke only one of those tokens, pass the KEY that `wesher invite --list` shows.

@@ -82,7 +82,9 @@ def uninstall(purge: bool) -> None:
     click.echo("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
     ignore_signals()
     uninstall(release, purge=purge)
-    click.echo("wesher is removed." if purge else "wesher is removed. Its state, keys, settings and users were kept.")
+    click.echo(
+        "wesher is removed." if purge else "wesher has been removed. Its state, keys, settings and users were kept."
+    )
 
 
 def _echo_if_possible(line: str) -> None:

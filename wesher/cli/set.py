@@ -141,7 +141,9 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Mapping[str, str], *,
     except UserError as error:
         if force:
             return
-        raise CommandError(f"cannot tell whom these rules would cut off, so they need --force: {error}") from None
+        raise CommandError(
+            f"cannot tell which connections these rules would cut off, so they need --force: {error}"
+        ) from None
     for rule in find_unmatched_rules(rules, members):
         warn(f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names")
     through_tunnels = [

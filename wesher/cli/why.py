@@ -25,7 +25,7 @@ from wesher.text import Name, abbreviate_list
 @click.command()
 @click.argument("node", shell_complete=complete_member)
 @click.argument("other", required=False, shell_complete=complete_member)
-@click.option("--json", "as_json", is_flag=True, help="Print the answer as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @pass_daemon
 def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     """Checks each step from gossip to the tunnel, from both ends, and prints the fix for the first one that is broken.

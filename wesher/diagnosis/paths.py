@@ -16,8 +16,8 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "trying":     ("trying direct", "NAT traversal is still in progress"),
     "failed":     ("NAT traversal failed", "NAT traversal has failed, probably due to a symmetric NAT or a firewall"),
     "lost":       ("direct path lost", "the direct path has stopped working"),
-    "disabled":   ("no-direct here", "this node has the option no-direct"),
-    "declined":   ("no-direct there", "{name} has the option no-direct"),
+    "disabled":   ("no-direct here", "this node has no-direct set"),
+    "declined":   ("no-direct there", "{name} has no-direct set"),
     "no_address": ("no public address", "the relay sees no public addresses of the same IP version for the two nodes"),
     "unanswered": ("no answer to NAT traversal", "{name} or the relay has not answered during NAT traversal"),
 }  # fmt: skip

@@ -187,7 +187,7 @@ def is_up() -> bool:
 
 def describe_link_down() -> str:
     start = f"systemctl start {SERVICE}" if has_systemd() else describe_manual_start()
-    return f"the guests have no access, because their link is down; run: sudo {start}"
+    return f"the guests have no access, because their interface is down; run: sudo {start}"
 
 
 def find_problems(text: str) -> Iterator[str]:
@@ -308,5 +308,5 @@ def _run(*command: str, given: str = "") -> str:
     if done.returncode != 0:
         reasons = [line for line in done.stderr.splitlines() if line and not line.startswith("[")]  # wg-quick's steps
         reason = reasons[0] if reasons else f"exit status {done.returncode}"
-        raise CommandError(f"the guests' link cannot be changed; {command[0]} {command[1]} reports: {reason}")
+        raise CommandError(f"the guest interface cannot be changed; {command[0]} {command[1]} reports: {reason}")
     return done.stdout.strip()

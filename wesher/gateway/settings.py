@@ -69,7 +69,7 @@ def _read_overlay(path: str, overrides: Mapping[str, str], mistakes: list[UserEr
         interface = _parse("interface", variables)
         return Overlay(interface, _parse("overlay-net", variables), _get_subnets(_parse("routes", variables) or ()))
     except ValueError as error:
-        mistake = UserError(f"the settings in {path} are wrong: {error}")
+        mistake = UserError(f"the settings in {path} are invalid: {error}")
     if mistakes is None or os.geteuid() != 0:
         raise mistake
     mistakes.append(mistake)

@@ -125,7 +125,7 @@ def _restart_services(
     failed = services.restart(units)
     if not failed:
         return
-    problem = f"{failed[0]} does not start with wesher {os.path.basename(release)}"
+    problem = f"{failed[0]} failed to start with wesher {os.path.basename(release)}"
     previous = outdated[failed[0]]
     if not can_roll_back or not os.path.isdir(previous):
         warn(f"{problem}; see: sudo journalctl -u {failed[0]}")
@@ -133,7 +133,7 @@ def _restart_services(
     with layout.prepare_switch(previous) as switch:
         switch()
     systemctl("daemon-reload")
-    outcome = "is installed again, but does not start either" if services.restart(units) else "is running again"
+    outcome = "was restored, but failed to start too" if services.restart(units) else "is running again"
     raise UserError(f"{problem}. {os.path.basename(previous)} {outcome}; see: sudo journalctl -u {failed[0]}")
 
 
@@ -144,4 +144,4 @@ def _provide_wireguard(*, start: bool) -> None:
     if are_modules_removed():
         warn(str(Fault.MODULES_REMOVED()))
     elif run_program("systemctl", "enable", *["--now"] * start, _WIREGUARD_GO).returncode != 0:
-        warn(f"this kernel has no WireGuard, and wireguard-go does not start; see: sudo journalctl -u {_WIREGUARD_GO}")
+        warn(f"this kernel has no WireGuard, and wireguard-go failed to start; see: sudo journalctl -u {_WIREGUARD_GO}")

@@ -125,7 +125,7 @@ class ClusterKeys:
         if not any(key.phase is KeyPhase.USED for key in self.held):
             raise ValueError("no key to encrypt with")
         if len(self.held) > MAX_HELD_KEYS or len({key.key for key in self.held}) != len(self.held):
-            raise ValueError("too many keys, or one twice")
+            raise ValueError("too many keys, or a duplicate")
 
     @classmethod
     def from_key(cls, key: bytes) -> ClusterKeys:

@@ -48,7 +48,7 @@ _KEY_LINE = re.compile(rb'^[ \t]*"(?i:ClusterKey)":[ \t]*"([A-Za-z0-9+/]{42}[AEI
 """Matches a complete cluster key, even in a damaged file: the base64 of exactly 32 bytes, whose last digit has two zero
 bits. A partial key lacks the padding. Text inside another field can't match, as JSON escapes newlines and quotes."""
 
-_PARTLY_KNOWN_REMARK = "wesher ignores a part that this version does not know"
+_PARTLY_KNOWN_REMARK = "ignoring a part that this version does not recognize"
 
 _read_address = lru_cache(maxsize=MAX_NODES)(ip_address)  # every membership change reads all the addresses
 

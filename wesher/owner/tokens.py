@@ -90,9 +90,7 @@ def issue_token(mesh: OwnedMesh, prefix: str) -> Grant:
     revoked = mesh.find_revoked(statements)
     approved = {one.name for one in statements.certificates}
     if mesh.own_name not in approved:  # it would be the token's first contact
-        raise CommandError(
-            f"no owner has approved {Name(mesh.own_name)}; create the token on a node that is here to stay"
-        )
+        raise CommandError(f"no owner has approved {Name(mesh.own_name)}; create the token on an approved node")
     approved |= {name for key, name in record.names.items() if key not in revoked and not name.endswith("*")}
     if covered := sorted(Name(name) for name in approved if covers(prefix, name)):
         raise CommandError(

@@ -48,7 +48,7 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
             return f"{failed[0]} fails: {_read_error(failed[0], since)}"
         if all(name in started and started[name]["ActiveState"] == "active" for name in units):
             return ""
-    return f"{unit}.service does not start within {START_TIMEOUT_S:.0f} s: {_read_error(unit, since)}"
+    return f"{unit}.service did not start within {START_TIMEOUT_S:.0f} s: {_read_error(unit, since)}"
 
 
 def _show(unit: str) -> dict[str, str]:

@@ -253,7 +253,7 @@ def test_a_file_of_a_newer_version_is_used_as_far_as_it_is_known(fields: dict[st
     state = parse_state(file_with(**fields))
 
     assert state.cluster_key == KEY
-    assert state.remark == "wesher ignores a part that this version does not know"
+    assert state.remark == "ignoring a part that this version does not recognize"
 
 
 def test_all_known_data_of_a_newer_file_are_used() -> None:

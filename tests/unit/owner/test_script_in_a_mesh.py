@@ -106,7 +106,7 @@ def test_a_host_cannot_hide_a_member_by_claiming_its_name_too(owned: Mesh, comma
     owned.claim("db1", "node web9")
     owned.claim("db2", "member web9 alive unapproved")
     session = owned.run(f"{command} db1 db2", declining="Replace")
-    assert (session.status, "db1 describes itself as no honest node does" in session.screen) == (1, True)
+    assert (session.status, "db1 sent an invalid description of itself" in session.screen) == (1, True)
 
 
 def test_init_succeeds_only_once_every_host_runs_closed(owned: Mesh) -> None:

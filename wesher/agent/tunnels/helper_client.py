@@ -223,7 +223,7 @@ class HelperClient:
             if violation.code is ViolationCode.VERSION and is_hello and pending is not None and not pending.done():
                 # Such a helper refuses HELLO in its own version of the protocol, which this agent can't decode.
                 pending.set_exception(HelperRefused(Op.HELLO, EPROTONOSUPPORT))
-            self._disconnect(f"the helper broke the protocol: {violation.code.value}")
+            self._disconnect(f"protocol violation by the helper: {violation.code.value}")
 
     def _dispatch(self, data: bytes) -> None:
         """Pass an event to `on_event`, or a reply to the request that is waiting for it. Raises Violation."""

@@ -274,7 +274,7 @@ class HolePuncher:
                 is_in_doubt = watch.needs_test(status.rx_bytes, status.tx_bytes, monotonic())
                 if is_in_doubt and not await self._test(pair, status):
                     await self._fall_back(pair)
-        log.info("tunnel to %a: the direct path has ended", pair.name)
+        log.info("tunnel to %a: the direct path was lost", pair.name)
         pair.schedule.on_lost(monotonic() - began_at, monotonic())
         pair.offer_at = monotonic() + liveness.TEST_S  # by then, the relay knows if that is due to a new address
 

@@ -52,7 +52,7 @@ def serve() -> None:
             if (clients := read_clients()) is None:
                 return
             if clients.server != address:
-                raise UserError("the guests' link has a new address; run: sudo wesher gateway")
+                raise UserError("the guest interface has a new address; run: sudo wesher gateway")
             meshes = {**clients.meshes, address: ""}  # this host may ask whether the server is up
             if udp in readable:
                 with suppress(OSError):
@@ -82,7 +82,7 @@ def _listen(address: Address, kind: socket.SocketKind) -> socket.socket:
     except OSError as error:
         listener.close()
         raise UserError(
-            f"port {NAMES_PORT} cannot be used for the guests' names: {error.strerror}; "
+            f"port {NAMES_PORT} cannot be used for the guests' name server: {error.strerror}; "
             f"see: sudo ss -lntup sport = {NAMES_PORT}"
         ) from None
     return listener

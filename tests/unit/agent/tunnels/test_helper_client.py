@@ -236,9 +236,9 @@ def test_an_invalid_reply_ends_the_connection(sent, reason):
         await helper.receive()
         helper.connection.send(sent)
         for waiting in (asked, client.read_status()):
-            with pytest.raises(HelperGone, match=f"^the helper broke the protocol: {reason}$"):
+            with pytest.raises(HelperGone, match=f"^protocol violation by the helper: {reason}$"):
                 await waiting
-        assert await client.gone == f"the helper broke the protocol: {reason}"
+        assert await client.gone == f"protocol violation by the helper: {reason}"
 
     run_scenario(scenario)
 
@@ -261,7 +261,7 @@ def test_a_helper_of_another_version_is_reported_as_such():
         await first
         await helper.receive()
         helper.connection.send(refusal)
-        with pytest.raises(HelperGone, match=r"^the helper broke the protocol: version$"):
+        with pytest.raises(HelperGone, match=r"^protocol violation by the helper: version$"):
             await second
 
     run_scenario(at_the_start)
@@ -277,7 +277,7 @@ def test_an_unexpected_reply_ends_the_connection():
         helper.send_reply(1, ADDRESS)
         assert await asked == ADDRESS.address
         helper.send_reply(1, ADDRESS)
-        assert await client.gone == "the helper broke the protocol: sequence"
+        assert await client.gone == "protocol violation by the helper: sequence"
 
     run_scenario(scenario)
 
