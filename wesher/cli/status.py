@@ -91,6 +91,11 @@ _COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, _DEGRADED_URGENCY: Colou
 def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
     """Problems and refused nodes are listed first, followed by subnet routes, peers and, for root, guests.
 
+    STATE and RTT come from gossip, so a tunnel may still work when its node has failed. Under HANDSHAKE, `idle` means
+    that the tunnel is ready but unused, and `never` that the peer has not answered. A narrow terminal drops columns.
+
+    --check also tests idle tunnels, which can take half a minute if some nodes don't answer.
+
     Needs root or the agent's group. Exits with status 3 if the daemon is not running.
     """
     if watch:
