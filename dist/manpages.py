@@ -194,9 +194,11 @@ class CommandHelp(NamedTuple):
 def describe_commands(group: click.Group = cli, before: str = "") -> Iterator[CommandHelp]:
     """Yield the commands other than `agent` in alphabetical order, without the options that are documented once."""
     for word, command in sorted(group.commands.items()):
+        if word == "agent" or command.hidden:
+            continue
         if isinstance(command, click.Group):
             yield from describe_commands(command, f"{before}{word} ")
-        elif word != "agent" and not command.hidden:
+        else:
             yield _describe_command(f"{before}{word}", command)
 
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from dist.reference import DIRECTORY, make_pages
-from tests.golden.interfaces import list_json_fields
+from tests.golden.interfaces import list_commands, list_json_fields
 
 PAGES = make_pages()
 
@@ -29,3 +29,8 @@ def test_the_json_page_names_every_field_and_value_under_its_command() -> None:
             words = words[:1]  # its fields are those of `guest list`
         missing |= {(command, word) for word in words if word not in documented}
     assert not missing
+
+
+def test_the_commands_page_has_exactly_the_commands_that_help_lists() -> None:
+    visible = {line.split()[1] for line in list_commands() if re.fullmatch(r"wesher( \w[\w-]*)+", line)}
+    assert visible - {"agent"} == set(re.findall(r"^## wesher (\S+)", PAGES["commands.md"], re.MULTILINE))
