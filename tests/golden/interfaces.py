@@ -119,7 +119,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     examined = {"cli.why.try_direct_path": MagicMock(), "cli.why.examine_target": (_TEXT, steps)}
     yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
 
-    host = {
+    host: dict[str, Any] = {
         "cli.status._read_status": None,
         "cli.status._read_guests_file": "",
         "diagnosis.examiner.TunnelExaminer": MagicMock(explain_status=lambda: [_TEXT]),
@@ -160,7 +160,9 @@ def list_json_fields() -> Iterator[str]:
 
 def sample_metrics() -> Iterable[Metric]:
     """Return every metric that a node can serve, with a sample."""
-    special = defaultdict(lambda: 1, active_names={_TEXT}, gossip_errors={_TEXT: 1}, punch_results={_TEXT: 1})
+    special: dict[str, Any] = defaultdict(
+        lambda: 1, active_names={_TEXT}, gossip_errors={_TEXT: 1}, punch_results={_TEXT: 1}
+    )
     _, *names = inspect.signature(format_metrics).parameters
     page = format_metrics(_make_answer(answers.NodeStatus), **{name: special[name] for name in names})
     return text_string_to_metric_families(page.decode())
