@@ -18,7 +18,7 @@ from subprocess import TimeoutExpired
 from typing import Final
 
 from privhelper.addressing import Network
-from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS, rename
+from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS, rename, status
 from tests.e2e.split import (
     BOTH,
     HELPERS,
@@ -45,7 +45,7 @@ ENDS_WITH: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
 """The programs that end if one program is killed."""
 
 START_TIMEOUT_S: Final = 30.0
-"""Seconds until a daemon has its overlay address. A start takes 1.2 s of processor time, and several start together.
+"""Seconds until a daemon answers `status`. A start takes 1.2 s of processor time, and several start together.
 Before that, no event stops the daemon: until the interpreter has set its handlers, a signal has the kernel's default
 effect."""
 
@@ -117,9 +117,8 @@ class Machine:
         for role, begin in self._start_functions(options).items():
             if role not in self._runs:
                 self._runs[role] = ProgramRun(role, begin(), time.monotonic())
-        said = f"'{self.name}' is "
         main = self._main("agent")
-        until(lambda: said in main.stderr_text() or not main.alive(), START_TIMEOUT_S, f"{self.name} has its address")
+        until(lambda: not main.alive() or status(self.node), START_TIMEOUT_S, f"{self.name} answers")
         self.is_up = True
 
     def _start_functions(self, options: list[str]) -> dict[str, Callable[[], Daemon]]:
@@ -165,13 +164,13 @@ class Machine:
         for role in roles:
             run = self._runs[role]
             try:
-                status = run.daemon.wait(bound(STOP_TIMEOUT_S))
+                code = run.daemon.wait(bound(STOP_TIMEOUT_S))
             except TimeoutExpired:
                 self._complain(f"{role} has not ended {STOP_TIMEOUT_S:g} s after it was {ending}")
                 run.daemon.kill()
-                status = -signal.SIGKILL
-            if ending == "stopped" and status != 0:
-                self._complain(f"{role} was told to stop, and ended with {status}")
+                code = -signal.SIGKILL
+            if ending == "stopped" and code != 0:
+                self._complain(f"{role} was told to stop, and ended with {code}")
             self._remove(run, ending)
 
     def collect_ended(self) -> bool:
