@@ -1,0 +1,139 @@
+"""`python -m tests.tools.mixed_mesh BINARY`, as root: check a mesh that is half this wesher and half the real Go one.
+
+tests/interop has to make do with memberlist, because Debian doesn't package the Go wesher. After each step here, every
+node must have exactly the others as WireGuard peers and in its hosts file, and ping them by name. Only a node's first
+start has `--join`, so the later ones depend on the state file, whichever program wrote it.
+
+Go 0.2.6 and later versions can't read each other's metadata, so run this once for each.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import redirect_stdout, suppress
+from functools import partial
+from itertools import permutations
+from pathlib import Path
+from typing import Final
+
+from tests.e2e.mesh import INTERFACE, has_nothing_left, overlay_addresses, peer_keys, public_key
+from tests.lab import Lab, Node, until, wesher_command
+from tests.tools.bench.node import Program
+
+STEP_TIMEOUT_S: Final = 90.0
+"""A Go node that misses a rumour catches up at its next push/pull, which comes once a minute."""
+
+STOP_TIMEOUT_S: Final = 20.0
+"""Both programs may spend ten seconds on announcing that they leave."""
+
+MAX_GO_STARTS: Final = 3
+
+
+def main() -> int:
+    """Return the exit status."""
+    parser = argparse.ArgumentParser(prog="python -m tests.tools.mixed_mesh")
+    parser.add_argument("binary", type=Path, help="the Go wesher; the lab's nodes can't see /tmp or /run")
+    go = Program(str(parser.parse_args().binary.resolve()), is_ours=False)
+    if not Path(go.path).is_file() or not go.is_go:
+        parser.error(f"{go.path} is not a Go wesher")
+    stdout, begin = sys.stdout, time.monotonic()
+    with redirect_stdout(sys.stderr), Lab(4) as lab:
+        for step, nodes in take_steps(lab.nodes, go, Program(wesher_command(), is_ours=True)):
+            seconds = until(partial(is_mesh, nodes), STEP_TIMEOUT_S, step)
+            print(f"{seconds:5.1f} s  {step}", file=stdout, flush=True)
+    print(f"passed in {time.monotonic() - begin:.0f} s")
+    return 0
+
+
+def take_steps(nodes: Sequence[Node], go: Program, ours: Program) -> Iterator[tuple[str, Sequence[Node]]]:
+    """Take one step at a time, and yield its name and the nodes that must then form the mesh."""
+    go1, ours1, go2, ours2 = nodes
+    start(go, go1)
+    until(lambda: go1.run("ss", "-Hltn", "sport = :7946").stdout, 20, "the first node listens")
+    start(ours, ours1, "--join", go1.address)
+    yield "our node joins a Go node", nodes[:2]
+    start(go, go2, "--join", ours1.address)
+    yield "a Go node joins ours", nodes[:3]
+    start(ours, ours2, "--join", ours1.address)
+    yield "our node joins ours", nodes
+
+    stop(ours2)
+    start(ours, ours2)
+    yield "our node restarts", nodes
+    stop(go2)
+    yield "a Go node restarts" + rejoin(go, go2), nodes
+
+    address = ours1.resolve(go1.name)
+    stop(go1)
+    start(ours, go1)
+    yield "ours replaces a Go node", nodes
+    assert ours1.resolve(go1.name) == address, "the overlay address has changed"
+    go1.wesher("leave")
+    stop(go1)
+    go1.run("cp", f"{go1.state_dir}/{INTERFACE}.json", f"{go1.state_dir}/state.json")  # where 0.2.6 looks for it
+    yield "the Go wesher takes that node back" + rejoin(go, go1), nodes
+    assert ours1.resolve(go1.name) == address, "the overlay address has changed"
+
+    for node in (ours1, ours2):
+        until(partial(node.wesher, "status", "--check"), STEP_TIMEOUT_S, f"{node.name} reports no problem")
+    ours2.wesher("leave")
+    assert has_nothing_left(ours2), "wesher leave has left something behind"
+    yield "our node leaves", nodes[:3]
+    stop(go2)
+    yield "a Go node leaves", nodes[:2]
+
+
+def start(program: Program, node: Node, *arguments: str) -> None:
+    program.prepare(node)
+    program.start(node, *arguments)
+
+
+def rejoin(go: Program, node: Node) -> str:
+    """Start the Go wesher on a node that the mesh remembers, and return a remark if that took several attempts.
+
+    Go commit 8887b51 listens for gossip a moment before it subscribes to membership changes. If one of our nodes, which
+    keep calling missing members, gets through in between, the Go node has no tunnels until the next change.
+    """
+    for lost in range(MAX_GO_STARTS):
+        start(go, node)
+        with suppress(AssertionError):
+            until(lambda: peer_keys(node), 10, f"{node.name} has peers")
+            return f" (NOTE: {lost} of its starts got no tunnels, and had to be repeated)" if lost else ""
+        stop(node)
+    raise AssertionError(f"the Go wesher on {node.name} got no tunnels in {MAX_GO_STARTS} starts")
+
+
+def stop(node: Node) -> None:
+    """Stop the node's daemon if it is still running, and wait until its interface is gone."""
+    daemon = node.daemons[-1]
+    if daemon.alive():
+        daemon.signal(signal.SIGTERM)
+    assert daemon.wait(STOP_TIMEOUT_S) == 0, f"{node.name} did not stop cleanly"
+    until(lambda: not node.inside.processes() and INTERFACE not in node.links(), 10, f"{node.name} has stopped")
+
+
+def is_mesh(nodes: Sequence[Node]) -> bool:
+    """Return True, or raise AssertionError with the first thing that is wrong."""
+    for node in nodes:
+        others = [other for other in nodes if other is not node]
+        names, keys = list_names(node), peer_keys(node)
+        assert names == sorted(other.name for other in others), f"{node.name} has the names {names}"
+        assert keys == set(map(public_key, others)), f"{node.name} has the peers {keys}"
+    for node, other in permutations(nodes, 2):
+        assert node.resolve(other.name) in overlay_addresses(other), f"{node.name} resolves {other.name} wrongly"
+        assert node.ping(other.name), f"{node.name} can't ping {other.name}"
+    return True
+
+
+def list_names(node: Node) -> list[str]:
+    """Return the names that any wesher has put into the hosts file. Go 0.2.6 marks its lines differently."""
+    lines = node.hosts().decode().lower().splitlines()
+    return sorted(line.split()[1] for line in lines if "# ! managed automatically" in line and line[0] != "#")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
