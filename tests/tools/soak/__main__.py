@@ -1,4 +1,4 @@
-"""`python -m tests.tools.soak [--nodes 20] [--minutes 30] [--seed N]`, as root: a random event hits a mesh every 2 s.
+"""`python -m tests.tools.soak [--nodes 20] [--minutes 30] [--nat] [--owner]`, as root: disturb a mesh every 2 s.
 
 The events of events.py hit a mesh in the lab: restarts, kills, cuts, key rotations, equal addresses and moves. Half of
 the machines use each layout. When the time is over, the machines are left alone. Then four things must be true:
@@ -7,6 +7,10 @@ the machines use each layout. When the time is over, the machines are left alone
                     recovery_limit.py
     log_check.py    The logs have no unexpected line
     growth.py       Processes that were never stopped have not grown
+
+With `--nat`, half of the machines are public, and the others sit in pairs behind routers whose addresses change. With
+`--owner`, an owner approves the machines, and keeps revoking one and approving its new key; every node must end up with
+every revocation. Such a mesh has no key rotations and no equal addresses.
 
 The exit status is 0 or 1. After a failure, a directory has all logs.
 """
@@ -33,6 +37,8 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=30.0)
     parser.add_argument("--seed", type=int, default=SystemRandom().randrange(10**6))
     parser.add_argument("--every", type=float, default=2.0, help="seconds between two events")
+    parser.add_argument("--nat", action="store_true", help="put half of the machines behind routers that move")
+    parser.add_argument("--owner", action="store_true", help="give the mesh an owner, who approves and revokes")
     parser.add_argument("--without", action="append", default=[], help="an ability whose events are left out")
     parser.add_argument("--directory", type=Path, help="logs and story, kept; else only after a failure")
     options = parser.parse_args()
@@ -52,10 +58,10 @@ def main() -> int:
             minutes=options.minutes,
             directory=directory,
             without=options.without,
+            has_nat=options.nat,
+            has_owner=options.owner,
             say=say,
         )
-        for ability in sorted(soak.lacks):
-            say(f"NOT DRAWN: what needs {ability}, which this program has not")
         begin = time.monotonic()
         try:
             problems = soak.run()

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 class Event:
     """An event. `candidates` returns the machines to which it can happen now.
 
-    `happen` begins the event, and returns a description. `needs` is an ability that the program must have (ABILITIES in
-    soak.py), or "" if each version has it.
+    `happen` begins the event, and returns a description. `needs` is something that not every run has, such as an owner
+    (see `Soak.lacks`), or "".
     """
 
     kind: str
@@ -60,7 +60,19 @@ def _in_reach(soak: Soak) -> list[Machine]:
 def _movable(soak: Soak) -> list[Machine]:
     """Return the running machines to which no `--join` points. An operator who moves another machine would change
     `--join` too."""
-    return [m for m in soak.machines if m.is_up and not m.witness]
+    return [m for m in soak.machines if m.is_up and not m.witness and not m.router]
+
+
+def _stoppable_without_nat(soak: Soak) -> list[Machine]:
+    return [m for m in _stoppable(soak) if not m.router]
+
+
+def _stoppable_in_reach(soak: Soak) -> list[Machine]:
+    return [m for m in _stoppable(soak) if m not in soak.cut_off]
+
+
+def _behind_nat(soak: Soak) -> list[Machine]:
+    return [m for m in soak.machines if m.router]
 
 
 def _cuttable(soak: Soak) -> list[Machine]:
@@ -145,6 +157,18 @@ def _rotate(soak: Soak, machine: Machine) -> str:
     return f"{machine.name}: key rotate"
 
 
+def _move_router(soak: Soak, machine: Machine) -> str:
+    assert machine.router
+    machine.router.move()
+    return f"{machine.name}'s router moves to {machine.router.address}"
+
+
+def _revoke(soak: Soak, machine: Machine) -> str:
+    witness = soak.rng.choice([m for m in soak.machines if m.witness])
+    end = partial(soak.revoke, machine, witness)
+    return soak.take_away(machine, end, f"is revoked through {witness.name}, and gets a new key")
+
+
 EVENTS: Final = (
     Event("restart", "restart", _stoppable, _restart),
     Event("restart", "restart of the agent", _stoppable_split, _restart_agent),
@@ -155,10 +179,12 @@ EVENTS: Final = (
     Event("cut", "cut", _cuttable, _cut),
     Event("heal", "heal", _cut_off, _heal),
     Event("rotate", "rotate", _in_reach, _rotate, needs="key rotate"),
-    Event("collide", "collide", lambda soak: [m for m in _stoppable(soak) if m not in soak.cut_off], _collide),
-    Event("address change", "move", _stoppable, _move),
-    Event("address change", "crash and move", _stoppable, _crash_and_move),
+    Event("collide", "collide", _stoppable_in_reach, _collide, needs="free choice of addresses"),
+    Event("address change", "move", _stoppable_without_nat, _move),
+    Event("address change", "crash and move", _stoppable_without_nat, _crash_and_move),
     Event("address change", "change under the daemon", _movable, _readdress, needs="following an address"),
+    Event("router", "move of the router", _behind_nat, _move_router, needs="NAT"),
+    Event("revoke", "revoke", _stoppable, _revoke, needs="an owner"),
 )
 
 

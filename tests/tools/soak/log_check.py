@@ -27,6 +27,9 @@ NAME_TAKEN: Final = "not joined: the node at "
 """A crashed node that returns at another address may also log this, because the others still know its old address. At
 the end, its status must show that this problem has gone."""
 
+NEW_KEY: Final = "wesher: warning: created the node key "
+"""The launcher prints this as plain text, whatever the log format."""
+
 WIREGUARD: Final = re.compile(r"(DEBUG|INFO|ERROR): \(\w+\) ")
 
 
@@ -34,7 +37,7 @@ def complaints(text: str, ending: str, *, has_moved: bool) -> Iterator[str]:
     """Yield the unexpected lines in the output of one process. `ending` is the way in which it ended."""
     allowed = (*ERRORS, (NAME_TAKEN, ALWAYS)) if has_moved else ERRORS
     for line in text.splitlines():
-        if not WIREGUARD.match(line) and not _is_allowed(line, ending, allowed):
+        if not WIREGUARD.match(line) and not line.startswith(NEW_KEY) and not _is_allowed(line, ending, allowed):
             yield line
 
 

@@ -13,6 +13,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 from pathlib import Path
 from subprocess import TimeoutExpired
 from typing import Final
@@ -29,8 +30,10 @@ from tests.e2e.split import (
     start_wireguard,
     without,
 )
-from tests.lab import Daemon, Node, bound, until, wesher_command
+from tests.lab import Daemon, Node, Router, bound, until, wesher_command
+from tests.lab.internet import attach
 from tests.tools.soak.log_check import complaints
+from tests.tools.soak.owner import NODE_KEY_FILE, MeshOwner
 
 LAUNCHED, SPLIT = "launched", "split"
 
@@ -66,7 +69,7 @@ class Machine:
     """A machine of the lab. No event stops a `witness`, so that its growth can be measured over the whole run.
 
     `contacts` are the addresses for `--join` at each start. Other machines get `--join` only at their first start, and
-    later find the members through their state file.
+    later find the members through their state file. A machine with a `router` is behind NAT.
     """
 
     def __init__(
@@ -79,11 +82,15 @@ class Machine:
         net: Network,
         options: Sequence[str],
         file: Path,
+        router: Router | None,
+        owner: MeshOwner | None,
     ) -> None:
         self.node = node
         self.layout = layout
         self.witness = witness
         self.net = net
+        self.router = router
+        self._owner = owner
         self.complaints: list[str] = []
         """All problems so far."""
         self.starts = 0
@@ -106,7 +113,7 @@ class Machine:
 
     def start(self, *first: str) -> None:
         """Start all missing programs. At the first start, the machine joins `first`, and gets the cluster key."""
-        options = [*self._options]
+        options = [*self._options, *(self._owner.options if self._owner else ())]
         if contacts := [*self._contacts, *first]:
             options += ["--join", ",".join(contacts)]
         if self.starts == 0:
@@ -119,6 +126,8 @@ class Machine:
                 self._runs[role] = ProgramRun(role, begin(), time.monotonic())
         main = self._main("agent")
         until(lambda: not main.alive() or status(self.node), START_TIMEOUT_S, f"{self.name} answers")
+        if self._owner and main.alive():
+            self._owner.approve(self.node)
         self.is_up = True
 
     def _start_functions(self, options: list[str]) -> dict[str, Callable[[], Daemon]]:
@@ -209,10 +218,17 @@ class Machine:
         """Change the host name. The machine must not run."""
         rename(self.node, name)
 
+    def remove_key(self) -> None:
+        """Make the next start create a new node key. The machine must not run."""
+        self.node.run("rm", NODE_KEY_FILE)
+
     def readdress(self, address: str) -> None:
-        """Replace the address by another one of the same network."""
+        """Replace a public address by another one, or a private address by another one of the same network."""
         node = self.node
-        node.inside.ip(f"address del {node.address}/24 dev eth0", f"address add {address}/24 dev eth0")
+        if ip_address(address).is_global:
+            node.inside.ip(f"address del {node.address}/32 dev eth0", *attach("eth0", address))
+        else:
+            node.inside.ip(f"address del {node.address}/24 dev eth0", f"address add {address}/24 dev eth0")
         node.address = address
         self._has_moved = True
 

@@ -2,7 +2,8 @@
 
 The real state is a machine's own device (key and overlay address) and its network address. Nothing comes from gossip.
 For each other machine, there must be exactly one WireGuard peer, one route and one hosts line. The operator's part of
-the hosts file must not have changed by a single byte.
+the hosts file must not have changed by a single byte. The endpoint of a peer behind NAT isn't compared, because it may
+be a router, a neighbour or a relay; the final pings show that it works.
 """
 
 from __future__ import annotations
@@ -106,7 +107,10 @@ def _compare(machine: Machine, machines: Sequence[Machine], found: dict[str, Sta
     }
     names = {found[name].key: name for name in others}
     for key in peers.keys() | has.peers.keys():
-        if (want := peers.get(key)) != (there := has.peers.get(key)):
+        want, there = peers.get(key), has.peers.get(key)
+        if want and there and others[names[key]].router:
+            want = (there[0], want[1])
+        if want != there:
             yield f"peer {names.get(key, key)}: {there}, should be {want}"
     if has.routes != frozenset(own.values()):
         yield f"routes: {sorted(has.routes ^ frozenset(own.values()))} too many or missing"

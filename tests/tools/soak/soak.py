@@ -18,18 +18,19 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from importlib.util import find_spec
 from ipaddress import ip_network
-from itertools import count
+from itertools import count, cycle
 from pathlib import Path
 from random import Random
 from threading import Event as Flag
 from typing import Final
 
 from privhelper.addressing import Network
-from tests.lab import Lab, Node, bound, until, wesher_command
+from tests.lab import Kind, Lab, Node, Router, bound, make_public, until, wesher_command
 from tests.tools.soak import growth, log_check, mesh_check, recovery_limit
 from tests.tools.soak.events import EVENTS, draw
 from tests.tools.soak.growth import Growth
 from tests.tools.soak.machine import LAUNCHED, SPLIT, Machine
+from tests.tools.soak.owner import MeshOwner
 
 NET: Final[Network] = ip_network("10.20.30.0/24")
 """A small net, in which names often lead to the same address."""
@@ -77,6 +78,18 @@ ABILITIES: Final[dict[str, Callable[[Node], bool]]] = {
 """Abilities that events may need, and that some versions of the program do not have."""
 
 
+def _build_internet(lab: Lab) -> dict[Node, Router]:
+    """Make the nodes public and hidden in alternating pairs, and return the routers of the hidden ones."""
+    routers: dict[Node, Router] = {}
+    kinds = cycle((Kind.KEEP, Kind.RANDOM, Kind.MOVED))
+    for first in range(0, len(lab.nodes), 4):
+        for node in lab.nodes[first : first + 2]:
+            make_public(node)
+        if home := lab.nodes[first + 2 : first + 4]:
+            routers |= dict.fromkeys(home, Router(lab, home, next(kinds)))
+    return routers
+
+
 class ActionFailed(Exception):
     """An action on a machine has failed, so its state is unknown."""
 
@@ -93,6 +106,8 @@ class Soak:
         minutes: float,
         directory: Path,
         without: Iterable[str],
+        has_nat: bool,
+        has_owner: bool,
         say: Callable[[str], None],
     ) -> None:
         self.net = NET
@@ -101,6 +116,11 @@ class Soak:
         self.numbers = count(1)
         self.cut_off: set[Machine] = set()
         self.lacks = {name for name, can in ABILITIES.items() if not can(lab.nodes[0])} | set(without)
+        # With an owner, the cluster key can't be rotated, and certificates fix the overlay addresses.
+        self.lacks |= {"key rotate", "free choice of addresses"} if has_owner else {"an owner"}
+        self.lacks |= set() if has_nat else {"NAT"}
+        self._owner = MeshOwner(NET) if has_owner else None
+        self._routers = _build_internet(lab) if has_nat else {}
         self.happened: Counter[str] = Counter()
         self._every = every
         self._seconds = 60 * minutes
@@ -118,7 +138,8 @@ class Soak:
         self._growths: list[Growth] = []
         self._names_gone: list[float] = []
         self._at_rest: dict[int, int] = {}
-        self._free = deque(f"192.168.77.{last}" for last in range(len(lab.nodes) + 1, LAST_ADDRESS))
+        address = "45.33.{}.10" if has_nat else "192.168.77.{}"
+        self._free = deque(map(address.format, range(len(lab.nodes) + 1, LAST_ADDRESS)))
         self.machines = [self._make_machine(number, node) for number, node in enumerate(lab.nodes)]
         self.max_away = max(1, 2 * len(lab.nodes) // 5)
 
@@ -138,6 +159,8 @@ class Soak:
             net=NET,
             options=("--retain-failed", f"{recovery_limit.RETAIN:g}"),
             file=self._directory / f"{node.port}.log",
+            router=self._routers.get(node),
+            owner=self._owner,
         )
 
     # --- methods for events
@@ -208,6 +231,14 @@ class Soak:
                 machine.complaints.append(f"{name}: key rotate: {done.stderr.strip()}")
 
         self.in_background(machine, command)
+
+    def revoke(self, machine: Machine, through: Machine) -> None:
+        """Revoke a running machine, then stop it and remove its key. The owner approves the next one when it starts."""
+        assert self._owner
+        self._owner.revoke(machine.node, through.node)
+        self._names_gone.append(self._now)  # agents remember a revoked key, as they do a name
+        machine.leave()
+        machine.remove_key()
 
     def cut(self, group: list[Machine]) -> str:
         """Move some machines to a separate network."""
@@ -387,7 +418,7 @@ class Soak:
                     (machine, mesh_check.find_status_problem(machine, size)) for machine in self.machines
                 )
                 problems = [f"{machine.name}: {text}" for machine, text in find_status_problem if text]
-                problems = problems or mesh_check.find_problems(self.machines)
+                problems = problems or self._find_missed_revocations() or mesh_check.find_problems(self.machines)
             if not problems:
                 return time.monotonic() - begin
             if problems != reported:
@@ -397,6 +428,10 @@ class Soak:
             if time.monotonic() - begin > limit:
                 raise AssertionError(f"not right within {limit:.0f} s: {'; '.join(problems)}")
             time.sleep(0.5)
+
+    def _find_missed_revocations(self) -> list[str]:
+        owner = self._owner
+        return [line for m in self.machines for line in owner.find_missed_revocations(m.node)] if owner else []
 
     def _find_unanswered_pings(self) -> list[str]:
         """Let all machines ping all others by name, and return the failures."""
@@ -471,7 +506,7 @@ class Soak:
     def never_drawn(self) -> list[str]:
         """Return the events that did not happen in this run, with the reason."""
         return [
-            f"{event.name} ({'the program cannot do it yet' if event.needs in self.lacks else 'never possible'})"
+            f"{event.name} ({f'needs {event.needs}' if event.needs in self.lacks else 'it never came up'})"
             for event in EVENTS
             if not self.happened[event.name]
         ]
