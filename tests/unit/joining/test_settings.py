@@ -65,9 +65,9 @@ def test_a_token_fills_in_what_is_not_set_and_the_next_token_replaces_it(text: s
     assert merge(second, DEFAULTS) == text
 
 
-def test_the_packaged_file_keeps_its_first_line() -> None:
-    """By this line, a purge knows whose file it is."""
-    assert merge(PACKAGED, LAB).splitlines()[0] == PACKAGED.splitlines()[0]
+def test_a_purge_still_recognizes_the_packaged_file_after_a_join() -> None:
+    """dist/release/purge.sh goes by the first line."""
+    assert merge(PACKAGED, LAB).startswith("# /etc/default/wesher")
 
 
 def test_a_host_keeps_the_settings_of_the_token() -> None:
