@@ -6,6 +6,7 @@ import fcntl
 import os
 import socket
 import struct
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -17,7 +18,7 @@ from privhelper.addressing import MAX_ATTEMPT, Address
 from privhelper.policy import own_address
 from tests.contract.device_contract import PINNED
 from tests.contract.machine import Machine
-from tests.lab import bound
+from tests.lab import bound, until
 from wesher.launcher.wireguard.link import open_rtnetlink
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 
@@ -35,6 +36,10 @@ def tun(machine: Machine) -> Iterator[int]:
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", NAME.encode(), IFF_TUN | IFF_NO_PI))
         machine.ip(f"link set {NAME} up")
         yield device.fileno()
+
+
+def is_local(address: Address) -> bool:
+    return subprocess.check_output(f"ip -{address.version} route show table local {address}".split()) != b""
 
 
 def checksum(data: bytes) -> bytes:
@@ -60,6 +65,8 @@ def test_only_wireguard_to_wireguard_at_an_own_address_is_dropped(machine: Machi
     pinned = replace(PINNED, overlay_net=net, wireguard_port=WIREGUARD_PORT)
     peer, other, first, last = net[1], net[2], own_address(pinned, 0), own_address(pinned, MAX_ATTEMPT)
     machine.ip(f"route add {peer} dev {NAME}", *(f"address add {ip} dev {NAME}" for ip in (other, first, last)))
+    # The kernel finishes adding an IPv6 address in the background, and drops packets for it until then.
+    until(lambda: all(map(is_local, (other, first, last))), 5, "the addresses are ready")
     with closing(open_rtnetlink()) as routing:
         for settings in (replace(pinned, address=other), pinned):
             attach_loop_filter(routing, settings, socket.if_nametoindex(NAME))
