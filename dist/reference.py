@@ -72,8 +72,8 @@ without the alerts for failed nodes and broken tunnels, drop `wesher_peer_.*` in
 
 Import [dashboard.json](../../dist/grafana/dashboard.json) into Grafana, and list \
 [alerts.yaml](../../dist/grafana/alerts.yaml) under `rule_files` in `prometheus.yml`. The job's name must start with \
-`wesher`. Metrics can't tell a broken tunnel from an idle one, so also run `wesher status --check`, which tests them \
-all.
+`wesher`. Metrics can't tell a broken tunnel from an idle one, so also run `sudo wesher status --check`, which tests \
+them all.
 
 ## All metrics
 
