@@ -101,7 +101,9 @@ class Thief:
         membership = self._core.node._membership
         believe = membership.on_message
 
-        def believe_only_the_victim(message: Alive | Suspect | Dead, now: float, source: Endpoint | None = None) -> None:
+        def believe_only_the_victim(
+            message: Alive | Suspect | Dead, now: float, source: Endpoint | None = None
+        ) -> None:
             if message.node in (stolen.name, victim.name):  # the rest is an echo of his lies
                 believe(message, now, source)
 

@@ -118,26 +118,26 @@ def format_metrics(
             [({"peer": peer["name"]}, peer["tx_bytes"]) for peer in tunnels]),
     )
     if status["node"]["approved"] is not None:
-        unsigned = [peer for peer in status["peers"] if peer["state"] in ("alive", "suspect") and not peer["approved"]]
+        live = [peer for peer in status["peers"] if peer["state"] in ("alive", "suspect")]
         metrics += (
-            ("wesher_signed", "gauge", "1 if an owner has approved this node.",
+            ("wesher_approved", "gauge", "1 if an owner has approved this node.",
                 [({}, int(status["node"]["approved"]))]),
-            ("wesher_unsigned_members", "gauge", "Other live nodes without an owner's approval, such as Go nodes.",
-                [({}, len(unsigned))]),
+            ("wesher_unapproved_members", "gauge", "Other live nodes without an owner's approval, such as Go nodes.",
+                [({}, sum(not peer["approved"] for peer in live))]),
             ("wesher_ignored_nodes", "gauge", "Nodes ignored for lack of an owner's approval (at most 3).",
                 [({}, ignored_nodes)]),
         )
     if status["subnets"]:
         gone = {None, *(peer["name"] for peer in status["peers"] if peer["state"] == "failed")}
         metrics += (
-            ("wesher_network_gateway", "gauge", "1 if the subnet's gateway is up, 0 if it has failed or there is none.",
-                [({"network": one["subnet"], "gateway": one["gateway"] or ""}, int(one["gateway"] not in gone))
+            ("wesher_subnet_gateway", "gauge", "1 if the subnet's gateway is up, 0 if it has failed or there is none.",
+                [({"subnet": one["subnet"], "gateway": one["gateway"] or ""}, int(one["gateway"] not in gone))
                  for one in status["subnets"]]),
         )
     if status["routes"]:
         metrics += (
-            ("wesher_network_answers", "gauge", "1 if the health check for a subnet behind this node succeeds.",
-                [({"network": one["subnet"]}, int(one["failing_for_s"] is None))
+            ("wesher_subnet_healthy", "gauge", "1 if the health check for a subnet behind this node succeeds.",
+                [({"subnet": one["subnet"]}, int(one["failing_for_s"] is None))
                  for one in status["routes"] if one["health_check"] is not None]),
         )
     # fmt: on

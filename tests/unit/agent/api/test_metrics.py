@@ -19,10 +19,10 @@ from wesher.mesh.peer_selection import is_valid_peer_name, select_peers
 
 NOW = 1_800_000_000.25
 
-OWNED = {"wesher_signed", "wesher_unsigned_members", "wesher_ignored_nodes"}
+OWNED = {"wesher_approved", "wesher_unapproved_members", "wesher_ignored_nodes"}
 """The metrics that only a mesh with an owner has."""
 
-OF_NETWORKS = {"wesher_network_gateway", "wesher_network_answers"}
+OF_SUBNETS = {"wesher_subnet_gateway", "wesher_subnet_healthy"}
 """The metrics that only a node has that accepts a network, or leads to one."""
 
 Series = tuple[str, frozenset[tuple[str, str]]]
@@ -72,12 +72,12 @@ def test_a_page_has_the_gateway_of_each_accepted_network_and_whether_own_network
         {"subnet": "172.20.9.0/24", "health_check": None, "failing_for_s": None},
     )
     found = parse(status(peer(name="gw2", state="failed"), subnets=subnets, routes=routes))
-    assert {key: value for key, value in found.items() if key[0] in OF_NETWORKS} == {
-        series("wesher_network_gateway", network="10.42.0.0/16", gateway="gw1"): 1,
-        series("wesher_network_gateway", network="10.43.0.0/16", gateway=""): 0,
-        series("wesher_network_gateway", network="10.44.0.0/16", gateway="gw2"): 0,
-        series("wesher_network_answers", network="172.20.7.0/24"): 0,
-        series("wesher_network_answers", network="172.20.8.0/24"): 1,
+    assert {key: value for key, value in found.items() if key[0] in OF_SUBNETS} == {
+        series("wesher_subnet_gateway", subnet="10.42.0.0/16", gateway="gw1"): 1,
+        series("wesher_subnet_gateway", subnet="10.43.0.0/16", gateway=""): 0,
+        series("wesher_subnet_gateway", subnet="10.44.0.0/16", gateway="gw2"): 0,
+        series("wesher_subnet_healthy", subnet="172.20.7.0/24"): 0,
+        series("wesher_subnet_healthy", subnet="172.20.8.0/24"): 1,
     }
 
 
@@ -89,7 +89,7 @@ def test_a_page_has_the_facts_of_the_status_and_the_counters():
     counters |= {"helper_requests": 7, "helper_request_bytes": 800, "relayed_packets": 9, "relayed_bytes": 1000}
     found = parse(answer, **counters, punch_results={"direct": 11})
     document = (Path(__file__).parents[4] / "docs" / "reference" / "metrics.md").read_text()
-    names = {name for name, _ in found} | {"wesher_refused_members", *OWNED, *OF_NETWORKS}
+    names = {name for name, _ in found} | {"wesher_refused_members", *OWNED, *OF_SUBNETS}
     assert names == set(re.findall(r"^\| `(wesher_\w+)` \|", document, re.MULTILINE))
     assert found == {
         series("wesher_info", node="node-a", version="0"): 1,
@@ -125,8 +125,8 @@ def test_a_mesh_with_an_owner_counts_the_nodes_that_are_not_signed():
     answer["node"]["approved"] = True
     found = parse(answer, ignored_nodes=2)
     assert {name: found[series(name)] for name in OWNED} == {
-        "wesher_signed": 1,
-        "wesher_unsigned_members": 1,
+        "wesher_approved": 1,
+        "wesher_unapproved_members": 1,
         "wesher_ignored_nodes": 2,
     }
 
