@@ -170,7 +170,7 @@ class Fault(Enum):
     WRONG_GRACE = "the grace period must be between {least_number} seconds and {most_number} days", ""
     NO_SUCH_KEY = "this node has no such key", "see: sudo wesher key list"
     KEY_REPLACED = "a newer key is already in use", "see: sudo wesher key list"
-    KEY_LACKING = "some nodes do not have the new key: {names}", ""
+    KEY_LACKING = "some nodes do not have the new key: {names}", "check that they are up, and try again"
     BAD_REQUEST = "the daemon does not understand this request", "restart it"
     GO_MEMBERS = ("Go nodes cannot change their key, and these nodes are or may be Go nodes: {names}",
         "replace them, or if they are gone, run: sudo wesher forget NAME")
