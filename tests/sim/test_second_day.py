@@ -19,6 +19,7 @@ from tests.sim.world.internet import FORWARDED_PORTS, UNANSWERED_FLOW_S, Kind, P
 from tests.sim.world.second_day import World
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.address.outer import OuterAddress
+from wesher.mesh.metadata import decode
 from wesher.mesh.paths import Paths
 from wesher.swim.io import Endpoint
 
@@ -309,3 +310,15 @@ def test_a_laptop_moves_from_ipv6_to_ipv4_although_only_hidden_nodes_know_the_se
     desktop.host.site.plug_in(laptop.host, 20)
     world.expect_healing()
     world.expect_calm()
+
+
+def test_a_dual_stack_server_is_a_relay_from_the_moment_it_starts(cluster: Cluster) -> None:
+    """It used to advertise its second address before it had started relaying, and its clients gave it up."""
+    world = World(cluster, Kind.PUBLIC, BOTH)
+    world.add_computer(world.add_site(Kind.PUBLIC, IPV4))
+    world.set_up()
+    world.stop(world.hub)
+    world.hub.power_on()
+    for _ in range(200):
+        cluster.run(0.01)
+        assert world.hub.node is None or decode(world.hub.node.me.meta).is_relay

@@ -84,6 +84,7 @@ class Tunnels:
         gossip.relay = PacketRelay(session.pinned.wireguard_port, indexes.load(), indexes.add)
         self._rendezvous = Rendezvous(gossip.relay, gossip, self.status)
         gossip.set_relay_clients(session.active_peers.values())
+        self._core.local_node.advertise()
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
         return [
