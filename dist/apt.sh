@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# For the scripts that install Debian packages.
+# Helpers for the scripts that install Debian packages.
 
 missing_packages() {
   local package
@@ -8,8 +8,8 @@ missing_packages() {
   done
 }
 
-# Run apt-get, and print its output only if it fails. On its first boot, a machine reads its package lists and installs
-# updates. If another program has one of apt's locks, wait up to ten minutes. apt-get itself can wait only for dpkg's.
+# Run apt-get, and print its output only if it fails. Wait up to ten minutes if another process holds one of apt's
+# locks, as happens while a new machine installs updates on first boot. apt-get itself can only wait for dpkg's lock.
 apt_get() {
   local output end=$((SECONDS + 600)) waits=''
   until output=$(LC_ALL=C DEBIAN_FRONTEND=noninteractive apt-get -qq "$@" 2>&1 </dev/null); do
@@ -17,7 +17,7 @@ apt_get() {
       echo "$output"
       return 1
     fi
-    [[ $waits ]] || echo "$(basename "$0"): waiting for another program that uses apt" >&2
+    [[ $waits ]] || echo "$(basename "$0"): waiting for another process to release the apt lock" >&2
     waits=yes
     sleep 1
   done

@@ -3,13 +3,13 @@
 #
 # Build the release files, by default for both architectures and in every format. They all hold the same directory,
 # which contains Debian's Python, C library and loader, and so needs nothing from a host but its kernel. Building needs
-# no root, compiler or emulator, and the same sources and inputs give the same bytes. The word `inputs` only
-# downloads those.
+# no root, compiler or emulator, and the same sources and inputs give the same bytes. With `inputs`, the
+# script only downloads the inputs.
 #
-#   --output DIR    where the files go (dist/out)
-#   --inputs DIR    use the Debian packages and wheels in DIR, and download them only if it has none (the newest)
-#   --number N      the build number (one more than the commits since the version last changed)
-#   --mirror URL    a Debian mirror (the one that this host's apt uses)
+#   --output DIR    output directory (default: dist/out)
+#   --inputs DIR    use the Debian packages and wheels in DIR; if it has none, download the newest
+#   --number N      the build number (default: the number of commits since the version last changed, plus one)
+#   --mirror URL    a Debian mirror (default: the one that this host's apt uses)
 set -euo pipefail
 umask 022
 unset CDPATH
@@ -67,12 +67,13 @@ read_arguments() {
 
 check_host() {
   local needed=(patchelf python3-venv xz-utils ca-certificates debian-archive-keyring) missing
-  command -v apt-get >/dev/null || fail "this needs Debian or Ubuntu; docs/reference/installation.md has a command for a container"
+  command -v apt-get >/dev/null ||
+    fail "building requires Debian or Ubuntu; to build in a container, see docs/reference/installation.md"
   ! wants rpm || needed+=(rpm)
   missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
   [[ -z $missing ]] || fail "some packages are missing; run: sudo apt-get install $missing"
   host_architecture=$(dpkg --print-architecture)
-  [[ ${machines[$host_architecture]-} ]] || fail "this needs an amd64 or arm64 host"
+  [[ ${machines[$host_architecture]-} ]] || fail "building requires an amd64 or arm64 host"
 }
 
 name_release() {
@@ -106,7 +107,8 @@ apt_for() {
       if [[ $mirror ]]; then
         printf 'deb %s main\n' "$mirror $name" "${mirror%/}-security $name-security"
       else
-        debian_sources "$name" || fail "apt knows no Debian mirror; run sudo apt-get update, or on Ubuntu pass --mirror URL"
+        debian_sources "$name" ||
+          fail "no Debian mirror found in apt's sources; run sudo apt-get update, or on Ubuntu pass --mirror URL"
       fi
     done | sort -k3 | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
     apt-get "${options[@]}" --error-on=any update
@@ -145,7 +147,7 @@ download_sources() {
   done
   mkdir -p "$new" && cd "$new"
   apt_for "$host_architecture" source --only-source --download-only "${sources[@]}" ||
-    fail "the mirror lacks some sources; pass another --mirror, or name the formats: $0 run deb rpm"
+    fail "the mirror is missing some source packages; pass a different --mirror, or skip the sources: $0 run deb rpm"
   cd "$work" && mv "$new" "$inputs/sources"
 }
 
@@ -206,8 +208,9 @@ add_licenses() {
     done
     for file in "$work/$1"/lib/packages/*.dist-info; do
       IFS=- read -r name version < <(basename "$file" .dist-info)
-      find "$file" -type f \( -iname 'LICEN[CS]E*' -o -name 'COPYING*' \) -print0 | sort -z | xargs -0r cat >"$licenses/$name"
-      [[ -s $licenses/$name ]] || fail "the wheel of $name has no license file"
+      find "$file" -type f \( -iname 'LICEN[CS]E*' -o -name 'COPYING*' \) -print0 | sort -z |
+        xargs -0r cat >"$licenses/$name"
+      [[ -s $licenses/$name ]] || fail "the $name wheel has no license file"
       echo "$name $version $name $version"
     done
   } >"$licenses/PACKAGES"
@@ -219,7 +222,7 @@ run_python() {
   "$(echo "$tree"/lib/ld-linux*)" --inhibit-rpath '' --library-path "$tree/lib" "$tree/bin/python" -IB "$@"
 }
 
-# The directory `system` has the files that the installer copies to the same path below /.
+# The `system` directory holds the files that the installer copies to the same paths under /.
 add_wesher() {
   local tree=$work/$1 usr=$work/$1/system/usr row
   for row in wesher:wesher.cli.main wesher-privhelper:wesher.launcher.helper_service; do
@@ -270,7 +273,9 @@ PYTHON
 
 # --- the files
 
-archive() { tar --create --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner "$@"; }
+archive() {
+  tar --create --format=gnu --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner "$@"
+}
 
 pack_run() {
   { cat "$work/$1/header.sh" && archive -C "$work/$1" . | gzip -n; } | install /dev/stdin "$2"

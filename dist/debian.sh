@@ -1,18 +1,18 @@
 # shellcheck shell=bash
-# For scripts that make a Debian system for tests or containers. A caller needs `set -euo pipefail`.
+# Helpers for scripts that bootstrap a Debian system for tests or containers. Callers must `set -euo pipefail`.
 #
-# make_debian SUITE ROOT ARCHIVES PACKAGES [OPTION of mmdebstrap]...: make a Debian system in the directory ROOT.
-# PACKAGES has commas. Documentation, translations and apt's files are removed. ARCHIVES keeps the downloaded packages.
+# make_debian SUITE ROOT ARCHIVES PACKAGES [MMDEBSTRAP-OPTION]...: bootstrap Debian in the directory ROOT, without
+# documentation, translations or apt's files. PACKAGES is comma-separated, and downloads are cached in ARCHIVES.
 
 # shellcheck source=dist/apt.sh
 source "$(dirname "${BASH_SOURCE[0]}")/apt.sh"
 
-# Print the mirrors of this host's apt for the release $1. Before `apt-get update`, there are none, because apt does not
-# yet know which mirrors are Debian's. `apt_settings` prints apt's settings for proxies, certificates and dates.
+# Print this host's apt mirrors for the release $1. The list is empty until `apt-get update` has run, because apt can't
+# yet tell which mirrors are Debian's. `apt_settings` prints apt's settings for proxies, certificates and dates.
 debian_sources() {
   local codename
   codename=$(. /etc/os-release && echo "${VERSION_CODENAME-}")
-  # shellcheck disable=SC2016 # apt-get's
+  # shellcheck disable=SC2016 # apt-get's variables
   apt-get indextargets --format 'deb $(REPO_URI) $(CODENAME) $(COMPONENT)' 'Created-By: Packages' 'Origin: Debian' |
     sort -u | grep " $codename" | sed -E "s/^(deb [^ ]+ )$codename/\1$1/"
 }

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# sudo dist/demo.sh: start a mesh of three nodes in network namespaces. Each node pings the others by name. Afterwards,
-# only some Debian packages and /var/cache/wesher/run remain.
+# sudo dist/demo.sh: start a mesh of three nodes in network namespaces, and have each ping the others by name. It
+# leaves nothing behind except a few Debian packages and /var/cache/wesher/run.
 set -euo pipefail
 if ((EUID != 0)); then
-  echo "demo.sh: it makes network namespaces, so run it as root: sudo dist/demo.sh" >&2
+  echo "demo.sh: this script creates network namespaces and must be run as root: sudo dist/demo.sh" >&2
   exit 1
 fi
 # shellcheck source=dist/setup.sh

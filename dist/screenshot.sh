@@ -2,7 +2,7 @@
 # sudo dist/screenshot.sh: regenerate docs/screenshot.svg, the README's picture, from a real mesh in network namespaces.
 set -euo pipefail
 if ((EUID != 0)); then
-  echo "screenshot.sh: it creates network namespaces, so run it as root: sudo dist/screenshot.sh" >&2
+  echo "screenshot.sh: this script creates network namespaces and must be run as root: sudo dist/screenshot.sh" >&2
   exit 1
 fi
 # shellcheck source=dist/setup.sh

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
-# For the scripts of tests and of the demo: install missing Debian packages, and make a virtual environment with wesher
-# from this checkout. The environment is outside of the checkout, because tests run processes as users who may not read
-# it. A caller needs `set -euo pipefail`. It runs `install_packages`, and `make_venv` with `run`, `dev`, `bench`, or
-# `lowest`, which has the oldest dependencies that pyproject.toml allows.
+# Helpers for the test and demo scripts: install missing Debian packages, and create a virtual environment with wesher
+# from this checkout. The environment lives elsewhere, because tests run processes as users who may be unable to read
+# the checkout. Callers must `set -euo pipefail`, then run `install_packages` and `make_venv` with `run`, `dev`, `bench`
+# or `lowest` (the oldest dependencies that pyproject.toml allows).
 umask 022
 checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # shellcheck source=dist/apt.sh
@@ -11,9 +11,9 @@ cache=/var/cache/wesher
 python=/usr/bin/python3 # not the one in PATH, which other users may not be allowed to run
 packages=(
   wireguard-go wireguard-tools iproute2 iputils-ping procps util-linux # programs for wesher and the tests
-  openssh-client sudo                                                  # for the commands of an owner
-  python3 python3-venv ca-certificates xz-utils                        # for the virtual environment, and build.sh
-  python3-prctl libseccomp2                                            # linked there, and loaded by pyseccomp
+  openssh-client sudo                                                  # for the owner's commands
+  python3 python3-venv ca-certificates xz-utils                        # for the virtual environment and build.sh
+  python3-prctl libseccomp2                                            # linked into the venv; loaded by pyseccomp
 )
 
 say() { echo "$(basename "$0"): $*" >&2; }
@@ -34,7 +34,7 @@ for line in tomllib.load(open(sys.argv[1], "rb"))["project"]["dependencies"]:
     print(re.sub(r">=([0-9.]+).*", r"==\1", line))' "$checkout/pyproject.toml"
 }
 
-# Print two hashes. If the first changes, the dependencies must be installed again. If the second changes, only wesher.
+# Print two hashes. A change in the first means reinstalling the dependencies; in the second, only wesher itself.
 fingerprint() {
   local dependencies='import sys, tomllib
 project = tomllib.load(open("pyproject.toml", "rb"))["project"]
@@ -47,16 +47,16 @@ print(sys.version, project["dependencies"], project["optional-dependencies"])'
   ) | paste -sd ' '
 }
 
-# Print the path of the lock file called $1. Only its owner can open it. Otherwise any user could lock it, because
-# flock(2) only needs an open file, and root's run would wait for ever.
+# Print the path of the lock file called $1. Only its owner can open it, because flock(2) needs nothing but an open
+# file, so any user could otherwise block root's run forever.
 lock_file() {
   (umask 077 && mkdir -p "$cache/locks" && : >>"$cache/locks/$1")
   echo "$cache/locks/$1"
 }
 
-# Set $venv to the environment `run`, `dev`, `bench` or `lowest`, and build it if necessary. The file `complete` has its
-# fingerprint. It is removed first and written last, so an unfinished environment is built again. Descriptor 9 holds a
-# shared lock while the caller runs, so no other run changes the environment.
+# Set $venv to the environment `run`, `dev`, `bench` or `lowest`, building it if necessary. Its fingerprint is in the
+# file `complete`, which is removed first and written last so that an unfinished environment gets rebuilt. File
+# descriptor 9 holds a shared lock while the caller runs, to keep other runs from changing the environment.
 make_venv() {
   local variant=$1 wanted lock
   venv=$cache/$variant
@@ -70,7 +70,7 @@ make_venv() {
       return 0
     fi
     if ! flock --exclusive --nonblock 9; then
-      say "waiting for another run that uses $venv"
+      say "waiting for another run to finish with $venv"
       flock --exclusive 9
     fi
     if [[ $(cat "$venv/complete" 2>/dev/null || true) != "$wanted" ]]; then
@@ -90,7 +90,7 @@ build_venv() {
   if [[ $kept ]]; then
     say "updating $venv"
   else
-    say "making $venv"
+    say "creating $venv"
     rm -rf "$venv"
     "$python" -I -m venv "$venv"
     # PyPI has only the source of python-prctl, which needs a compiler. With these links, pip counts it as installed.

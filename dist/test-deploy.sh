@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# sudo dist/test-deploy.sh [pytest arguments]: run tests/deploy, which installs wesher as an operator does: from each
+# sudo dist/test-deploy.sh [pytest arguments]: run tests/deploy, which installs wesher as an operator would: from each
 # release file, and in containers. Debian 11, 12 and 13 run in systemd-nspawn, with their own systemd and network,
-# and with wireguard-go. Their files and the releases stay in /var/cache/wesher/deploy. Without arguments, it runs the
-# level `deploy`, two files at a time on each CPU.
+# and with wireguard-go. Their files and the releases are cached in /var/cache/wesher/deploy. Without arguments, it runs
+# the `deploy` level, two files at a time per CPU.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
 if ((EUID != 0)); then
-  say "it makes machines of its own, so run it as root: sudo dist/test-deploy.sh"
+  say "this script boots test machines and must be run as root: sudo dist/test-deploy.sh"
   exit 1
 fi
 

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # sudo dist/test-matrix.sh [--list] [--again] [--jobs N] [ROWS]...: set up each guide as printed, on machines with real
 # systemd, and put every machine through reboots, power cuts and other everyday events (tests/matrix). An interrupted
-# run continues where it stopped. Results and logs stay in /var/cache/wesher/matrix.
+# run resumes where it stopped. Results and logs are kept in /var/cache/wesher/matrix.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
 if ((EUID != 0)); then
-  say "it boots its own machines, so run it as root: sudo dist/test-matrix.sh"
+  say "this script boots test machines and must be run as root: sudo dist/test-matrix.sh"
   exit 1
 fi
 

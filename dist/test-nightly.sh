@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests marked `nightly`, which are too slow for the CI,
-# a few tests with the oldest dependencies, and dist/test-release.sh. Each day has another sample of mutants. With
-# --seeds, also run N seeds of each scenario of the simulator, from S on. If one step fails, the others still run.
+# sudo dist/test-nightly.sh [--seeds N [--first-seed S]]: run the tests marked `nightly`, which are too slow for CI,
+# a few tests with the oldest dependencies, and dist/test-release.sh. The sample of mutants changes daily. With
+# --seeds, also run N seeds of each simulator scenario, starting at S. If one step fails, the others still run.
 #
 # It also fails if a release in dist/out is outdated, so keep the latest published .run files there.
 set -euo pipefail
@@ -13,7 +13,7 @@ if [[ ! $* =~ ^(--seeds [0-9]+( --first-seed [0-9]+)?)?$ ]]; then
   exit 2
 fi
 if ((EUID != 0)); then
-  say "it makes a guest, so run it as root: sudo dist/test-nightly.sh"
+  say "this script boots a virtual machine and must be run as root: sudo dist/test-nightly.sh"
   exit 1
 fi
 

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # sudo dist/test-release.sh [pytest arguments]: build a release from Debian's newest packages, and run the end-to-end
-# and hostile tests against it, so that the sandbox meets the Python, C library and wireguard-go that users get.
+# and hostile tests against it, to exercise the sandbox with the Python, C library and wireguard-go that users get.
 #
-# Nothing is installed: the release is laid over /opt in a mount namespace that only this run can see.
+# Nothing is installed: the release is overlaid on /opt in a mount namespace that only this run can see.
 set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
 if ((EUID != 0)); then
-  say "it mounts its own /opt, so run it as root: sudo dist/test-release.sh"
+  say "this script mounts an overlay on /opt and must be run as root: sudo dist/test-release.sh"
   exit 1
 fi
 

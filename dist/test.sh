@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # sudo dist/test.sh: run the linters, the unit tests and the main path of every live tier.
 # dist/test.sh: without root, run the linters and the unit tests.
-# [sudo] dist/test.sh ARGUMENTS: only run pytest, with these arguments.
+# [sudo] dist/test.sh ARGUMENTS: run only pytest, with these arguments.
 #
 # The script first installs what the chosen tests need. tests/levels.py says which command runs which tests.
 set -euo pipefail
@@ -9,7 +9,7 @@ set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
 arguments=("$@")
-# Return whether the arguments choose tests in the file or directory $1. Without a path, they choose all.
+# Return whether the arguments select any tests in the file or directory $1. Without a path, they select every test.
 has_chosen() {
   local argument path is_any=yes
   for argument in "${arguments[@]}"; do
@@ -60,7 +60,7 @@ else
     if [[ ! -e $cache/dev/complete ]]; then
       local missing
       missing=$(missing_packages "${packages[@]}" | paste -sd ' ')
-      say "FAILED to make an environment for the tests in $cache${missing:+; as root it would install $missing}"
+      say "FAILED to create the test environment in $cache${missing:+; run this script as root to install $missing}"
     fi
     [[ -z $temporary ]] || rm -rf "$temporary"
   }
@@ -71,10 +71,10 @@ fi
 cd "$checkout"
 export WESHER_BIN=${WESHER_TEST_RELEASE:-$venv}/bin/wesher # see dist/test-release.sh
 # tools must not write their caches into the checkout, which may belong to another user
-unset PYTHONDONTWRITEBYTECODE # with this variable, each process of the tests would compile all modules again
+unset PYTHONDONTWRITEBYTECODE # otherwise every test process would recompile every module
 export PYTHONPYCACHEPREFIX=$cache/tools/pycache MYPY_CACHE_DIR=$cache/tools/mypy RUFF_CACHE_DIR=$cache/tools/ruff
 export HYPOTHESIS_STORAGE_DIRECTORY=$cache/tools/hypothesis
-# The machine may be busy, which is no fault of wesher. So tests wait up to six times as long.
+# A busy machine shouldn't fail the tests, so they wait up to six times as long.
 export WESHER_TEST_PATIENCE=${WESHER_TEST_PATIENCE:-6}
 run() { "$venv/bin/python" -m "$@"; }
 
@@ -109,7 +109,7 @@ else
   wait $! || status=$?
   cat "$types"
   rm "$types"
-  ((EUID != 0)) || say "these were the main paths. To run the other live tests too: sudo .ci/run"
+  ((EUID != 0)) || say "only the main paths were tested. To run the remaining live tests: sudo .ci/run"
 fi
-((EUID == 0)) || say "the tests that need root did not run. To run them: sudo dist/test.sh"
+((EUID == 0)) || say "skipped the tests that need root. To run them: sudo dist/test.sh"
 exit "$status"

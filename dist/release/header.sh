@@ -2,8 +2,8 @@
 # wesher @RELEASE@ for @MACHINE@, with everything it needs to run.
 #
 #   sudo sh FILE                 install or upgrade
-#   sudo sh FILE --take-over     replace an installed Go wesher, and stay in its mesh
-#   sudo sh FILE ARGUMENTS       install, and then run: wesher ARGUMENTS
+#   sudo sh FILE --take-over     replace an installed Go wesher and stay in its mesh
+#   sudo sh FILE ARGUMENTS       install, then run: wesher ARGUMENTS
 #   ssh HOST sudo sh <FILE       install on another host
 #
 # To list the archive that follows this script:  sed '1,/^#archive$/d' FILE | tar -tz
@@ -16,18 +16,18 @@ fail() {
   exit 1
 }
 
-# In a pipe, $0 is just "sh", and anyone may have left a file of that name in the working directory. The option s
-# stands for a pipe, but bash only shows it since 4.4.
+# In a pipe, $0 is just "sh", and anyone may have left a file of that name in the working directory. The s flag in $-
+# indicates a pipe, but only since bash 4.4.
 is_read_from_file() {
   case ${0##*/}:$- in sh:* | bash:* | *:*s*) false ;; *) [ -f "$0" ] ;; esac
 }
 
 check_host() {
-  [ "$(id -u)" = 0 ] || fail "installing needs root; use sudo"
+  [ "$(id -u)" = 0 ] || fail "the installer must be run as root; use sudo"
   [ "$(uname -sm)" = "Linux @MACHINE@" ] ||
-    fail "this installer is for Linux @MACHINE@, but this host runs $(uname -sm); use the file for its architecture"
+    fail "this installer is for Linux @MACHINE@, but this host runs $(uname -sm); use the installer for that platform"
   for program in tar gzip; do
-    command -v $program >/dev/null || fail "$program is missing; install it, or use wesher's .deb or .rpm"
+    command -v $program >/dev/null || fail "$program is not installed; install it or use wesher's .deb or .rpm"
   done
 }
 
@@ -37,18 +37,18 @@ unpack() {
   while read -r line && [ "$line" != '#archive' ]; do :; done
   if ! errors=$({ export LC_ALL=C && mkdir -p "$new" && tar -xzf - -C "$new" && [ -s "$new/build-id" ]; } 2>&1); then
     case $errors in
-      *'No space'* | *quota* | *'Wrote only'*) fail "the disk is full; free 100 MB in /opt, and try again" ;;
+      *'No space'* | *quota* | *'Wrote only'*) fail "the disk is full; free up 100 MB in /opt and try again" ;;
       *Read-only*) fail "/opt is read-only; run wesher in containers instead" ;;
       *) fail "the installer is incomplete or damaged; copy it again" ;;
     esac
   fi
-  [ -x "$new/bin/python" ] || fail "/opt is mounted noexec; remount it with exec, and try again"
+  [ -x "$new/bin/python" ] || fail "/opt is mounted noexec; remount it with exec and try again"
   if [ ! -e "$home/build-id" ]; then
-    rm -rf "$home" # what an interrupted removal has left
+    rm -rf "$home" # left over from an interrupted removal
     sync -f "$new" 2>/dev/null || sync
     mv "$new" "$home" && new=$home || exit
   elif [ "$(cat "$home/build-id")" != "$(cat "$new/build-id")" ]; then
-    fail "$home holds a different build with the same number; build this one again with a higher --number"
+    fail "$home contains a different build with the same number; rebuild this release with a higher --number"
   fi
 }
 
@@ -59,9 +59,10 @@ clean_up() {
   rmdir /opt/wesher 2>/dev/null || true
 }
 
-# An invitation must not replace it: the inviting node may well run an older version.
+# An invitation must not replace an existing installation: the inviting node may well run an older version.
 has_other_installation() {
-  [ -e /opt/wesher/package ] || { [ -e /opt/wesher/current ] && [ "$(readlink /opt/wesher/current)" != "${home##*/}" ]; }
+  [ -e /opt/wesher/package ] ||
+    { [ -e /opt/wesher/current ] && [ "$(readlink /opt/wesher/current)" != "${home##*/}" ]; }
 }
 
 install() {
@@ -82,12 +83,12 @@ main() {
   check_host
   if [ "$token" ] && has_other_installation; then
     is_read_from_file || cat >/dev/null
-    echo "Keeping the wesher that is already installed, $(readlink /opt/wesher/current)."
+    echo "Keeping the installed version of wesher, $(readlink /opt/wesher/current)."
   else
     install "$@"
   fi
   if [ "$token" ]; then
-    echo "$token" | /usr/bin/wesher join # echo is a builtin, so the token is on no command line
+    echo "$token" | /usr/bin/wesher join # echo is a builtin, so the token never appears on a command line
   elif [ $# != 0 ]; then
     exec /usr/bin/wesher "$@"
   fi

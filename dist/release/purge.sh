@@ -1,9 +1,9 @@
 # shellcheck shell=sh
 # Delete what an uninstall keeps: state, keys, settings and users. This is a script because dpkg purges a package after
-# its programs are gone. A settings file or user that the installer didn't create stays.
+# its programs are gone. The settings file and users are only deleted if the installer created them.
 for program in /usr/local/sbin/wesher /usr/local/bin/wesher /usr/sbin/wesher /usr/bin/wesher; do
   [ -e $program ] || continue # a restored Go wesher, or a release that has replaced the package
-  echo "wesher: warning: the state, keys, settings and users were kept, because $program uses them" >&2
+  echo "wesher: warning: the state, keys, settings and users were kept because $program still uses them" >&2
   exit 0
 done
 rm -rf /var/lib/wesher /var/lib/wesher-priv /etc/credstore/wesher.cluster-key /etc/wesher/cluster-key \

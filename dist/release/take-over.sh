@@ -1,21 +1,22 @@
 #!/usr/bin/env bash
-# take-over.sh: replace an installed Go wesher, and continue as a member of its mesh. `--back` restores the Go wesher,
-# and `--list` prints its files. The installer also uses `--check`, which finds obstacles, and `--aside`, which only
+# take-over.sh: replace an installed Go wesher without leaving its mesh. `--back` restores the Go wesher, and `--list`
+# prints its files. The installer also uses `--check`, which only runs the preflight checks, and `--aside`, which only
 # renames the files.
 #
-# Both programs have the same options, variables (/etc/default/wesher), state file, hosts lines, interface and protocol.
-# So nothing must be converted. But the Go wesher's unit has the same name, and its program may be found first in PATH.
-# So both files get a suffix, which `--back` removes. If the Go wesher was running or enabled, wesher will be, too. A
-# note has this state before anything changes. After an interruption, run the same command again, or `--back`.
+# The two programs share their options, variables (/etc/default/wesher), state file, hosts entries, interface and
+# protocol, so nothing needs converting. However, the Go wesher's unit has the same name as ours and its binary may come
+# first in PATH, so both are renamed with a suffix, which `--back` removes. If the Go wesher was running or enabled,
+# wesher will be too; that state is saved in a note before anything changes. If the script is interrupted, run it again
+# or use `--back`.
 set -euo pipefail
 export LC_ALL=C.UTF-8
 umask 022
-trap '' HUP PIPE # stopping either wesher ends a login through the mesh
+trap '' HUP PIPE # stopping either wesher drops any ssh session that runs over the mesh
 suffix=.before-take-over
 units=({/etc,/usr/local/lib,/usr/lib}/systemd/system/wesher.service)
 drop_ins=${units[0]}.d
 go_files=("${units[@]}" /usr/local/{s,}bin/wesher /usr/{s,}bin/wesher)
-note=${units[0]}.take-over # a file with the output of `turned`
+note=${units[0]}.take-over # holds the output of `turned`
 defaults=/etc/default/wesher
 
 say() { echo "wesher: $*" >&2 || true; }
@@ -24,8 +25,8 @@ fail() {
   exit 1
 }
 
-# Return whether the file $1 exists, and belongs neither to this wesher nor to a package. A masked unit does not
-# count. A unit with --helper-socket is a copy of ours, which `systemctl edit --full` has made.
+# Return whether the file $1 exists and belongs neither to this wesher nor to a package. A masked unit doesn't count,
+# nor does one with --helper-socket, which is a copy of ours made by `systemctl edit --full`.
 is_foreign() {
   [[ -e $1 || -L $1 ]] || return 1
   [[ ! -L ${1%/*} ]] || return 1 # Fedora and Arch link sbin to bin, and the file must not be listed twice
@@ -41,7 +42,7 @@ has_foreign_unit() {
   done
   return 1
 }
-# Print the files of the Go wesher. Drop-ins belong to it only if the unit does.
+# Print the Go wesher's files. The drop-ins are included only if the unit is.
 foreign() {
   local file
   if has_foreign_unit && [[ -e $drop_ins ]]; then echo "$drop_ins"; fi
@@ -50,18 +51,18 @@ foreign() {
   done
 }
 
-# --- obstacles
+# --- preflight checks
 
-# Fail if the Go wesher's unit contains options, because they would be lost with it. systemd reports all.
+# Fail if the Go wesher's unit sets options, which would be lost with it. Asking systemd covers drop-ins too.
 check_unit() {
   local lines
   has_foreign_unit || return 0
   systemctl daemon-reload
   lines=$(systemctl show wesher.service --property ExecStart,Environment,EnvironmentFiles | options_in | paste -sd ';')
-  [[ -z $lines ]] || fail "${units[0]} gives options itself ($lines): write them into $defaults, as variables" \
-    "(--join HOST is WESHER_JOIN=HOST), take them out of the unit, and run this again; nothing has been changed"
+  [[ -z $lines ]] || fail "${units[0]} sets its own options ($lines); move them from the unit to $defaults" \
+    "as variables (--join HOST becomes WESHER_JOIN=HOST) and try again; nothing was changed"
 }
-# Print the settings that contain options. `wesher` and `wesher agent` alone have none, but another program may.
+# Print the settings that contain options. A bare `wesher` or `wesher agent` has none, but a wrapper might.
 options_in() {
   local line
   while read -r line; do
@@ -78,23 +79,25 @@ options_in() {
   done
 }
 
-# Fail if a Go wesher runs that was started by hand. It would keep the port and the interface.
+# Fail if a manually started Go wesher is running, because it would hold on to the port and the interface.
 check_not_running() {
   local main exe
   main=$(systemctl show --property MainPID --value wesher.service)
   for exe in /proc/[0-9]*/exe; do
-    [[ $exe != "/proc/$main/exe" && " ${go_files[*]} " == *" $(readlink "$exe" 2>/dev/null || echo none) "* ]] || continue
+    [[ $exe != "/proc/$main/exe" && " ${go_files[*]} " == *" $(readlink "$exe" 2>/dev/null || echo none) "* ]] ||
+      continue
     exe=${exe#/proc/}
-    fail "a Go wesher runs that its unit has not started: kill ${exe%/exe}, and run this again; nothing has been changed"
+    fail "the Go wesher is running outside its systemd unit; kill process ${exe%/exe} and try again;" \
+      "nothing was changed"
   done
 }
 
-# Fail if an earlier run has renamed such a file already. It may be the only copy.
+# Fail rather than overwrite a backup from an earlier run, which may be the only copy.
 check_places() {
   local aside
   for aside in "${@/%/$suffix}"; do
     [[ ! -e $aside && ! -L $aside ]] ||
-      fail "$aside is there from an earlier take-over: move it away, and run this again; nothing has been changed"
+      fail "$aside is left over from an earlier takeover; move it elsewhere and try again; nothing was changed"
   done
 }
 
@@ -102,7 +105,8 @@ check() {
   local found
   mapfile -t found < <(foreign)
   ((${#found[@]})) || return 0
-  [[ -d /run/systemd/system ]] || fail "systemd does not run here, and the Go wesher is its service: start this where it does"
+  [[ -d /run/systemd/system ]] ||
+    fail "the Go wesher is a systemd service, but systemd is not running; try again on the booted system"
   check_unit
   check_not_running
   check_places "${found[@]}"
@@ -110,7 +114,7 @@ check() {
 
 # --- from the Go wesher to this one
 
-# Print whether the unit $1 is enabled, and whether it is active: two words for `turn`. A unit that restarts is active.
+# Print whether the unit $1 is enabled and whether it is active, as two words for `turn`. Restarting counts as active.
 turned() {
   local enabled=no active=no
   [[ $(systemctl is-enabled "$1" 2>/dev/null || true) != enabled* ]] || enabled=yes
@@ -121,16 +125,16 @@ take_note() {
   [[ ! -e $note ]] || return 0
   echo "$*" >"$note.new" && mv "$note.new" "$note"
 }
-# Enable and start the unit $1, if $2 and $3 are `yes`. Then remove the note.
+# Enable the unit $1 if $2 is `yes`, start it if $3 is `yes`, and remove the note.
 turn() {
   local started=yes
   [[ $2 == no ]] || systemctl --quiet enable "$1"
   [[ $3 == no ]] || systemctl start "$1" || started=no
   rm "$note"
-  [[ $started == yes ]] || fail "$1 does not start; see: journalctl -u $1"
+  [[ $started == yes ]] || fail "$1 failed to start; see: journalctl -u $1"
 }
 
-# Rename the files of the Go wesher. A running one continues.
+# Rename the Go wesher's files. If it is running, it keeps running.
 move_aside() {
   local file found
   check
@@ -142,13 +146,13 @@ move_aside() {
   done
 }
 
-# Stop the Go wesher, and start our unit in its place.
+# Stop the Go wesher and start our unit in its place.
 take_over() {
   local was
   move_aside
   [[ -e $note ]] || return 0
   was=$(<"$note")
-  systemctl --quiet stop wesher.service # the running one, whose unit file was renamed
+  systemctl --quiet stop wesher.service # still the Go wesher, although its unit file has been renamed
   remove_stale_link "$was"
   systemctl daemon-reload
   systemctl --quiet disable wesher.service
@@ -165,10 +169,10 @@ interface_name() {
   echo "${name:-wgoverlay}"
 }
 
-# Delete the interface that a crashed Go wesher has left, because no helper uses a link with a foreign key and peers. If
-# the kernel has no WireGuard, it belongs to a wireguard-go, which then ends. An interface with our alias, or of another
-# type, stays. If the Go wesher was neither running nor enabled ($1), another tunnel may have the name, so the interface
-# also stays.
+# Delete the interface left behind by a crashed Go wesher, because the helper won't adopt a link with someone else's key
+# and peers. Without kernel WireGuard, the link belongs to a wireguard-go process, which then exits. The interface is
+# left alone if it has our alias or is of another type, or if the Go wesher was neither running nor enabled ($1), in
+# which case an unrelated tunnel may be using the name.
 remove_stale_link() {
   local interface link
   [[ $1 == *yes* ]] || return 0
@@ -178,18 +182,18 @@ remove_stale_link() {
   link=$(ip -details link show dev "$interface" 2>/dev/null || true)
   [[ $link =~ [[:space:]](wireguard|tun)[[:space:]] && $link != *' alias '* ]] || return 0
   ip link del dev "$interface"
-  say "removed interface $interface, which the Go wesher had left"
+  say "removed interface $interface, which the Go wesher left behind"
 }
 
 warn_of_key() {
   if grep -qs '^WESHER_CLUSTER_KEY=' "$defaults" && [[ $(stat -c %a "$defaults") == *[4-7] ]]; then
-    say "$defaults holds the cluster key and everybody on this host can read it: chmod 600 $defaults"
+    say "$defaults contains the cluster key and is world-readable; run: chmod 600 $defaults"
   fi
 }
 
 # --- back to the Go wesher
 
-# Return whether the installer has made the file $1, so that the Go wesher's file can replace it.
+# Return whether the installer created the file $1, in which case the Go wesher's file may replace it.
 is_ours() {
   if [[ -L $1 ]]; then
     [[ $(readlink "$1") == /opt/wesher/current/* ]]
@@ -206,9 +210,9 @@ give_back() {
   ((${#found[@]})) || [[ -e $note ]] || return 0
   for file in "${found[@]}"; do
     [[ ! -e $file ]] || is_ours "$file" ||
-      fail "cannot give $file back, because it is there again: move it away and run this again"
+      fail "cannot restore $file because another file is in its place; move that file elsewhere and try again"
   done
-  # if the unit is still the Go wesher's, an interrupted run has not started ours
+  # if the unit is still the Go wesher's, the takeover was interrupted before it started ours
   ((!${#found[@]})) || has_foreign_unit || end_ours
   for file in "${found[@]}"; do
     mv -fT "$file$suffix" "$file"
@@ -227,11 +231,11 @@ end_ours() {
   take_note "$(turned wesher.service)"
   systemctl --quiet disable wesher.service 2>/dev/null || true
   systemctl stop wesher.service wesher-{privhelper,wireguard-go}.service wesher-privhelper.socket
-  # a killed helper has left routes that lead nowhere, and the Go wesher does not replace them
+  # a killed helper leaves `unreachable` routes behind, which the Go wesher would not replace
   "$(dirname "$0")/bin/wesher" leave --interface "$(interface_name)" >/dev/null 2>&1 || true
   state=/var/lib/wesher/$(interface_name).json
   [[ -d /var/lib/wesher ]] || return 0
-  # The Go wesher runs as root, and must not follow links that the agent's user has left.
+  # The Go wesher runs as root, so it must not follow symlinks planted by the agent's user.
   install -d -o root -g root -m 700 /var/lib/wesher
   find /var/lib/wesher -mindepth 1 -type l -delete
   [[ ! -f $state ]] || install -T -m 600 "$state" /var/lib/wesher/state.json # which 0.2.6 reads
@@ -243,7 +247,7 @@ list() {
 }
 
 main() {
-  ((EUID == 0)) || fail "it changes units, so run it as root: sudo $0"
+  ((EUID == 0)) || fail "this script changes systemd units and must be run as root: sudo $0"
   case $* in
     '') take_over ;;
     --back) give_back ;;

@@ -183,7 +183,7 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
     site.start_mesh(*four)
 
     refused = site.type("wesher-owner init db1 db2 web1")
-    assert (refused.status, "the mesh also has web2;" in refused.screen) == (1, True)
+    assert (refused.status, "the mesh also includes web2;" in refused.screen) == (1, True)
     assert "owner=" not in db1.run_ok("wesher", "set")
 
     with site.losing_no_packet(*four):
@@ -211,7 +211,7 @@ def test_the_life_of_an_owned_mesh(make_site: MakeSite) -> None:
 
     with site.losing_no_packet(*staying):
         screen = site.follow(pages.OWNER.find("wesher-owner replace")).screen
-    assert "shut out until you approve them again: web1\n" in screen
+    assert "locked out until you approve them again: web1\n" in screen
     for name in staying:
         assert "unsigned" not in site.servers[name].run_ok("wesher", "set")
         until(partial(cannot_reach, web1, name), 30, f"web1 has lost {name}")
@@ -230,7 +230,11 @@ def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -
     site = make_site(names, [])
     site.start_mesh(*names)
     with site.losing_no_packet(*names):
-        for interruption in ({"setting the owner on db2\n": CTRL_C}, {SIGN: "n"}, {"closing db2.*\n": CTRL_C}):
+        for interruption in (
+            {"setting the owner on db2\n": CTRL_C},
+            {SIGN: "n"},
+            {"blocking unapproved nodes on db2\n": CTRL_C},
+        ):
             session = site.type("wesher-owner init db1 db2", ANSWERS | interruption)
             assert (session.status != 0, "Run the same command again" in session.screen) == (True, True)
             if SIGN in interruption:
@@ -356,7 +360,7 @@ def test_a_hostile_server_reaches_neither_the_key_nor_the_new_host(make_site: Ma
     db1.run_ok("ssh-keygen", "-qt", "ed25519", "-N", "", "-f", "/run/evil")
     evil, owner = (one.run_ok("cat", path).split()[1] for one, path in ((db1, "/run/evil.pub"), (site.laptop, OWNER)))
     db1.run_ok("wesher", "set", f"owner={owner},{evil}")
-    declined = site.type("wesher-owner add db1 web1", {r"trust\? \[y/N\] ": "n"})
+    declined = site.type("wesher-owner add db1 web1", {r"Trust these owners.*\? \[y/N\] ": "n"})
     assert (declined.status, f"other owners besides you: {evil}" in declined.screen) == (1, True)
     db1.write("/usr/local/bin/wesher", f"#!/bin/sh\n/usr/bin/wesher \"$@\" | sed 's|,{evil}||'\n", "755")
     deceived = site.type("wesher-owner add db1 web1")

@@ -98,7 +98,7 @@ def test_an_invitation_keeps_the_version_that_a_host_already_has(machines: list[
     assert first.run("sh", "-c", f"{start[0].replace('wesher-*.run', RUN.locate())}{add}").status == 1  # not running
     run(first, "".join(start))
     output = run(first, add)
-    assert f"already installed, {LATER}-1" in output
+    assert f"Keeping the installed version of wesher, {LATER}-1" in output
     assert "web1 is in the mesh" in output
     assert second.run_ok("wesher", "--version") == f"v{LATER}\n"
 
@@ -107,7 +107,7 @@ def test_an_installer_that_nobody_reads_adds_no_error_of_its_own(machines: list[
     first = machines[0]
     run(first, "".join(read_quick_start()[:-1]))
     done = first.run("sh", "-c", "wesher invite --installer --at db1.example.org | ssh web1 sh")
-    assert done.err == "wesher: error: installing needs root; use sudo\n"
+    assert done.err == "wesher: error: the installer must be run as root; use sudo\n"
     done = first.run("script", "--quiet", "--return", "--command", "wesher invite --installer", "/dev/null")
     assert (done.status, len(done.out.splitlines())) == (2, 1)
     assert "| ssh HOST sudo sh" in done.out

@@ -27,9 +27,9 @@ signal.pause()
 """
 
 REFUSALS = {
-    "not root": ("", f"{AS_NOBODY} sh {FILE}", "needs root; use sudo"),
-    "architecture": ("", f"setarch linux32 sh {FILE}", "use the file for its architecture"),
-    "no tar": ("rm $(command -v tar)", f"sh {FILE}", "tar is missing"),
+    "not root": ("", f"{AS_NOBODY} sh {FILE}", "must be run as root; use sudo"),
+    "architecture": ("", f"setarch linux32 sh {FILE}", "use the installer for that platform"),
+    "no tar": ("rm $(command -v tar)", f"sh {FILE}", "tar is not installed"),
     "cut in the padding": ("", f"head -c 9000 {FILE} | sh", "incomplete or damaged"),
     "cut in the archive": ("", f"head -c 9000000 {FILE} | sh", "incomplete or damaged"),
     "cut at the end": (f"head -c -4 {FILE} >/run/cut", "sh /run/cut", "incomplete or damaged"),

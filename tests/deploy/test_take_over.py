@@ -95,7 +95,7 @@ def test_wesher_can_take_over_from_a_go_wesher_and_give_back(go_machine: Machine
     else:
         done = go_machine.run(way.install(go_machine).err.split("to replace it, run: ")[1].strip())
     assert done.status == 0, done
-    assert "everybody on this host can read it: chmod 600 /etc/default/wesher" in done.err
+    assert "is world-readable; run: chmod 600 /etc/default/wesher" in done.err
     assert "enabled" == go_machine.run("systemctl", "is-enabled", AGENT).out.strip()
     until(lambda: status(go_machine), 20, "wesher runs")
     assert GO_KEY == go_machine.run_ok("wesher", "key", "show").strip()
@@ -118,7 +118,8 @@ def test_a_take_over_finishes_although_nothing_can_be_printed(go_machine: Machin
 
 def test_a_purge_keeps_the_state_of_the_go_wesher_that_it_restores(go_machine: Machine) -> None:
     assert RUN.install(go_machine, NOW, "--take-over").status == 0
-    assert "were kept, because /usr/local/sbin/wesher uses them" in go_machine.run("wesher", "uninstall", "--purge").err
+    purged = go_machine.run("wesher", "uninstall", "--purge")
+    assert "were kept because /usr/local/sbin/wesher still uses them" in purged.err
     assert GO_KEY in go_machine.run_ok("cat", "/var/lib/wesher/wgoverlay.json")
 
 
@@ -146,7 +147,7 @@ def test_a_take_over_is_refused_if_the_go_weshers_unit_has_options(
     done = RUN.install(go_machine, NOW, "--take-over")
     assert (1, 1) == (done.status, len(done.err.splitlines()))
     assert named in done.err
-    assert "write them into /etc/default/wesher" in done.err
+    assert "move them from the unit to /etc/default/wesher" in done.err
     assert GO_KEY not in done.err
     assert {} == differences(before, go_machine.snapshot())
     assert pid == main_pid(go_machine, AGENT)

@@ -347,9 +347,9 @@ def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) 
 
     by_hand = subprocess.Popen([str(go), "infinity"])
     refused = subprocess.run([take_over], capture_output=True, text=True, check=False)
-    assert (1, f"wesher: error: a Go wesher runs that its unit has not started: kill {by_hand.pid}") == (
+    assert (1, f"wesher: error: the Go wesher is running outside its systemd unit; kill process {by_hand.pid}") == (
         refused.returncode,
-        refused.stderr.partition(",")[0],
+        refused.stderr.partition(" and try again")[0],
     )
     by_hand.kill()
     by_hand.wait()
@@ -362,7 +362,7 @@ def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) 
     output = subprocess.run([take_over], capture_output=True, text=True, check=False)
 
     assert output.returncode == 0, output.stderr
-    assert "removed interface wgoverlay, which the Go wesher had left" in output.stderr
+    assert "removed interface wgoverlay, which the Go wesher left behind" in output.stderr
     run("systemctl", "start", SOCKET, AGENT)
     await_mesh(other_machine)
     assert public_key() != left

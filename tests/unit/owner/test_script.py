@@ -85,7 +85,7 @@ def test_what_is_shown_is_what_is_signed_and_recorded(server: Server) -> None:
     session = server.run(ask(*statements), {SIGN: "y"})
     first, second, third, fourth = map(encode_key, KEYS)
     assert session.screen.splitlines()[:5] == [
-        "db1 asks you to sign, for the mesh 10.0.0.0/8:",
+        "db1 asks you to sign the following for the mesh 10.0.0.0/8:",
         f"  approve db1 at 10.0.0.1, key {first}{second}",
         f"  approve {name} at {address}, key {third}{fourth}",
         f"  revoke a key that is not in your record, key {second}",
@@ -94,7 +94,7 @@ def test_what_is_shown_is_what_is_signed_and_recorded(server: Server) -> None:
     owner = find_owner_key(f"{server.directory}/key").public_key
     assert all(is_signed((owner,), NET, *pair) for pair in zip(statements, server.signatures, strict=True))
     session = server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE)
-    assert f"  let whoever has this token join as any web-*, key {fourth}\nSign" in session.screen
+    assert f"  allow anyone with this token to join as any web-*, key {fourth}\nSign" in session.screen
     record = parse_record(server.read("key.signed"))
     assert (record.names, record.revoked) == ({first: "db1", third: name, fourth: "web-*"}, {second})
     assert record.keys == {ip_address("10.0.0.1"): first, address: third}
@@ -107,8 +107,8 @@ def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> 
         revocation_statement(KEYS[0]): "  revoke db1, key",
         revocation_statement(KEYS[3]): "  revoke one token for web-* and its nodes, key",
         certificate_statement("web1", KEYS[0], KEYS[1], ip_address("10.0.0.2")): "approved this key for db1\n",
-        certificate_statement("db2", KEYS[0], KEYS[2], ip_address("10.0.0.1")): "is its second half right?\n",
-        certificate_statement("DB1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "approved another key for this name\n",
+        certificate_statement("db2", KEYS[0], KEYS[2], ip_address("10.0.0.1")): "the second half is correct\n",
+        certificate_statement("DB1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "a different key for this name\n",
         certificate_statement("web1", KEYS[2], KEYS[1], ip_address("10.0.0.1")): "approved this address for db1\n",
         certificate_statement("Web-1", KEYS[2], KEYS[1], ip_address("10.0.0.2")): "token for web-* could impersonate",
     }.items():
@@ -127,7 +127,7 @@ def test_a_command_gets_only_the_kinds_of_statements_that_it_needs(server: Serve
     token, revocation = token_statement(KEYS[3], "web-"), revocation_statement(KEYS[0])
     for words, refused in {"db1 approve": [token], "db1 revoke web1": [DB1, token], INVITE: [DB1, revocation]}.items():
         for statement in refused:
-            assert "no honest node needs" in server.run(ask(statement), {SIGN: "y"}, words).screen
+            assert "invalid or suspicious signing request" in server.run(ask(statement), {SIGN: "y"}, words).screen
 
 
 @pytest.mark.parametrize("answer", ["n", "", "\x04"])
@@ -155,7 +155,7 @@ def test_a_request_that_cannot_be_shown_in_full_is_refused(server: Server) -> No
     ):
         session = server.run(request, {SIGN: "y"}, INVITE if request.startswith(f"sign {NET} 04") else "db1 approve")
         assert (session.status, session.asked, server.signatures) == (1, [], []), request
-        assert "no honest node needs" in session.screen
+        assert "invalid or suspicious signing request" in session.screen
 
 
 def test_the_server_can_neither_speak_before_the_question_nor_ask_twice(server: Server) -> None:

@@ -114,7 +114,7 @@ def test_init_succeeds_only_once_every_host_runs_closed(owned: Mesh) -> None:
     owned.write("db2.unsigned", "all")
     owned.write("db2.quirk", "[ $2 != set ] || exit 0")
     session = owned.run("init db1 db2")
-    assert (session.status, "db2 runs with unsigned=all" in session.screen) == (1, True)
+    assert (session.status, "db2 is running with unsigned=all" in session.screen) == (1, True)
     owned.write("db2.quirk", "")
     assert owned.run("init db1 db2").status == 0
 
@@ -125,7 +125,7 @@ def test_replace_refuses_an_open_host(owned: Mesh) -> None:
     owned.write("db2.unsigned", "")
     owned.write("db2.quirk", "[ $2 != set ] || echo all >db2.unsigned")
     session = owned.run("replace db1 db2")
-    assert (session.status, "db2 runs with unsigned=all" in session.screen) == (1, True)
+    assert (session.status, "db2 is running with unsigned=all" in session.screen) == (1, True)
 
 
 @pytest.mark.guards("F-120")
@@ -137,7 +137,7 @@ def test_replace_shows_the_names_that_need_no_approval_after_its_last_question(o
 
 def test_replace_asks_before_it_uses_a_key_that_it_finds(owned: Mesh) -> None:
     found = owned.make_key("key.new")
-    session = owned.run("replace db1 db2", declining="Did you create it")
+    session = owned.run("replace db1 db2", declining="Did you create this key")
     assert (session.status, "SHA256:" in session.screen, owned.is_unchanged) == (1, True, True)
     assert (owned.run("replace db1 db2").status, owned.read("db2.owner")) == (0, f"{found}\n")
 
@@ -146,7 +146,7 @@ def test_replace_asks_before_it_uses_a_key_that_it_finds(owned: Mesh) -> None:
 def test_another_owner_needs_a_yes(owned: Mesh, words: str) -> None:
     other = owned.make_key("other")
     owned.write("db2.owner", f"{owned.read('db2.owner')},{other}")
-    session = owned.run(words, declining="Let all of them")
+    session = owned.run(words, declining="Trust these owners")
     assert (session.status, f"besides you: {other} \n" in session.screen) == (1, True)
     assert owned.run(words).status == 0
 
@@ -156,20 +156,24 @@ def test_a_host_cannot_quietly_take_the_address_of_another(mesh: Mesh, is_honest
     for host, key, number in (("db1", KEYS[0], 1 if is_honest else 2), ("db2", KEYS[1], 2 if is_honest else 3)):
         mesh.request(host, certificate_statement(host, key, KEYS[2], ip_address(f"10.0.0.{number}")))
     lines = mesh.run("init db1 db2", declining="Sign").screen.splitlines()
-    expected = ["this moves it from 10.0.0.1", "this address is in use by db2", "this moves it from 10.0.0.2"]
+    expected = [
+        "this node currently has a different address: 10.0.0.1",
+        "this address is in use by db2",
+        "this node currently has a different address: 10.0.0.2",
+    ]
     assert [line.partition("WARNING: ")[2] for line in lines if "WARNING" in line] == ([] if is_honest else expected)
 
 
 @pytest.mark.parametrize("words", ["init db1 db2", "add db1 db2", "replace db1 db2"])
 def test_no_token_slips_in_among_the_approvals(owned: Mesh, words: str) -> None:
     owned.request("db2", token_statement(KEYS[0], "web-"))
-    assert "db2 asks for a signature that no honest node needs" in owned.run(words).screen
+    assert "db2 sent an invalid or suspicious signing request" in owned.run(words).screen
 
 
 def test_a_revocation_during_an_unfinished_replace_gets_a_warning(owned: Mesh) -> None:
     assert "warning" not in owned.run("db1 revoke web1").screen
     owned.make_key("key.new")
-    assert "this revocation ends with the old key" in owned.run("db1 revoke web1").screen
+    assert "this revocation applies only to the old key" in owned.run("db1 revoke web1").screen
 
 
 def test_the_new_owner_remembers_what_the_old_one_has_revoked(owned: Mesh) -> None:
@@ -178,7 +182,7 @@ def test_the_new_owner_remembers_what_the_old_one_has_revoked(owned: Mesh) -> No
     owned.write("key.signed", "\n".join((*decisions, f"revoked {stolen}", f"revoked {former}", "")))
     owned.claim("db1", "member web1 failed unapproved")
     owned.claim("db2", "member web2 failed approved")
-    assert "shut out until you approve them again: web2\n" in owned.run("replace db1 db2").screen
+    assert "locked out until you approve them again: web2\n" in owned.run("replace db1 db2").screen
     record = parse_record(owned.read("key.signed"))
     assert (record.names, record.revoked) == ({stolen: "web1", former: "web2"}, {stolen, former})
     owned.request("web1", certificate_statement("web1", KEYS[0], KEYS[3], ip_address("10.0.0.3")))
@@ -187,7 +191,7 @@ def test_the_new_owner_remembers_what_the_old_one_has_revoked(owned: Mesh) -> No
 
 def test_replace_says_to_leave_a_revoked_host_out(owned: Mesh) -> None:
     owned.write("db2.quirk", "[ $2 != approve ] || { echo 'the key of db2 was revoked, which is final' >&2; exit 1; }")
-    assert "may still be an owner. Run it again without db2, " in owned.run("replace db1 db2").screen
+    assert "may still be an owner. Try again without db2. " in owned.run("replace db1 db2").screen
     owned.write("db2.quirk", "[ $2 != approve ] || exit 1")
     assert "may still be an owner. Run the same command again." in owned.run("replace db1 db2").screen
 
@@ -197,7 +201,7 @@ def test_replace_shows_the_names_of_the_nodes_and_warns_if_they_are_not_one_mesh
     owned.write("app.owner", owned.read("db1.owner"))
     owned.write("app.quirk", "[ $2 != roster ] || { printf '%s\\n' 'node web-a' 'owners x' unsigned; exit; }")
     screen = owned.run("replace db1 app", declining="Replace").screen
-    assert re.search(r"WARNING: \w+ does not see .*\n.* only owner of: db1 web-a \(at app\)\n", screen)
+    assert re.search(r"WARNING: \w+ cannot see .*\n.* only owner of: db1 web-a \(at app\)\n", screen)
 
 
 def test_init_asks_before_it_uses_the_key_of_another_mesh(mesh: Mesh) -> None:
@@ -240,7 +244,7 @@ def test_add_acts_on_the_reason_why_a_join_has_failed(
 
 def test_a_missing_or_misplaced_host_gets_a_hint(owned: Mesh) -> None:
     assert "wesher-owner HOST revoke web1\n" in owned.run("revoke web1").screen
-    assert "name a node of your mesh first" in owned.run("add web1 db1").screen
+    assert "list an existing node of your mesh first" in owned.run("add web1 db1").screen
 
 
 @pytest.mark.parametrize(
@@ -248,8 +252,8 @@ def test_a_missing_or_misplaced_host_gets_a_hint(owned: Mesh) -> None:
     [
         ("member web1 failed approved 10.0.0.9", "this address is in use by web1"),
         ("member web1 absent approved 10.0.0.9", "this address is in use by web1"),
-        ("member db1 alive approved 10.0.0.1", "this moves it from 10.0.0.1"),
-        ("", "you have approved this address for web1"),
+        ("member db1 alive approved 10.0.0.1", "this node currently has a different address: 10.0.0.1"),
+        ("", "you have already approved this address for web1"),
     ],
 )
 def test_replace_warns_if_a_host_asks_for_the_address_of_an_offline_node(
@@ -271,7 +275,7 @@ def test_a_failed_replace_says_how_to_lock_the_thief_out(owned: Mesh, quirk: str
     assert session.screen.endswith(f"wesher-owner HOST set --force owner={owned.read('key.new.pub').split()[1]}\n")
 
 
-@pytest.mark.parametrize(("setting", "error"), [("unsigned", "runs with unsigned=all"), ("owner", "also obeys")])
+@pytest.mark.parametrize(("setting", "error"), [("unsigned", "is running with unsigned=all"), ("owner", "also trusts")])
 def test_add_reports_no_success_for_a_host_that_trusts_more_than_the_mesh(
     owned: Mesh, setting: str, error: str
 ) -> None:
