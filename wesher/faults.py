@@ -25,31 +25,34 @@ from typing import Final, NamedTuple
 
 from wesher.text import SHOWN_NAME, escape_name
 
-_SAME_NET: Final = "choose one network NET for all nodes, and on each [--overlay-net NET]"
+_SAME_NET: Final = "choose one network NET for all nodes, then [--overlay-net NET] on every node"
 _NEW_KEY: Final = (
-    "if one host is a clone of the other, delete the clone's node key for this mesh (`sudo wesher check[unit]` there "
-    "shows the file, if it has one) and [restart]"
+    "if one host is a clone of the other, delete the clone's node key for this mesh (`sudo wesher check[unit]` on the "
+    "clone shows the key file, if there is one) and [restart]"
 )
 _RENAME: Final = "rename that host, then [restart] on it"
 _RENAME_ONE: Final = "rename one of the two hosts, then [restart] on it"
-_ADVERTISE: Final = "on that node, [--advertise-addr ADDRESS], where ADDRESS is how the others reach it"
+_ADVERTISE: Final = (
+    "on that node, [--advertise-addr ADDRESS], where ADDRESS is an address that the other nodes can reach"
+)
 _TAKE_KEY: Final = (
-    "if both hosts belong in the same mesh, run `sudo wesher key show` on the one that is already in it, save the "
-    "output as FILE on the other, and run there: sudo wesher key rotate --key-file FILE"
+    "if both hosts belong in the same mesh, run `sudo wesher key show` on the host that is already a member, save the "
+    "output as FILE on the other host, and run this on that host: sudo wesher key rotate --key-file FILE"
 )
 _RUN_GATEWAY: Final = "run `sudo wesher gateway`, with the same --routes if wesher was started by hand"
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
-_JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` there, and `sudo wesher join` here"
-_SHOWS_COMMAND: Final = "`sudo wesher check[unit]` there shows the command"
-_MAKE_WRITABLE: Final = "free up space on its disk, or make it writable"
-_COPY_OWNER: Final = "look up the KEY in another node's --owner, then [--owner KEY] on this one"
+_JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
+_SHOWS_COMMAND: Final = "`sudo wesher check[unit]` on that node shows the command"
+_MAKE_WRITABLE: Final = "free up disk space or make the file writable"
+_COPY_OWNER: Final = "look up the KEY in another node's --owner, then [--owner KEY] on this node"
 _NO_FIXED_ADDRESS: Final = "[without --advertise-addr --bind-addr --bind-iface]"
 _ENABLE_NAT_TRAVERSAL: Final = (
-    f"{_NO_FIXED_ADDRESS}, because these options turn off NAT traversal; Go nodes have none, and must be replaced"
+    f"{_NO_FIXED_ADDRESS}, because these options turn off NAT traversal; Go nodes do not support it and must be "
+    "replaced"
 )
 
-_NOT_APPROVED: Final = "the other nodes ignore this one, because no owner has approved it"
+_NOT_APPROVED: Final = "the other nodes are ignoring this node because no owner has approved it"
 _ASK_OWNER: Final = "have the owner run `wesher-owner HOST approve` for this host"
 _REVOKED: Final = "an owner has revoked this node's key"
 
@@ -60,129 +63,142 @@ class Fault(Enum):
     # The formatter would give each text a line of its own.
     # fmt: off
     ACCEPTED = "", ""  # no fault
-    UNKNOWN = "the agent reports a problem that this command does not recognize", "see its log"
+    UNKNOWN = "the agent reported a problem that this command does not recognize", "see its log"
 
     # problems of this node
-    UNREAD_BY = ("no tunnel from {names}: the Go wesher there cannot read this node's metadata",
+    UNREAD_BY = ("no tunnel from {names}: the Go wesher at the other end cannot read this node's metadata",
         "run the same version of the Go wesher on all nodes, or replace it with this wesher")
     KERNEL_REFUSED = "the kernel refused the request {word}: {error}", "wesher retries every few seconds"
     HOSTS_NOT_WRITTEN = "the hosts file cannot be written: {error}", _MAKE_WRITABLE
     HOSTS_REPLACED = "the hosts file has been replaced", "to write names to the new file, [restart]"
-    HOSTS_NOT_OPENED = ("node names are not written, because the hosts file could not be opened at startup",
-        "fix what `sudo wesher check` reports about it, and [restart]")
+    HOSTS_NOT_OPENED = ("node names are not being written because the hosts file could not be opened at startup",
+        "fix the problem that `sudo wesher check` reports, then [restart]")
     STATE_NOT_WRITTEN = "state file {path} cannot be written: {error}", _MAKE_WRITABLE
     NETWORK_OVERLAPS = (
-        "network {address}, probably from DHCP or a router, covers overlay addresses, which stay on the tunnels",
-        "if the network is yours, set the protocol of its route to static, or choose another --overlay-net")
+        "network {address}, probably from DHCP or a router, covers overlay addresses, which are still routed through "
+        "the tunnels",
+        "if this network is legitimate, set its route's protocol to static or choose another --overlay-net")
     NOT_ACCEPTED = ("not joined: this node and {names} do not accept each other",
         "run `sudo wesher status --check` on both to see why")
     OTHER_KEY = "not joined: a host in --join has a different cluster key ({names})", _TAKE_KEY
-    NO_ANSWER = "not joined: no answer yet from {names}", "to see why, run `sudo wesher why` with that name"
-    JOINS_ITSELF = ("not joined: --join points to this node itself, because this host has the address of {names}",
-        "use an address that only another node has, or start the other nodes")
-    CONTACT_MISSING = "{name} in --join does not answer", "run `sudo wesher why {name}` to see why"
+    NO_ANSWER = "not joined: no response yet from {names}", "to see why, run `sudo wesher why` with that name"
+    JOINS_ITSELF = ("not joined: --join points to this node itself because this host has the address of {names}",
+        "use an address that belongs only to another node, or start the other nodes")
+    CONTACT_MISSING = "{name} in --join is not responding", "run `sudo wesher why {name}` to see why"
     CONTACT_UNRESOLVED = ("{name} in --join cannot be resolved",
         "check its DNS record and this host's resolver, or correct the LIST in that option, then [--join LIST]")
     NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
         "rename this host and [restart]; if that was this node's previous address, wait a minute")
     TOKEN_NAME_TAKEN = ("not joined: the node at {address} has the same name, {name}",
-        "if this host replaces that one, stop that one; otherwise rename this host (or change its node-name, if that "
-        "is set), and join with the token again")
+        "if this host is replacing that node, stop the old node; otherwise rename this host (or change its node-name, "
+        "if set) and join with the token again")
     NAME_SHARED = "another host in the mesh keeps claiming this node's name, {name}", _RENAME_ONE
     GIVEN_ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, but --address assigns it to this node",
-        "choose another ADDRESS for one of the two, then [--address ADDRESS] on it")
+        "choose another ADDRESS for one of the two nodes, then [--address ADDRESS] on that node")
     SIGNED_ADDRESS_TAKEN = ("overlay address {address} was approved both for this node and for {name}",
         f"{_ASK_OWNER}, which picks a free address")
     ADDRESS_TAKEN = (
-        "overlay address {address} belongs to {name}, which claimed it first, and this node has no alternative left",
-        "use a larger --overlay-net, or rename one of the two")
-    ADDRESS_LOST = ("this host has lost address {address}, and has no other that this node may use",
-        f"connect it to a network, or {_NO_FIXED_ADDRESS}")
+        "overlay address {address} belongs to {name}, which claimed it first, and this node has no other address it "
+        "can use",
+        "use a larger --overlay-net, or rename one of the two hosts")
+    ADDRESS_LOST = ("this host no longer has the address {address}, and wesher has no other address it can use",
+        f"connect the host to a network, or {_NO_FIXED_ADDRESS}")
     NOT_REACHED = ("other nodes cannot reach this node at {address}",
-        f"open the gossip port here for TCP and UDP, or {_NO_FIXED_ADDRESS}")
+        f"open the gossip port for TCP and UDP on this host, or {_NO_FIXED_ADDRESS}")
     TUNNELS_SILENT = ("other nodes cannot reach this node through its tunnels",
         "run `sudo wesher status --check` to see why")
-    NO_PUBLIC_MEMBER = ("no public node answers, so nodes behind NAT in different networks cannot reach each other",
-        f"start one, or check this host's network; if the public node has a new ADDRESS, {_JOIN_AGAIN}")
-    NO_RELAY = ("{names} and {other_name} are behind NAT, and no public node relays",
+    NO_PUBLIC_MEMBER = (
+        "no public node is responding, so nodes behind NAT in different networks cannot reach each other",
+        f"start a public node or check this host's network; if the public node has a new ADDRESS, {_JOIN_AGAIN}")
+    NO_RELAY = ("{names} and {other_name} are behind NAT, and no public node is acting as a relay",
         "on a public node that is not a Go node, [without --no-relay --bind-addr]")
-    CLOCK_AHEAD = "this node ignores {names}, whose clock is more than a day ahead", "correct whichever clock is wrong"
-    CLOCK_BEHIND = ("the clock is {number} minutes behind the last run, so other nodes may refuse this node's tunnels",
+    CLOCK_AHEAD = ("this node is ignoring {names}, whose clock is more than a day ahead",
+        "correct whichever clock is wrong")
+    CLOCK_BEHIND = (
+        "the clock is {number} minutes behind the time of wesher's last run, so other nodes may refuse this node's "
+        "tunnels",
         "set the clock")
-    NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command for the owner"
-    NOT_SIGNED_YET = _NOT_APPROVED, f"{_ASK_OWNER}, or with their key on a node of the mesh: {{command}}"
+    NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command that the owner needs to run"
+    NOT_SIGNED_YET = _NOT_APPROVED, f"{_ASK_OWNER}, or run this on a node that has their key: {{command}}"
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
-        "if the key here starts with the output of `sudo wg show {interface} public-key` on this host, have the owner "
-        "run on a node of the mesh: {command}")
-    NEEDS_TOKEN = ("the other nodes ignore this one, because its name is reserved for a token that has not signed it",
+        "if the key in this command starts with the output of `sudo wg show {interface} public-key` on this host, have "
+        "the owner run it on a node in the mesh: {command}")
+    NEEDS_TOKEN = (
+        "the other nodes are ignoring this node because its name is reserved for a token that has not signed it",
         "run `sudo wesher join` with that token")
-    EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new one"
+    EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new key"
     EVICTED_WITH_KEY = (_REVOKED,
-        "to let this node back in, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
+        "to readmit this node, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
     TOKEN_REVOKED_HERE = ("an owner has revoked the token that admitted this node",
-        "to let it back in, get a new token from the owner, and run: sudo wesher join")
-    UNSIGNED_IGNORED = ("this node ignores {names}, because none of its owners has approved them",
-        "--owner, --unsigned and --overlay-net must be the same on both sides; if they are, and the nodes are yours, "
-        "have the owner run: wesher-owner HOST approve")
+        "to readmit it, get a new token from the owner and run: sudo wesher join")
+    UNSIGNED_IGNORED = ("this node is ignoring {names} because none of its owners has approved them",
+        "--owner, --unsigned and --overlay-net must be the same on both sides; if they match and you trust those "
+        "nodes, have the owner run: wesher-owner HOST approve")
     OWNER_MISSING = "the other nodes have an owner, but this node has none", _COPY_OWNER
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
-        "pass the right --owner-key, or add its public key to the LIST in --owner, and on each node [--owner LIST]")
+        "pass the right --owner-key, or add its public key to the LIST in --owner and [--owner LIST] on every node")
     KEY_UNUSED = "the new cluster key {key} is not in use yet", "to continue, run: sudo wesher key rotate"
 
     # subnet routes
-    NETWORK_SILENT = ("{address}: no answer from {asked_address}, so nodes use another gateway if there is one",
-        "start that host, or reconnect this one to the subnet; this clears once the health check has passed for 30 s")
+    NETWORK_SILENT = ("{address}: no response from {asked_address}, so nodes use another gateway if there is one",
+        "start that host or reconnect this host to the subnet; this clears once the health check has passed for 30 s")
     NETWORK_SILENT_THERE = ("{address}: its gateway {name} reports it as unhealthy",
         "run `sudo wesher status --check` on {name} to see why")
-    GATEWAY_NOT_SET_UP = ("{address} is not forwarded, because `wesher gateway` has failed or has not run for it",
+    GATEWAY_NOT_SET_UP = (
+        "{address} is not being forwarded because `wesher gateway` has failed or has not been run for this subnet",
         _RUN_GATEWAY)
-    GATEWAY_UNWATCHED = ("{address} may not be forwarded, because `wesher gateway --watch` has stopped checking",
+    GATEWAY_UNWATCHED = ("{address} might not be forwarded because `wesher gateway --watch` has stopped checking",
         _RUN_GATEWAY)
-    GATEWAY_UNREADABLE = ("{address} may not be forwarded: the agent cannot read /run/wesher.gateway/verdicts",
+    GATEWAY_UNREADABLE = ("{address} might not be forwarded: the agent cannot read /run/wesher.gateway/verdicts",
         "if that directory was created after the agent started, [restart]")
-    GATEWAY_BLOCKED = ("{address} is not forwarded, because another firewall on this host drops the packets",
-        f"for the commands that let them pass, {_RUN_GATEWAY}")
-    GATEWAY_NO_ROUTE = ("{address} is not forwarded, because this host has no route there other than a default route",
-        "bring its interface up, or if it is behind a router, add a route to it through that router")
-    GATEWAY_NO_CARRIER = "{address} is not forwarded, because its interface has no carrier", "check the cable"
-    GATEWAY_SYSCTL_OFF = ("{address} is not forwarded, because forwarding is off on its interface or the tunnel's",
-        "find the interface with `grep . /proc/sys/net/ipv4/conf/*/forwarding`, and set it to 1")
+    GATEWAY_BLOCKED = ("{address} is not being forwarded because another firewall on this host is dropping the packets",
+        f"to see the commands that allow this traffic, {_RUN_GATEWAY}")
+    GATEWAY_NO_ROUTE = (
+        "{address} is not being forwarded because this host has no specific route to it (a default route does not "
+        "count)",
+        "bring up the subnet's interface or, if the subnet is behind a router, add a route through that router")
+    GATEWAY_NO_CARRIER = "{address} is not being forwarded because its interface has no carrier", "check the cable"
+    GATEWAY_SYSCTL_OFF = (
+        "{address} is not being forwarded because forwarding is disabled on its interface or on the tunnel interface",
+        "find the interface with `grep . /proc/sys/net/ipv4/conf/*/forwarding` and set its value to 1")
     NETWORK_MISSING = ("{address}: no node advertises this subnet",
         "on a node attached to it, [--routes NET], where NET is exactly this subnet")
-    NETWORK_DIFFERS = "{address}: {name} advertises {other_address} instead", "use exactly the same subnet on both"
-    NETWORK_NOT_TRUSTED = ("{address}: the route through {names} is not used, because --accept-routes names other "
-        "gateways", "if that is a mistake, add the name to the LIST in that option, then [--accept-routes LIST]")
+    NETWORK_DIFFERS = ("{address}: {name} advertises {other_address} instead",
+        "use exactly the same subnet on both nodes")
+    NETWORK_NOT_TRUSTED = (
+        "{address}: the route through {names} is not used because --accept-routes lists other gateways",
+        "if that is a mistake, add the name to the LIST in that option, then [--accept-routes LIST]")
     NETWORK_WITHOUT_TUNNEL = ("{address}: {name} is its gateway, but this node has no tunnel to it",
         "run `sudo wesher why {name}` to see why")
     NETWORK_NOT_ACCEPTED = ("{name} advertises {address}, but this node does not accept the route",
-        "if you trust {name}, [--accept-routes {address}]; to keep other subnets, list them too, with commas")
-    NETWORK_HOST_SILENT = ("{address} does not answer through {name}",
-        "check that the host is up; if it is, run on {name}: sudo wesher check[unit]")
+        "if you trust {name}, [--accept-routes {address}]; to keep other subnets, list them too, separated by commas")
+    NETWORK_HOST_SILENT = ("{address} is not responding through {name}",
+        "check that the host is up; if it is, run this on {name}: sudo wesher check[unit]")
 
     # refused commands
     IS_THIS_NODE = "{name} is this node itself", "to take it out of the mesh, run: sudo wesher leave"
     IS_ALIVE = ("{name} is alive",
-        "first run on that node: sudo wesher leave; if it was stolen, have the owner run: "
-        "wesher-owner HOST revoke {name}")
+        "run this on that node first: sudo wesher leave; if it was stolen, have the owner run: wesher-owner HOST "
+        "revoke {name}")
     NOT_KNOWN = "this node does not know {name}", "see: sudo wesher members"
-    CLOCK_NOT_SET = "this node's clock is not set, so the other nodes would ignore this", "set the clock"
+    CLOCK_NOT_SET = "this node's clock is not set, so the other nodes would ignore this request", "set the clock"
     WRONG_GRACE = "the grace period must be between {least_number} seconds and {most_number} days", ""
     NO_SUCH_KEY = "this node has no such key", "see: sudo wesher key list"
     KEY_REPLACED = "a newer key is already in use", "see: sudo wesher key list"
-    KEY_LACKING = "some nodes do not have the new key: {names}", "check that they are up, and try again"
+    KEY_LACKING = "some nodes do not have the new key: {names}", "check that they are up and try again"
     BAD_REQUEST = "the daemon does not understand this request", "restart it"
     GO_MEMBERS = ("Go nodes cannot change their key, and these nodes are or may be Go nodes: {names}",
-        "replace them, or if they are gone, run: sudo wesher forget NAME")
-    OWNER_REVOKES = ("this mesh has an owner, so its cluster key admits nobody and is never rotated",
+        "replace them or, if they no longer exist, run: sudo wesher forget NAME")
+    OWNER_REVOKES = ("this mesh has an owner, so its cluster key does not grant access and is never rotated",
         "to remove a node, have the owner run: wesher-owner HOST revoke NAME")
     TOO_MANY_ROUTES = ("--routes does not fit in this node's metadata alongside a token's certificate",
-        "choose a shorter LIST, [--routes LIST], and try again")
+        "choose a shorter LIST, then [--routes LIST] and try again")
     KEY_NOT_SAVED = "the state file cannot be written (see the log)", "nothing has changed"
-    LEAVE_INTERRUPTED = "the daemon exited before it had left the mesh", "see its log"
+    LEAVE_INTERRUPTED = "the daemon exited before it finished leaving the mesh", "see its log"
     LEAVE_INCOMPLETE = "the helper could not remove everything: {error}", ""
-    DETACHED = "the daemon was stopped and did not leave the mesh", "the helper keeps its tunnels"
-    STARTING = "wesher is starting, and is waiting for its helper", "try again in a moment"
+    DETACHED = "the daemon was stopped and did not leave the mesh", "the helper is keeping the tunnels up"
+    STARTING = "wesher is still starting and is waiting for its helper", "try again in a moment"
     TOO_MANY_READERS = "too many programs are reading events", "stop one of them"
 
     # events
@@ -190,7 +206,7 @@ class Fault(Enum):
     NETWORK_SWITCHED = "{address}: {old_name} -> {new_name}", ""
     NETWORK_REACHED = "{address}: routed through {name}", ""
     NETWORK_LOST = "{address}: no longer routed through {name}", ""
-    EVENTS_MISSED = "{number} events, because they were not read in time", ""
+    EVENTS_MISSED = "{number} events were dropped because the reader fell behind", ""
 
     # another node has not reported its end of a tunnel
     NO_REPORT = "no answer", ""
@@ -200,22 +216,23 @@ class Fault(Enum):
     NEEDS_NET_ADMIN = ("wesher-privhelper needs CAP_NET_ADMIN to create a network interface",
         "start it as root, or with setpriv --inh-caps +net_admin --ambient-caps +net_admin")
     NO_KERNEL_WIREGUARD = ("this kernel has no WireGuard",
-        "load it (sudo modprobe wireguard), or pass --wireguard userspace")
+        "load the module (sudo modprobe wireguard) or pass --wireguard userspace")
     NO_WIREGUARD_INSTALLED = ("no WireGuard found: the kernel has none, and wireguard-go is not installed",
         "run `sudo modprobe wireguard`, or install wireguard-go")
-    NO_WIREGUARD = ("no WireGuard found: this kernel has none, and wireguard-go is not running for interface "
-        "{interface}", "run `sudo modprobe wireguard`, or if there is no such module, [wireguard-go]")
+    NO_WIREGUARD = (
+        "no WireGuard found: this kernel has none, and wireguard-go is not running for interface {interface}",
+        "run `sudo modprobe wireguard` or, if there is no such module, [wireguard-go]")
     NO_WIREGUARD_GO = "wireguard-go is not running for interface {interface}", "[wireguard-go]"
-    MODULES_REMOVED = "the modules of the running kernel are gone, probably because of an upgrade", "reboot"
+    MODULES_REMOVED = "the modules for the running kernel are missing, probably because of an upgrade", "reboot"
     INTERFACE_EXISTS = "interface {name} already exists", "if no program needs it, run: sudo ip link del dev {name}"
     INTERFACE_REFUSED = ("interface {name} cannot be created: Operation not permitted",
-        "give this container a network of its own, or start it as the host's root user")
+        "give this container its own network namespace, or start it as the host's root user")
     WIREGUARD_PORT_TAKEN = ("WireGuard's UDP port {port} cannot be used: {error}",
-        "stop the program that `sudo ss -lunp sport = :{port}` shows, or on every node [--wireguard-port PORT]")
+        "stop the program shown by `sudo ss -lunp sport = :{port}`, or [--wireguard-port PORT] on every node")
     CLUSTER_PORT_TAKEN = ("cannot bind {address} port {port}: {error}",
-        "stop the program that `sudo ss -lntup sport = :{port}` shows, or on every node [--cluster-port PORT]")
+        "stop the program shown by `sudo ss -lntup sport = :{port}`, or [--cluster-port PORT] on every node")
     CLUSTER_PORT_DENIED = ("cannot bind {address} port {port}: {error}",
-        "choose a PORT of 1024 or higher, and on every node [--cluster-port PORT]")
+        "choose a PORT of 1024 or higher, then [--cluster-port PORT] on every node")
     NOT_OUR_ADDRESS = "cannot bind {address} port {port}: {error}", "set --bind-addr to an address of this host"
 
     # why a node has no tunnel; the PEER_ codes are verdicts of the helper's policy
@@ -223,126 +240,133 @@ class Fault(Enum):
     PEER_OWN_ADDRESS = "overlay address is this node's own", f"if this persists, {_RENAME}"
     PEER_NOT_DERIVED = ("overlay address is not derived from the name",
         f"{_SAME_NET}; if any node uses --address, all of them need --static-addresses")
-    PEER_LOCAL_NETWORK = ("overlay address belongs to a local network of this host",
-        "choose a network NET that no local network uses, and on every node [--overlay-net NET]")
+    PEER_LOCAL_NETWORK = ("overlay address is within one of this host's local networks",
+        "choose a range NET that does not overlap any local network, then [--overlay-net NET] on every node")
     PEER_ENDPOINT_CLASS = "endpoint is not a unicast address of another host", _ADVERTISE
-    PEER_ENDPOINT_LOCAL = "endpoint is an address of this host, or a broadcast address of its networks", _ADVERTISE
-    PEER_ENDPOINT_OVERLAY = ("endpoint lies inside the overlay",
+    PEER_ENDPOINT_LOCAL = ("endpoint is one of this host's addresses or a broadcast address on one of its networks",
+        _ADVERTISE)
+    PEER_ENDPOINT_OVERLAY = ("endpoint is inside the overlay",
         f"if that node is behind NAT, check the tunnel to its relay; otherwise, {_ADVERTISE}")
     PEER_OWN_KEY = "public key is this node's own", _NEW_KEY
     PEER_WEAK_KEY = "public key is weak", "wesher never generates such a key, so check what is running on that node"
-    PEER_TOO_MANY = "more nodes than --max-peers allows", "choose a higher NUMBER, and [--max-peers NUMBER]"
-    PEER_NOT_SIGNED = "no owner has approved it", "if it is yours, have the owner run: wesher-owner HOST approve"
+    PEER_TOO_MANY = "more nodes than --max-peers allows", "choose a higher NUMBER, then [--max-peers NUMBER]"
+    PEER_NOT_SIGNED = ("no owner has approved it",
+        "if you trust that node, have the owner run: wesher-owner HOST approve")
     PEER_REVOKED = ("an owner has revoked its key",
-        "to let it back in, run `sudo wesher status` on that node, which shows how to get a new one")
+        "to readmit that node, run `sudo wesher status` on it to see how to get a new key")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
-        "to let it back in, get a new token from the owner, and run there: sudo wesher join")
-    IN_ACCEPTED_NETWORK = ("overlay address lies in a subnet of --accept-routes",
-        "on that node, [--accept-routes LIST], using the same LIST as here, so that it picks another address")
-    PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay's own link", "remove that route"
-    COPIED_KEY = "{name} has this key too", f"{_NEW_KEY}; likewise if it was renamed, and then revoke {{name}}"
-    COPIED_KEY_HERE = ("{name} has this key too, so this host is a clone of it or was renamed",
-        "on this host, run `sudo rm {file}`, then [restart], and approve it again; if it was renamed, finish with: "
-        "wesher-owner HOST revoke {name.argument}")
+        "to readmit that node, get a new token from the owner and run this on the node: sudo wesher join")
+    IN_ACCEPTED_NETWORK = ("overlay address is within a subnet listed in --accept-routes",
+        "on that node, [--accept-routes LIST], using the same LIST as on this node, so that it picks another address")
+    PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay interface itself", "remove that route"
+    COPIED_KEY = ("{name} already uses this key",
+        f"{_NEW_KEY}; if the host was renamed, do the same and then revoke {{name}}")
+    COPIED_KEY_HERE = ("{name} already uses this key, so this host is a clone of that node or was renamed",
+        "on this host, run `sudo rm {file}`, then [restart] and approve the node again; if the host was renamed, "
+        "finish with: wesher-owner HOST revoke {name.argument}")
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
-    NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running there"
-    BAD_METADATA = "metadata cannot be used ({word})", "check that wesher is running there, and which version"
+    NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running on that node"
+    BAD_METADATA = "metadata cannot be used ({word})", "make sure wesher is running on that node, and check its version"
     ADDRESS_CONFLICT = "overlay address belongs to {name}", f"if this persists, {_RENAME_ONE}"
     KEY_CONFLICT = "public key belongs to {name}", _NEW_KEY
     NAME_CONFLICT = "name (ignoring case) belongs to {name}", _RENAME_ONE
     NOT_A_MEMBER = "it is not in this node's member list", "check the status of both nodes again in a moment"
     CLOCK = "its clock is more than a day ahead", "compare `date` on both hosts, and correct whichever clock is wrong"
     METADATA_UNREAD = ("it cannot read this node's metadata",
-        "[without --meta-format]; if the Go nodes run different versions, put them all on the same one")
+        "[without --meta-format]; if the Go nodes run different versions, install the same version on all of them")
     NO_TUNNEL_YET = "there is no tunnel yet", "if this persists, see that node's log"
 
     # why a node has no entry in the hosts file: verdicts of the helper's policy
     HOSTS_NO_PEER = "peer refused", ""
-    HOSTS_NOT_A_HOST_NAME = "name is not a host name", _RENAME
+    HOSTS_NOT_A_HOST_NAME = "name is not a valid host name", _RENAME
     HOSTS_ADDRESS_LITERAL = "name is an address", _RENAME
     HOSTS_RESERVED = "name is reserved", _RENAME
     HOSTS_OWN_NAME = "name is this host's own", _RENAME_ONE
-    HOSTS_TAKEN = ("name is this host's, or already in the hosts file",
+    HOSTS_TAKEN = ("name belongs to this host or is already in the hosts file",
         f"if the hosts file has a line for it, remove that line; otherwise {_RENAME_ONE}")
     HOSTS_DISABLED = "hosts file is not managed", ""
-    HOSTS_UNREADABLE = "hosts file cannot be read", "see the log, and check the file that --hosts-file names"
-    HOSTS_OTHER_DOMAIN = ("name lies outside this node's domain",
+    HOSTS_UNREADABLE = "hosts file cannot be read", "see the log and check the file specified by --hosts-file"
+    HOSTS_OTHER_DOMAIN = ("name is outside this node's domain",
         f"if that name has the right domain, [--hosts-suffix DOMAIN] on this node; otherwise {_RENAME}")
     HOSTS_DOUBLE = "name collides with another node's once --hosts-suffix is added", _RENAME_ONE
 
     # the path to a node, outside the tunnel
     UNRESOLVED = "the name cannot be resolved", "correct the name, or use an address"
-    NO_NAME_SERVER = "the name cannot be resolved, because no name server answers", "use an address"
-    UNTESTED = "not tested, because the probe process failed", "run the command again"
+    NO_NAME_SERVER = "the name cannot be resolved because no name server is responding", "use an address"
+    UNTESTED = "not tested because the probe process failed", "run the command again"
     NO_SUCH_MACHINE = ("{name} is neither a known node nor a resolvable host name",
-        "`sudo wesher members` lists the nodes; if the host is new, run `sudo wesher join` there")
-    NO_NODE_AT_PORT = ("{name} is not a member, and no wesher answers on its port {port}",
+        "`sudo wesher members` lists the nodes; if the host is new, run `sudo wesher join` on it")
+    NO_NODE_AT_PORT = ("{name} is not a member, and wesher is not responding on its port {port}",
         "to test the host itself, leave out the port: sudo wesher why {name.argument}")
-    NO_MEMBER_HERE = "the host answers, but is not a member of this mesh", "run `sudo wesher status --check` there"
-    FOREIGN_KEY = "{endpoint} answers with a different cluster key", _TAKE_KEY
-    NOT_WESHER = ("{endpoint} accepts connections, but no wesher answers there",
-        "the cause is unknown: a captive portal or proxy may intercept this host's connections, another program may "
-        "have the port, or wesher may be stuck")
-    NOT_RUNNING = "nothing is listening on {endpoint}, or a firewall rejects the connection", _START
-    NO_WAY = "this host has no route to {endpoint} ({error})", "connect it to a network that has one"
-    HOST_SILENT = ("{endpoint} does not answer at all ({error})",
-        "check that {name} is up, that it still has this address, and that no firewall drops the packets")
-    PORTS_CLOSED = ("the host answers ping, but {endpoint} does not answer over TCP or UDP",
-        f"on {{name}}, open TCP and UDP port {{port}}, and UDP port {{wireguard_port}}; {_SHOWS_COMMAND}")
-    TCP_CLOSED = ("{endpoint} answers over UDP, but not over TCP",
+    NO_MEMBER_HERE = ("the host responds but is not a member of this mesh",
+        "run `sudo wesher status --check` on that host")
+    FOREIGN_KEY = "{endpoint} is using a different cluster key", _TAKE_KEY
+    NOT_WESHER = ("{endpoint} accepts connections but does not respond like a wesher node",
+        "the cause is unknown: a captive portal or proxy may be intercepting this host's connections, another program "
+        "may be using the port, or wesher may be stuck")
+    NOT_RUNNING = "nothing is listening on {endpoint}, or a firewall is rejecting the connection", _START
+    NO_WAY = ("this host has no route to {endpoint} ({error})",
+        "connect this host to a network that can reach that address")
+    HOST_SILENT = ("{endpoint} is not responding at all ({error})",
+        "check that {name} is up, that it still has this address, and that no firewall is dropping the packets")
+    PORTS_CLOSED = ("the host responds to ping, but {endpoint} is not responding over TCP or UDP",
+        f"on {{name}}, open TCP and UDP port {{port}} and UDP port {{wireguard_port}}; {_SHOWS_COMMAND}")
+    TCP_CLOSED = ("{endpoint} responds over UDP but not over TCP",
         f"on {{name}}, open TCP port {{port}}; {_SHOWS_COMMAND}")
-    UDP_CLOSED = ("{endpoint} answers over TCP, but not over UDP",
-        f"either end may drop it: check that this host's network allows outbound UDP, and if it does, on {{name}}, "
-        f"open UDP port {{port}}; {_SHOWS_COMMAND}")
-    UDP_BLOCKED = ("UDP does not get through between this host and {name}, although it does for {other}",
-        "allow outbound UDP to ports {port} and {wireguard_port} in this host's network, or use another network; if it "
-        "is allowed, check whether the firewall of {name} filters by source address")
-    ONLY_ANSWERS_ARRIVE = ("{endpoint} answers over TCP and UDP, but its own requests do not arrive here",
+    UDP_CLOSED = ("{endpoint} responds over TCP but not over UDP",
+        "either end may be dropping the packets: check that this host's network allows outbound UDP; if it does, then "
+        f"on {{name}}, open UDP port {{port}}; {_SHOWS_COMMAND}")
+    UDP_BLOCKED = ("UDP is not getting through between this host and {name}, although it works for {other}",
+        "allow outbound UDP to ports {port} and {wireguard_port} in this host's network, or use another network; if "
+        "that is already allowed, check whether the firewall on {name} filters by source address")
+    ONLY_ANSWERS_ARRIVE = ("{endpoint} responds over TCP and UDP, but its own requests are not reaching this host",
         "open the ports on this host: {open_ports}")
-    WIREGUARD_CLOSED = ("UDP port {wireguard_port} of {name} is closed",
-        f"on {{name}}, open this port; {_SHOWS_COMMAND}")
+    WIREGUARD_CLOSED = "UDP port {wireguard_port} on {name} is closed", f"on {{name}}, open this port; {_SHOWS_COMMAND}"
 
     # the tunnel between two nodes
     STRANGER = ("{far} is not in the member list of {near}",
-        "on {far}, run `sudo wesher status`; if it is not in a mesh, join it to this one")
+        "on {far}, run `sudo wesher status`; if it is not in a mesh, join it to this mesh")
     LEFT = ("{name} left the mesh{since}",  # as a node also does at every shutdown
-        f"{_START}; if it is running again, but has a new public ADDRESS, {_JOIN_AGAIN}")
-    HIDDEN = ("{name} advertises {ip}, where it does not answer, but its packets come from {source}",
+        f"{_START}; if it is running again but has a new public ADDRESS, {_JOIN_AGAIN}")
+    HIDDEN = ("{name} advertises {ip} but is not responding at that address, and its packets are coming from {source}",
         f"on {{name}}, {_ENABLE_NAT_TRAVERSAL}")
-    HIDDEN_SILENT = ("{name} is behind NAT or a firewall, and has not opened its tunnel to {other}",
-        f"{_START}; if it is already running, run there: sudo wesher why {{other.argument}}")
-    HIDDEN_BLOCKED = ("no packets from {hidden} arrive through the tunnel at {name}",
-        "open UDP port {port} of {name}; if it is open, let the router or firewall of {hidden} send packets to this "
-        "port, because there is no other path")
-    CLOSED_THERE = ("{asking} cannot reach {ports} port {port} of {name}",
+    HIDDEN_SILENT = ("{name} is behind NAT or a firewall and has not opened its tunnel to {other}",
+        f"{_START}; if it is already running, run this on that node: sudo wesher why {{other.argument}}")
+    HIDDEN_BLOCKED = ("no packets from {hidden} are reaching {name} through the tunnel",
+        "open UDP port {port} on {name}; if it is already open, allow outbound traffic to that port in the router or "
+        "firewall in front of {hidden}, since there is no other path")
+    CLOSED_THERE = ("{asking} cannot reach {ports} port {port} on {name}",
         f"on {{name}}, open this port; {_SHOWS_COMMAND}")
-    CLOSED_HERE = "{asking} cannot reach {ports} port {port} of {name}", "open the ports on this host: {open_ports}"
+    CLOSED_HERE = "{asking} cannot reach {ports} port {port} on {name}", "open the ports on this host: {open_ports}"
     OTHER_ROUTE = ("{address} is not routed through {interface}: {path}",
-        "remove the conflicting route or rule, which `ip route get {address}` shows")
-    RULE_IN_FRONT = ("mesh traffic bypasses {interface}, because another program's routing rule comes before wesher's",
-        "give it a number above 100, or remove it: ip -{version} rule del pref {number}")
-    TUNNEL_LOOPS = "the tunnel to {name} loops into itself, because its endpoint is its overlay address", "[restart]"
-    TUNNELLED_DROPPED = ("the tunnel works, but {name} drops the packets that come through it",
+        "remove the conflicting route or rule shown by `ip route get {address}`")
+    RULE_IN_FRONT = (
+        "mesh traffic is bypassing {interface} because another program's routing rule takes precedence over wesher's",
+        "give that rule a priority number above 100, or remove it: ip -{version} rule del pref {number}")
+    TUNNEL_LOOPS = ("the tunnel to {name} loops back into itself because its endpoint is its overlay address",
+        "[restart]")
+    TUNNELLED_DROPPED = ("the tunnel works, but {name} is dropping the packets that come through it",
         "on {name}, accept packets from {interface} in the firewall; for nftables, the rule is: iifname {interface} "
         "accept")
-    NOTHING_ARRIVES_THERE = ("no packets arrive through the tunnel at {names}",
-        f"open UDP port {{port}} there; {_SHOWS_COMMAND}; if it is open, check that this host's network allows "
-        "outbound UDP")
-    NOTHING_ARRIVES_HERE = ("no packets arrive through the tunnel from {names}",
-        "unless the other end's network blocks UDP, open UDP port {port} on this host: {open_ports}")
-    HIDDEN_ALL_SILENT = ("no packets arrive through the tunnel from {names}",
-        "the cause may be at either end: run `sudo wesher why {name.argument}` there, and check that UDP port {port} "
-        "is open on this host: {open_ports}")
+    NOTHING_ARRIVES_THERE = ("no packets are reaching {names} through the tunnel",
+        f"open UDP port {{port}} on the remote node; {_SHOWS_COMMAND}; if the port is already open, check that this "
+        "host's network allows outbound UDP")
+    NOTHING_ARRIVES_HERE = ("no packets are arriving through the tunnel from {names}",
+        "unless the other end's network is blocking UDP, open UDP port {port} on this host: {open_ports}")
+    HIDDEN_ALL_SILENT = ("no packets are arriving through the tunnel from {names}",
+        "the cause may be at either end: run `sudo wesher why {name.argument}` on the remote node, and check that UDP "
+        "port {port} is open on this host: {open_ports}")
     HIDDEN_SOME_SILENT = (
-        "no packets arrive through the tunnel from {names}, although other nodes behind NAT get through",
-        "run there: sudo wesher why {name.argument}")
+        "no packets are arriving through the tunnel from {names}, although other nodes behind NAT are getting through",
+        "run this on the remote node: sudo wesher why {name.argument}")
     TUNNEL_DOWN = "the tunnel to {name} is down", "to see why, run: sudo wesher why {name.argument}"
-    NO_TUNNEL_ANSWER = ("no answer through the tunnel from {names}",
-        "open UDP port {port} on both hosts; on this one: {open_ports}")
-    RELAYED_SILENT = "no answer from {name} through a relay", "run `sudo wesher why` with that name"
-    SERVICE_REFUSES = ("{name} refuses connections to TCP port {port}",
-        "on {name}, make the service listen on {address}, and allow the port in the firewall")
-    SERVICE_SILENT = "{name} does not answer on TCP port {port} ({error})", "on {name}, allow the port in the firewall"
+    NO_TUNNEL_ANSWER = ("no response through the tunnel from {names}",
+        "open UDP port {port} on both hosts; on this host: {open_ports}")
+    RELAYED_SILENT = "no response from {name} through a relay", "run `sudo wesher why` with that name"
+    SERVICE_REFUSES = ("{name} is refusing connections to TCP port {port}",
+        "on {name}, make the service listen on {address} and allow the port in the firewall")
+    SERVICE_SILENT = ("{name} is not responding on TCP port {port} ({error})",
+        "on {name}, allow the port in the firewall")
     NOT_ALLOWED = ("the access rules of {name} do not allow {other_name} to reach {target}",
         "add a rule on {name}: `sudo wesher set allow+={rule}`")
     LARGE_PACKETS_LOST = "small packets get through the tunnel, but large ones do not", "on both nodes, [--mtu {mtu}]"
@@ -350,50 +374,54 @@ class Fault(Enum):
         "on both nodes, [--mtu {mtu}]")
 
     # `wesher status --check`
-    SAVED_ACCESS_RULES = ("{path} has a copy of the access rules, which blocks newer nodes after a firewall reload",
+    SAVED_ACCESS_RULES = (
+        "{path} contains a copy of the access rules, which blocks newer nodes after a firewall reload",
         "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")
-    ACCEPTS_UNSIGNED = ("unsigned=all lets anyone with the cluster key in, even without the owner's approval",
-        "repeat the `wesher-owner init` that was interrupted, or if all nodes are approved, [without --unsigned]")
-    FEW_ANSWERS = ("this node gets too few answers (health score {number})",
-        "check whether it is short of CPU time, or its network is losing packets")
-    SHARED_ADDRESS = ("{names} advertise the same address, {endpoint}, so other nodes reach only one of them",
-        f"if they are different hosts, on each {_ENABLE_NAT_TRAVERSAL}")
+    ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
+        "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
+    FEW_ANSWERS = ("this node is receiving too few replies (health score {number})",
+        "check for high CPU load or packet loss")
+    SHARED_ADDRESS = ("{names} advertise the same address, {endpoint}, so other nodes can reach only one of them",
+        f"if they are different hosts, then on each one, {_ENABLE_NAT_TRAVERSAL}")
     NO_HANDSHAKE = "no recent handshake with {names}", "to see why, run: sudo wesher status --check"
-    RENAMED = "{name} failed{since}, and {other} has its address now", f"if the host was renamed, {_FORGET}"
+    RENAMED = "{name} failed{since}, and {other} now has its address", f"if the host was renamed, {_FORGET}"
     FAILED = "{name} failed{since}", f"{{cure}}; if it will not come back, {_FORGET}"
     INSTANCE_GONE = ("{name}, which joined with a token, has been terminated or cut off",
-        "if it is still running, run `sudo wesher status --check` there; otherwise there is nothing to clean up")
+        "if it is still running, run `sudo wesher status --check` on it; otherwise there is nothing to clean up")
     FAILED_TOGETHER = ("{names} failed at the same time{since}",
-        "{cure}; if their addresses have changed, look up the new ADDRESS of one, and [--join ADDRESS]")
+        "{cure}; if their addresses have changed, look up the new ADDRESS of one of them, then [--join ADDRESS]")
     HIDDEN_FAILED_TOGETHER = ("{names} failed at the same time{since}",
-        "{cure}; they are behind NAT, so also check that this host's ports are open, and that it still has its address")
-    SUSPECT = "{name} does not answer", "check that it is running, and that its gossip port is open"
-    GOSSIP_SILENT = ("{name} is alive, but does not answer this node over {protocol} ({number} failures in a row)",
+        "{cure}; they are behind NAT, so also check that this host's ports are open and that its address has not "
+        "changed")
+    SUSPECT = "{name} is not responding", "check that it is running and that its gossip port is open"
+    GOSSIP_SILENT = ("{name} is alive but is not responding to this node over {protocol} ({number} failures in a row)",
         "open its gossip port ({protocol} {port}) between the two nodes")
 
     # `wesher join`
-    OLD_TOKEN = "{host} has a different cluster key now", "run `sudo wesher invite` there, and use the new token"
-    NO_CONTACT_ANSWERS = ("no node answers ({failures})",
-        "start one and open its TCP port {port}, or run `sudo wesher invite` on another node and use the new token")
-    NO_TOKEN_CONTACT_ANSWERS = ("no node answers ({failures})",
-        "start one and open its TCP port {port}, or have the owner create a token with an ADDRESS that this host can "
-        "reach: wesher-owner HOST invite --for '{prefix}*' --at ADDRESS")
+    OLD_TOKEN = "{host} now has a different cluster key", "run `sudo wesher invite` on that node and use the new token"
+    NO_CONTACT_ANSWERS = ("no node responded ({failures})",
+        "start one of these nodes and open its TCP port {port}, or run `sudo wesher invite` on another node and use "
+        "the new token")
+    NO_TOKEN_CONTACT_ANSWERS = ("no node responded ({failures})",
+        "start one of these nodes and open its TCP port {port}, or have the owner create a token with an ADDRESS that "
+        "this host can reach: wesher-owner HOST invite --for '{prefix}*' --at ADDRESS")
     NO_ROUTE_TO_CONTACTS = ("this host has no {version} route to any node in the token ({failures})",
-        "connect it to the network; if it only has the other IP version, create the token on a node that has both")
-    NO_PRIVATE_CONTACT_ANSWERS = ("no node answers ({failures})",
+        "connect this host to the network; if it only supports the other IP version, create the token on a node that "
+        "supports both")
+    NO_PRIVATE_CONTACT_ANSWERS = ("no node responded ({failures})",
         "if these addresses belong to another network, run `sudo wesher invite --at ADDRESS` on that node with its "
-        "public ADDRESS, and use the new token; otherwise start the node, and open its TCP port {port}")
+        "public ADDRESS and use the new token; otherwise start the node and open its TCP port {port}")
     NAMESAKE = ("the node at {ip} has the same name, {name}",
         "choose another NAME for this host, run `sudo hostnamectl set-hostname NAME`, and try again")
     NAMESAKE_BY_OPTION = ("the node at {ip} has the same name, {name}",
         "choose another NAME, run `sudo wesher set node-name=NAME`, and try again")
     IN_OTHER_MESH = ("this host is already in another mesh",
-        "to leave that one for good, run this and try again: sudo wesher leave --interface {interface}; sudo mv {path} "
-        "{path}.left")
-    IN_OTHER_NETWORK = ("this host has no route to {name} at {ip}, where the other nodes reach it",
-        "connect this host to the network of {ip}, or instead of joining, make it reachable through a gateway that is "
-        "on both networks (docs/guides/subnets.md)")
-    ONLY_MEMBER = "this host created the token, and is the only node", "use the token on another host"
+        "to leave that mesh permanently, run this and try again: sudo wesher leave --interface {interface}; sudo mv "
+        "{path} {path}.left")
+    IN_OTHER_NETWORK = ("this host has no route to {name} at {ip}, the address that the other nodes use",
+        "connect this host to the network of {ip} or, instead of joining, make this host reachable through a gateway "
+        "that is on both networks (docs/guides/subnets.md)")
+    ONLY_MEMBER = "this host created the token and is the only node", "use the token on another host"
     # fmt: on
 
     def __init__(self, cause: str, remedy: str) -> None:

@@ -64,7 +64,7 @@ def test_a_lasting_copy_of_the_access_rules_in_a_saved_ruleset_is_reported(fresh
     fresh.run_ok("sh", "-ec", "nft add table inet own; nft list ruleset >/etc/nftables.conf; nft -f /etc/nftables.conf")
     assert fresh.run_ok("nft", "list", "tables").count("wesher-wgoverlay") == 2
 
-    report = "/etc/nftables.conf has a copy of the access rules"
+    report = "/etc/nftables.conf contains a copy of the access rules"
     assert report in fresh.run("wesher", "check", "--unit", "wesher").out
     (fix,) = re.findall(f"{report}.*run: (.*)", fresh.run("wesher", "status", "--check").out)
     fresh.run_ok("sh", "-ec", f"{fix.replace('sudo ', '')}; nft -f /etc/nftables.conf; grep own /etc/nftables.conf")

@@ -91,7 +91,7 @@ def test_names_last_through_a_boot_and_an_upgrade_and_end_with_an_uninstall(
         start_node(machine, lan)
         machine.run_ok("systemctl", "mask", SERVICE)
         refused = machine.run(*ADD)
-        assert (refused.out, "name server does not answer" in refused.err) == ("", True), refused
+        assert (refused.out, "name server is not responding" in refused.err) == ("", True), refused
         assert machine.run("sh", "-c", f"test -e {FILE} || ip link show wesher-guests").status != 0
         machine.run_ok("systemctl", "unmask", SERVICE)
 

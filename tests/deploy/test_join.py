@@ -101,9 +101,9 @@ def test_a_machine_joins_with_one_line_and_no_failed_try_leaves_a_trace(machines
         assert second.run("systemctl", "is-active", "wesher").out.strip() == "inactive"
 
     refuse("the token is incomplete", token[:-5])
-    refuse("192.168.77.11 has a different cluster key now", encode_token(replace(invitation, cluster_key=bytes(32))))
+    refuse("192.168.77.11 now has a different cluster key", encode_token(replace(invitation, cluster_key=bytes(32))))
     refuse(
-        "no node answers (192.168.77.12: Connection refused)", first.run_ok("wesher", "key", "show"), "192.168.77.12"
+        "no node responded (192.168.77.12: Connection refused)", first.run_ok("wesher", "key", "show"), "192.168.77.12"
     )
     for name in ("server11", "SERVER11"):
         second.run_ok("hostname", name)

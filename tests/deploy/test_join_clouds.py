@@ -81,7 +81,7 @@ def test_machines_in_different_networks_join_a_server_in_a_cloud(
         done = join(office, token)
         assert done.status == 0
         warning, _, command = done.err.strip().partition("; open the ports on this host: ")
-        assert "TCP port 7946 of office" in warning
+        assert "TCP port 7946 on office" in warning
         run_in_network(office, command.replace("sudo ", ""))
         assert join(office, token).err == ""
         for machine in machines.values():
@@ -109,7 +109,7 @@ def test_the_fix_for_a_server_that_comes_back_at_another_address_works(
         server.run_ok("systemctl", "stop", "wesher")
         cloud.move(ports[0])
         server.run_ok("systemctl", "start", "wesher")
-        fix = "run `sudo wesher invite --at ADDRESS` there, and `sudo wesher join` here"
+        fix = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
         until(lambda: fix in home.run("wesher", "why", "server").out, 60, "the fix is printed")
         assert join(home, invite(server, "--at", ports[0].address)[0]).status == 0
         for machine in (home, nas):

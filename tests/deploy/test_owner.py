@@ -239,7 +239,7 @@ def test_init_and_replace_can_be_interrupted_and_repeated(make_site: MakeSite) -
             assert (session.status != 0, "Run the same command again" in session.screen) == (True, True)
             if SIGN in interruption:
                 assert site.laptop.run_ok("cat", "/root/.ssh/wesher.signed") == ""
-                assert "unsigned=all lets anyone" in site.servers["db2"].run("wesher", "status", "--check").out
+                assert "unsigned=all admits anyone" in site.servers["db2"].run("wesher", "status", "--check").out
         for _ in range(2):
             session = site.type("wesher-owner init db1 db2")
             assert (session.status, session.asked) == (0, [])
@@ -364,7 +364,7 @@ def test_a_hostile_server_reaches_neither_the_key_nor_the_new_host(make_site: Ma
     assert (declined.status, f"other owners besides you: {evil}" in declined.screen) == (1, True)
     db1.write("/usr/local/bin/wesher", f"#!/bin/sh\n/usr/bin/wesher \"$@\" | sed 's|,{evil}||'\n", "755")
     deceived = site.type("wesher-owner add db1 web1")
-    assert (deceived.status, "the token does not have the owners" in deceived.screen) == (1, True)
+    assert (deceived.status, "the token's owners do not match" in deceived.screen) == (1, True)
     assert web1.run_ok("wesher", "set") == ""
 
 

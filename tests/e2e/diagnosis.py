@@ -50,9 +50,9 @@ def assert_blocked(hidden: Node, public: Node) -> None:
     """Check the remedies for a tunnel that a hidden member cannot open. The public one cannot ask it, and names the
     command for it. This command has both remedies."""
     found = find(public, hidden, "has not opened its tunnel to")
-    assert found.remedy.endswith(f"if it is already running, run there: sudo wesher why {public.name}")
+    assert found.remedy.endswith(f"if it is already running, run this on that node: sudo wesher why {public.name}")
     found = find(hidden, public, "no packets from")
-    assert found.remedy.startswith(f"open UDP port 51820 of {public.name}; if it is open, let the router or firewall")
+    assert found.remedy.startswith(f"open UDP port 51820 on {public.name}; if it is already open, allow outbound")
 
 
 def findings(node: Node) -> list[str]:

@@ -130,17 +130,17 @@ def test_a_node_that_finds_no_free_address_keeps_its_own_and_reports_the_problem
     await_mesh([first, second])
     daemon = start(third, "--join", first.address, *options)
 
-    until(lambda: "no alternative left" in "".join(status(third)["problems"]), 15, "it reports the problem")
+    until(lambda: "no other address it can use" in "".join(status(third)["problems"]), 15, "it reports the problem")
     (problem,) = status(third)["problems"]
     (address,) = overlay_addresses(third)
     holder = next(node for node in (first, second) if overlay_addresses(node) == {address})
     assert problem == (
-        f"overlay address {address} belongs to {holder.name}, which claimed it first, and this node has no alternative "
-        "left; use a larger --overlay-net, or rename one of the two"
+        f"overlay address {address} belongs to {holder.name}, which claimed it first, and this node has no other "
+        "address it can use; use a larger --overlay-net, or rename one of the two hosts"
     )
     check = third.wesher("status", "--check", check=False)
     assert (check.returncode, problem in check.stdout) == (4, True)
-    assert daemon.stderr_text().count("no alternative left") == 1
+    assert daemon.stderr_text().count("no other address it can use") == 1
     await_mesh([first, second])
 
 

@@ -286,7 +286,7 @@ def test_a_check_tries_the_contacts_and_does_not_disturb_them(lab: Lab) -> None:
     answers, silent, unknown, own = checked.findings["join"]
     assert answers == (
         "ok",
-        f"{first.address} answers at {first.address}:7946 by TCP and UDP, and can reach this node in return",
+        f"{first.address} responds at {first.address}:7946 over TCP and UDP, and can reach this node in return",
     )
     assert silent[0] == "warning"
     assert silent[1].startswith(f"{third.address}: nothing is listening on {third.address}:7946, or ")

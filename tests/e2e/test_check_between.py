@@ -24,21 +24,22 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) ->
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
     assert (
-        "192.168.77.1:7946 answers over TCP, but not over UDP; either end may drop it" in checked.of("warning")["join"]
+        "192.168.77.1:7946 responds over TCP but not over UDP; either end may be dropping"
+        in checked.of("warning")["join"]
     )
 
     dropping(first, "tcp dport 7946")
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
     assert (
-        "192.168.77.1:7946 answers over UDP, but not over TCP; on 192.168.77.1, open TCP port 7946"
+        "192.168.77.1:7946 responds over UDP but not over TCP; on 192.168.77.1, open TCP port 7946"
         in checked.of("warning")["join"]
     )
 
     rules(first, FILTER.format(policy="accept", rules="udp dport 51820 reject"))
     checked = check_join(second, first)
     assert set(checked.of("warning")) == {"join"}
-    assert "UDP port 51820 of 192.168.77.1 is closed; on 192.168.77.1, open this port" in checked.of("warning")["join"]
+    assert "UDP port 51820 on 192.168.77.1 is closed; on 192.168.77.1, open this port" in checked.of("warning")["join"]
 
     rules(first, "")
     checked = check_join(second, first)
@@ -60,12 +61,12 @@ def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab, beg
 
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
     said, _, commands = checked.of("warning")["join"].partition("; open the ports on this host: ")
-    assert said.endswith("but its own requests do not arrive here")
+    assert said.endswith("but its own requests are not reaching this host")
     assert checked.of("ok")["ports"].endswith(f", run: {commands}")
     second.run("sh", "-ec", commands.replace("sudo ", ""))  # the test is root
     checked = check_join(second, first)
     assert checked.of("warning") == {}
-    assert checked.of("ok")["join"].endswith("by TCP and UDP, and can reach this node in return")
+    assert checked.of("ok")["join"].endswith("over TCP and UDP, and can reach this node in return")
 
 
 @pytest.mark.parametrize(("version", "fitting"), [(4, 1340), (6, 1320)])

@@ -48,9 +48,9 @@ def test_a_server_in_a_cloud_learns_its_public_address(pair: tuple[Lab, Node, No
     assert (checked.code, checked.of("warning")) == (0, {})
     assert (
         checked.of("ok")["address"]
-        == f"0.0.0.0 is bound, {machine.address} is advertised (other nodes reach this one there)"
+        == f"0.0.0.0 is bound, {machine.address} is advertised (other nodes reach this node at that address)"
     )
-    assert checked.of("ok")["join"].endswith("by TCP and UDP, and can reach this node in return")
+    assert checked.of("ok")["join"].endswith("over TCP and UDP, and can reach this node in return")
     assert cloud.local_address(machine) != machine.address
 
 
@@ -62,7 +62,10 @@ def test_a_firewall_of_this_host_gets_the_command_that_opens_it(pair: tuple[Lab,
     mesh_of_one(server)
     checked = check_join(machine, server)
     assert checked.of("ok")["address"] == HIDDEN
-    assert "but its own requests do not arrive here; open the ports on this host: " in checked.of("warning")["join"]
+    assert (
+        "but its own requests are not reaching this host; open the ports on this host: "
+        in checked.of("warning")["join"]
+    )
 
 
 def test_a_fixed_address_must_be_reached(pair: tuple[Lab, Node, Node]) -> None:
@@ -72,5 +75,5 @@ def test_a_fixed_address_must_be_reached(pair: tuple[Lab, Node, Node]) -> None:
     close_firewall(machine)
     mesh_of_one(server)
     checked = check_join(machine, server, "--bind-addr", machine.address)
-    assert "its own requests do not arrive here" in checked.of("warning")["join"]
+    assert "its own requests are not reaching this host" in checked.of("warning")["join"]
     assert f"{machine.address} is advertised" in checked.of("ok")["address"]

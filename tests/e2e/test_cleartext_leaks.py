@@ -170,7 +170,7 @@ def test_a_dhcp_server_cannot_replace_a_working_tunnel(exposed: Pair, what: str)
 
     until(lambda: any(network in problem for problem in status(exposed.sender)["problems"]), 10, "status names it")
 
-    assert "set the protocol of its route to static" in exposed.sender.wesher("status", "--check", check=False).stdout
+    assert "set its route's protocol to static" in exposed.sender.wesher("status", "--check", check=False).stdout
     assert exposed.sender.ping(exposed.receiver.name)
     exposed.assert_nothing_in_clear()
     for route in routes:

@@ -59,7 +59,7 @@ def test_a_node_that_no_contact_answers_is_degraded(lab: Lab) -> None:
     until(lambda: check(first)[0] in (0, 4), 10, "node1 is up")
     status, findings = check(first)
     assert (4, 1) == (status, len(findings))
-    assert findings[0].startswith(f"not joined: no answer yet from {second.address}: nothing is listening on ")
+    assert findings[0].startswith(f"not joined: no response yet from {second.address}: nothing is listening on ")
     start(second)
     until(lambda: check(first) == (0, []), 30, "joined")
 
@@ -92,7 +92,7 @@ def test_a_node_that_cannot_write_its_state_file_is_degraded(lab: Lab) -> None:
     until(lambda: check(node)[0] == 4, 15, "the check reports the file")
     (finding,) = check(node)[1]
     assert finding.startswith(f"state file {file} cannot be written: ")
-    assert finding.endswith("; free up space on its disk, or make it writable")
+    assert finding.endswith("; free up disk space or make the file writable")
     rotated = node.wesher("key", "rotate", check=False)
     assert (rotated.returncode, rotated.stderr) == (
         1,

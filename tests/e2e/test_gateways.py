@@ -98,8 +98,8 @@ def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> Non
     sysctl = "sysctl -w net.ipv4.conf.office.forwarding="
     for cause, reason, fix in (
         ("iptables -A FORWARD -j REJECT", "another firewall", "iptables -I FORWARD -j ACCEPT"),
-        (f"ip route del {office.net} dev office", "has no route", f"ip route add {office.net} dev office"),
-        (f"{sysctl}0", "forwarding is off", f"{sysctl}1"),
+        (f"ip route del {office.net} dev office", "has no specific route", f"ip route add {office.net} dev office"),
+        (f"{sysctl}0", "forwarding is disabled", f"{sysctl}1"),
     ):
         first.run(*cause.split())
         until(partial(reports, reason), 20, f"the gateway says: {reason}")

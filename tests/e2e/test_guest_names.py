@@ -190,7 +190,7 @@ def test_the_printed_fixes_bring_the_names_back(nodes: list[Node]) -> None:
     follow_fix("table inet filter drops the guests' DNS queries")
     until(lambda: len(list_servers(server)) == 1, 10, "there is one server")
     os.kill(*list_servers(server), signal.SIGKILL)
-    follow_fix("the guests' name server does not answer")
+    follow_fix("the guests' name server is not responding")
     server.run("wg-quick", "down", LINK)
     assert "problem: the guests have no access" in server.wesher("status").stdout
 

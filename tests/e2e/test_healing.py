@@ -244,14 +244,16 @@ def test_a_node_that_gets_its_lost_address_back_is_a_member_again(make_lab: Call
     for other in others:
         until(lambda o=other: others_are(o, [node], "failed"), 30, f"{other.name} considers it failed")
     until(
-        lambda: any("this host has lost" in problem for problem in status(node)["problems"]), 5, "it reports the reason"
+        lambda: any("no longer has the address" in problem for problem in status(node)["problems"]),
+        5,
+        "it reports the reason",
     )
     node.run("ip", "address", "add", f"{node.address}/24", "dev", "eth0")
     for other in others:
         until(lambda o=other: others_are(o, [node], "alive"), 30, f"{other.name} has it again")
     await_mesh(nodes)
     until(lambda: status(node)["problems"] == [], 5, "the problem is solved at the next check of the address")
-    assert "this host has lost" not in running[0].stderr_text()
+    assert not re.search("this host (has lost|no longer has)", running[0].stderr_text())
 
 
 @pytest.mark.hosts("plain", because="it has a default route of its own")
@@ -271,7 +273,9 @@ def test_a_node_with_bind_iface_waits_until_the_interface_has_its_address_again(
     node.run("ip", "address", "del", f"{node.address}/24", "dev", "eth0")
     until(lambda: others_are(other, [node], "failed"), 30, "it is considered failed")
     until(
-        lambda: any("this host has lost" in problem for problem in status(node)["problems"]), 5, "it reports the reason"
+        lambda: any("no longer has the address" in problem for problem in status(node)["problems"]),
+        5,
+        "it reports the reason",
     )
     node.run("ip", "address", "add", f"{node.address}/24", "dev", "eth0")
     until(lambda: others_are(other, [node], "alive"), 30, "it is back")

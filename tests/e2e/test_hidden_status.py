@@ -47,16 +47,16 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     start(desk, "--join", web.address)
     start(laptop, "--join", web.address)
 
-    expected = f"{laptop.name} and {desk.name} are behind NAT, and no public node relays; "
+    expected = f"{laptop.name} and {desk.name} are behind NAT, and no public node is acting as a relay; "
     until(lambda: [line.startswith(expected) for line in findings(desk)] == [True], 30, "the relay is missing")
     assert findings(web) == []
-    found = find(desk, laptop, "are behind NAT, and no public node relays")
+    found = find(desk, laptop, "are behind NAT, and no public node is acting as a relay")
     assert found.remedy == "on a public node that is not a Go node, restart wesher without --no-relay, --bind-addr"
 
     frugal.kill()
-    begins = ["no public node answers, ", f"{web.name} failed "]
+    begins = ["no public node is responding, ", f"{web.name} failed "]
     until(lambda: [*map(str.startswith, findings(desk), begins)] == [True, True], 60, "the public member is gone")
-    assert find(desk, laptop, "no public node answers").remedy.startswith("start one")
+    assert find(desk, laptop, "no public node is responding").remedy.startswith("start a public node")
 
     start(web)
     await_mesh(lab.nodes)
@@ -77,9 +77,9 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     start(web2, "--join", web1.address, "--no-relay")
     start(desk, "--join", web1.address)
 
-    at_web = f"no packets arrive through the tunnel from {desk.name}; the cause may be at either end: "
+    at_web = f"no packets are arriving through the tunnel from {desk.name}; the cause may be at either end: "
     at_desk = (
-        f"the tunnel to {web1.name} is down: no packets from {desk.name} arrive through the tunnel at {web1.name}; "
+        f"the tunnel to {web1.name} is down: no packets from {desk.name} are reaching {web1.name} through the tunnel; "
     )
     until(lambda: [line.startswith(at_web) for line in findings(web1)] == [True], 30, f"{web1.name} names its port")
     until(lambda: [line.startswith(at_desk) for line in findings(desk)] == [True], 30, f"{desk.name} names it, too")
@@ -103,7 +103,7 @@ def test_a_network_that_blocks_udp_is_not_blamed_on_the_servers_ports(lab: Lab) 
         "table ip web { chain pass { type filter hook forward priority filter - 1; meta l4proto udp drop; }; }"
     )
 
-    blocked = f"UDP does not get through between this host and {web.name}, although it does for {desk.name}; "
+    blocked = f"UDP is not getting through between this host and {web.name}, although it works for {desk.name}; "
     at_laptop, at_web = "\n".join(findings(laptop)), "\n".join(findings(web))
     assert blocked in at_laptop
     assert laptop.name in at_web

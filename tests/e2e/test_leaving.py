@@ -98,7 +98,7 @@ def test_the_forget_command_removes_a_failed_member_from_every_node(make_lab: Ca
     refused = first.wesher("forget", lost.name, check=False)
     assert (refused.returncode, refused.stdout) == (1, "")
     assert refused.stderr == (
-        f"wesher: error: {lost.name} is alive; first run on that node: sudo wesher leave; if it was stolen, "
+        f"wesher: error: {lost.name} is alive; run this on that node first: sudo wesher leave; if it was stolen, "
         f"have the owner run: wesher-owner HOST revoke {lost.name}\n"
     )
     assert first.wesher("forget", "nobody", check=False).returncode == 1

@@ -130,7 +130,7 @@ def test_a_new_local_network_withdraws_the_peers_whose_addresses_it_covers(pair:
 
     until(lambda: not peer_keys(node) and not overlay_routes(node), 10, "the peer is withdrawn")
     until(lambda: not managed_names(node), 1, "and its hosts line")
-    reason = "overlay address belongs to a local network of this host"
+    reason = "overlay address is within one of this host's local networks"
     until(lambda: [(r["name"], r["peer_reason"]) for r in status(node)["refused"]] == [(other.name, reason)], 5, "why")
     until(lambda: reason in running.stderr_text(), 1, "the log names the reason")
     assert states(node) == {other.name: "alive"}

@@ -194,7 +194,7 @@ def test_a_peer_is_refused_if_the_operator_has_a_route_to_its_address(make_lab: 
     until(lambda: status(first)["refused"], 10, "the peer is refused")
 
     refused = {entry["name"]: entry["peer_reason"] for entry in status(first)["refused"]}
-    assert refused == {second.name: "overlay address belongs to a local network of this host"}
+    assert refused == {second.name: "overlay address is within one of this host's local networks"}
     assert before == first.run("ip", "route").stdout
     assert not managed_names(first)
 

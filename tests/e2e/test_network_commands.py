@@ -43,7 +43,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
         second, "--routes", f"{NETWORK}=172.20.7.2,{OFFICE}=10.42.0.1", "--accept-routes", f"{NETWORK},192.168.77.0/24"
     ) == [
         ("ok", f"{NETWORK} is advertised"),
-        ("warning", f"{OFFICE}: no answer from 10.42.0.1, so other nodes would use another gateway"),
+        ("warning", f"{OFFICE}: no response from 10.42.0.1, so other nodes would use another gateway"),
         ("ok", f"{NETWORK} is not accepted from other nodes, because this node advertises it itself"),
         (
             "warning",
@@ -64,9 +64,10 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     office = OFFICE.replace("/16", "/24")
     daemon = start(second, "--join", first.address, "--routes", f"{NETWORK}=172.20.7.2,{office}")
     wrong = [
-        f"{OFFICE}: {second.name} advertises {office} instead; use exactly the same subnet on both",
-        f"no tunnel to {second.name}: overlay address lies in a subnet of --accept-routes; on that node, restart "
-        "wesher with --accept-routes LIST, using the same LIST as here, so that it picks another address",
+        f"{OFFICE}: {second.name} advertises {office} instead; use exactly the same subnet on both nodes",
+        f"no tunnel to {second.name}: overlay address is within a subnet listed in --accept-routes; on that node, "
+        "restart wesher with --accept-routes LIST, using the same LIST as on this node, so that it picks another "
+        "address",
     ]
     until(lambda: findings(member) == wrong, 30, "both faults are named")
     assert f"if you trust {second.name}, " in (remedy := why(first, "10.42.0.9").remedy)
@@ -88,7 +89,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(unhealthy\)$", shown, re.MULTILINE)
     assert findings(member) == []
     assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +failing for \d+s$", first.wesher("status").stdout, re.MULTILINE)
-    assert [line.partition(",")[0] for line in findings(first)] == [f"{NETWORK}: no answer from 172.20.7.1"]
+    assert [line.partition(",")[0] for line in findings(first)] == [f"{NETWORK}: no response from 172.20.7.1"]
     events = member.wesher("events", "--no-follow").stdout
     assert f"  network {NETWORK}: {first.name} -> {second.name}\n" in events
 
@@ -101,8 +102,8 @@ def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> Non
     gateway.inside.ip("link set port master lan0 up")
     gateway.run("nft", "flush", "ruleset")
     found = why(member, address)
-    assert (found.link, found.text) == ("connection", f"{address} does not answer through {gateway.name}")
-    assert found.remedy.endswith(f"run on {gateway.name}: sudo wesher check")
+    assert (found.link, found.text) == ("connection", f"{address} is not responding through {gateway.name}")
+    assert found.remedy.endswith(f"run this on {gateway.name}: sudo wesher check")
     lines = gateway.wesher("check", "--routes", routes, check=False).stdout.splitlines()
     (command,) = [line.partition("not forwarded; run: sudo wesher ")[2] for line in lines if "not forwarded" in line]
     gateway.wesher(*command.split())
@@ -121,7 +122,7 @@ def test_a_gateway_that_accept_routes_does_not_name_is_reported(lab: Lab) -> Non
     until(lambda: len(managed_names(third)) == 2, 20, "the third one knows all")
 
     until(lambda: findings(third) == [], 20, "nothing is wrong at the other end")
-    distrust = f"{NETWORK}: the route through {third.name} is not used, because --accept-routes names other gateways"
+    distrust = f"{NETWORK}: the route through {third.name} is not used because --accept-routes lists other gateways"
     until(lambda: [line.partition(";")[0] for line in findings(first)] == [distrust], 30, "only the gateway is named")
 
     daemon.signal(signal.SIGTERM)

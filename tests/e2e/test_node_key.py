@@ -141,7 +141,7 @@ def test_a_node_with_an_owner_reports_a_clock_behind_its_last_run(make_lab: Call
 
     start(nodes[1], *OPEN)
     await_mesh(nodes)
-    assert "the clock is 180 minutes behind the last run" in nodes[1].wesher("status").stdout
+    assert "the clock is 180 minutes behind the time of wesher's last run" in nodes[1].wesher("status").stdout
 
 
 @pytest.mark.parametrize(

@@ -189,7 +189,7 @@ def test_a_hosts_suffix_limits_the_names_in_the_hosts_file(make_lab: Callable[[i
     until(lambda: len(peer_keys(first)) == 3, 15, "all are peers")
 
     until(lambda: set(managed_names(first)) == {"node2.mesh.example", "db.Mesh.example"}, 10, "the file has two names")
-    assert refusals(first) == {"db.elsewhere.example": ("", "name lies outside this node's domain")}
+    assert refusals(first) == {"db.elsewhere.example": ("", "name is outside this node's domain")}
     assert first.resolve("node2.mesh.example") == derive(ip_network("10.0.0.0/8"), b"node2", 0).compressed
     until(lambda: {"node1"} == set(managed_names(plain)), 10, "without the option, only names without a domain count")
     outsider = peers(first)["db.elsewhere.example"]["overlay_addr"]

@@ -73,7 +73,7 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
 
     revoked, keys = public_key(second), read_keys(second)
     code, _, err = sign(first, "approve", "alias", keys)
-    assert (code, f"{second.name} has this key too" in err) == (1, True)
+    assert (code, f"{second.name} already uses this key" in err) == (1, True)
 
     second.wesher("leave")
     stolen.wait(10)
@@ -230,7 +230,7 @@ def test_each_refusal_says_what_to_do(make_lab: Callable[[int], Lab]) -> None:
     )
     until(lambda: status(ownerless), 10, "the node without an owner is up")
     assert refuse("revoke", node.name, node=ownerless).startswith("this mesh has no owner to sign anything; ")
-    assert refuse("revoke", node.name, "--owner-key", KEY) == f"{node.name} is this node; revoke it from another one\n"
+    assert refuse("revoke", node.name, "--owner-key", KEY) == f"{node.name} is this node; revoke it from another node\n"
     assert refuse("revoke", "node9", "--owner-key", KEY).startswith("no approved key is known for node9; ")
 
 

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner doe
 
 def approve(at: Node, line: str) -> None:
     """Sign what the printed command says, and nothing else."""
-    command = re.search(r"on a node of the mesh: sudo wesher approve (\S+) (\S+)(?: (\S+))?$", line)
+    command = re.search(r"on a node [a-z ]+: sudo wesher approve (\S+) (\S+)(?: (\S+))?$", line)
     assert command is not None, line
     name, keys, address = command.groups()
     publish(at, OWNER.approve(*shlex.split(name), *parse_node_keys(keys), address))
@@ -150,7 +150,7 @@ def test_a_node_with_the_wrong_owner_finds_out(make_lab: Callable[[int], Lab]) -
     start_signed([first])
     machine = Machine(other, "--join", first.address, "--owner", OTHER_OWNER.option)
     publish(other, certify(other, OTHER_OWNER))
-    assert "must be the same on both sides" in machine.find(f"this node ignores {first.address}")
+    assert "must be the same on both sides" in machine.find(f"this node is ignoring {first.address}")
 
     machine.options["--owner"] = OWNER.option
     machine.stop()
@@ -171,7 +171,7 @@ def test_a_node_that_only_some_members_admit_is_named_by_the_others(lab: Lab) ->
     machine = Machine(unapproved, *OWNED, *exception, "--join", lenient.address)
     publish(lenient, certify(lenient), certify(strict))
 
-    assert "--unsigned" in find(strict, f"this node ignores {unapproved.name}, because none")
+    assert "--unsigned" in find(strict, f"this node is ignoring {unapproved.name} because none")
     shown = strict.wesher("why", unapproved.name, check=False)
     assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True)
 

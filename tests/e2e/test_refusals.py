@@ -403,7 +403,7 @@ def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None
     """The kernel has none, wireguard-go is missing, or it has no TUN device. Each error names a solution."""
     assert refusal(prepared, *LAUNCHED, "--wireguard", "kernel") == (
         1,
-        "this kernel has no WireGuard; load it (sudo modprobe wireguard), or pass --wireguard userspace",
+        "this kernel has no WireGuard; load the module (sudo modprobe wireguard) or pass --wireguard userspace",
     )
     prepared.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go")
     assert refusal(prepared, *LAUNCHED) == (
@@ -424,7 +424,7 @@ def test_a_separate_helper_refuses_to_start_without_wireguard(machine: Node) -> 
     """It does not start wireguard-go itself, but its error has the command."""
     assert refusal(machine, *HELPER, "--wireguard", "kernel") == (
         1,
-        "this kernel has no WireGuard; load it (sudo modprobe wireguard), or pass --wireguard userspace",
+        "this kernel has no WireGuard; load the module (sudo modprobe wireguard) or pass --wireguard userspace",
     )
     assert refusal(machine, *HELPER, "--wireguard", "userspace") == (
         1,
@@ -433,7 +433,7 @@ def test_a_separate_helper_refuses_to_start_without_wireguard(machine: Node) -> 
     assert refusal(machine, *HELPER) == (
         1,
         "no WireGuard found: this kernel has none, and wireguard-go is not running for interface wgoverlay; run `sudo "
-        "modprobe wireguard`, or if there is no such module, run `sudo wesher wireguard-go`",
+        "modprobe wireguard` or, if there is no such module, run `sudo wesher wireguard-go`",
     )
 
 

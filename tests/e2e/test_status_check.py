@@ -33,7 +33,7 @@ def test_a_node_reports_a_missing_hosts_file_and_a_contact_that_is_the_node_itse
 
     names, contact = findings(node)
     assert "the hosts file could not be opened" in names
-    assert "--join points to this node itself, because this host has the address of 172.17.0.1" in contact
+    assert "--join points to this node itself because this host has the address of 172.17.0.1" in contact
 
 
 def test_a_refused_member_is_reported_after_a_restart_too(make_lab: Callable[[int], Lab]) -> None:
@@ -95,14 +95,14 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         dropping(node, f"ip saddr {other.address} udp dport 7946")
     dropping(third, "udp dport 51820")
 
-    gossip = "node2 is alive, but does not answer this node over UDP "
-    tunnel = "no packets arrive through the tunnel at node3; open UDP port 51820 there"
+    gossip = "node2 is alive but is not responding to this node over UDP "
+    tunnel = "no packets are reaching node3 through the tunnel; open UDP port 51820 on the remote node"
     until(
         lambda: [re.split(r"\(|; `", line)[0] for line in findings(first)] == [gossip, tunnel],
         60,
         f"{MIN_MISSED_PINGS} pings are missed",
     )
-    here = "no packets arrive through the tunnel from node1, node2; .* open UDP port 51820 on this host: .*"
+    here = "no packets are arriving through the tunnel from node1, node2; .* open UDP port 51820 on this host: .*"
 
     def reports_only_its_port() -> bool:
         found = "\n".join(findings(third))

@@ -144,7 +144,7 @@ def test_a_name_belongs_to_the_owner_or_to_a_token(make_lab: Callable[[int], Lab
     for suffix in ("", ".pub"):
         web.write(KEY + suffix, db1.read(KEY + suffix))
     assert_refused(Mesh(web, ()).sign("invite", "--for", "app-*"), "on an approved node")
-    assert_refused(Mesh(web, ()).sign("revoke", "web-*"), "revoke it from another one")
+    assert_refused(Mesh(web, ()).sign("revoke", "web-*"), "revoke it from another node")
 
 
 def test_a_contact_that_was_revoked_but_still_runs_is_no_fault(make_lab: Callable[[int], Lab]) -> None:

@@ -73,4 +73,4 @@ def test_a_node_runs_in_an_unprivileged_container_with_its_own_network(
     if network == "own":
         assert (done.returncode, "mesh of 1: 1 alive" in done.stdout) == (0, True), done.stderr
     else:
-        assert "give this container a network of its own" in done.stderr
+        assert "give this container its own network namespace" in done.stderr

@@ -68,12 +68,12 @@ def test_the_closed_gossip_port_of_the_other_member_is_named(make_lab: Callable[
     for protocol in ("tcp", "udp"):
         dropping(second, f"{protocol} dport 7946")
         found = why(first, "node2")
-        assert (found.link, found.text.partition(", but not over ")[2]) == ("gossip", protocol.upper())
+        assert (found.link, found.text.partition(" but not over ")[2]) == ("gossip", protocol.upper())
         assert f"on node2, open {protocol.upper()} port 7946;" in found.remedy
     dropping(second, "meta l4proto { tcp, udp } th dport 7946")
     found = why(first, "node2")
     assert found.link == "gossip"
-    assert "on node2, open TCP and UDP port 7946, and UDP port 51820;" in found.remedy
+    assert "on node2, open TCP and UDP port 7946 and UDP port 51820;" in found.remedy
     rules(second, "")
     assert_good(first, second)
 
@@ -89,7 +89,7 @@ def test_the_closed_gossip_port_of_this_host_is_named_with_the_command_that_open
     join_up(begin, nodes)
     rules(first, ONLY_ANSWERS)
     found = why(first, "node2")
-    assert (found.link, found.text) == ("return path", "node2 cannot reach TCP port 7946 of node1")
+    assert (found.link, found.text) == ("return path", "node2 cannot reach TCP port 7946 on node1")
     first.run("sh", "-ec", found.remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
     assert_good(first, second)
 
@@ -125,7 +125,7 @@ def test_another_cluster_key_is_named(make_lab: Callable[[int], Lab]) -> None:
         until(lambda n=node: status(n), 10, f"{node.name} is up")
     found = why(first, second.address)
     assert found.link == "member"
-    assert "answers with a different cluster key" in found.text
+    assert "is using a different cluster key" in found.text
     assert "wesher key rotate --key-file FILE" in found.remedy
     second.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())
     second.wesher("key", "rotate", "--key-file", KEY_FILE)
@@ -139,7 +139,7 @@ def test_a_port_after_the_name_is_tested_through_the_tunnel(make_lab: Callable[[
     first, second, stranger = make_lab(3).nodes
     start_mesh([first, second])
     found = why(first, "node2:5432")
-    assert (found.link, found.text) == ("connection", "node2 refuses connections to TCP port 5432")
+    assert (found.link, found.text) == ("connection", "node2 is refusing connections to TCP port 5432")
     for node in (second, stranger):
         node.start_program("python3", "-Im", "http.server", "--directory", "/nowhere", "5432")
     dropping(second, "tcp dport 5432")
@@ -148,7 +148,7 @@ def test_a_port_after_the_name_is_tested_through_the_tunnel(make_lab: Callable[[
     for host in ("node2", "NODE2", managed_names(first)["node2"]):
         until(lambda h=host: why(first, f"{h}:5432").links["connection"] == "ok", 20, f"{host} answers")
     found = why(first, f"{stranger.address}:5432")
-    assert found.text == f"{stranger.address} is not a member, and no wesher answers on its port 5432"
+    assert found.text == f"{stranger.address} is not a member, and wesher is not responding on its port 5432"
 
 
 @pytest.mark.cures("PEER_LOCAL_NETWORK")
@@ -168,8 +168,8 @@ def test_an_overlay_address_in_a_local_network_is_named_from_both_ends(make_lab:
     for node, other in (nodes, nodes[::-1]):
         until(lambda n=node, o=other: why(n, o.name).link == "peers", 20, "the refusal is reported")
         found = why(node, other.name)
-        assert found.text == "node2 has no tunnel to node1: overlay address belongs to a local network of this host"
-        assert found.remedy.endswith("on every node restart wesher with --overlay-net NET")
+        assert found.text == "node2 has no tunnel to node1: overlay address is within one of this host's local networks"
+        assert found.remedy.endswith("restart wesher with --overlay-net NET on every node")
     for daemon in running:
         daemon.kill()
     start(first, "--overlay-net", "10.98.0.0/16")

@@ -53,7 +53,7 @@ def test_neighbours_in_a_cloud_are_tested_at_their_private_addresses(make_lab: C
         start(node, "--join", outside.address)
     await_mesh(lab.nodes)
     assert_good(first, second)
-    assert f"{cloud.local_address(second)}:7946 answers over TCP and UDP" in first.wesher("why", second.name).stdout
+    assert f"{cloud.local_address(second)}:7946 responds over TCP and UDP" in first.wesher("why", second.name).stdout
 
 
 @pytest.mark.nightly  # a server with a closed port has the same remedies (test_hidden_status.py)
@@ -77,8 +77,8 @@ def test_the_firewall_of_a_hidden_member_that_drops_gossip_from_the_tunnel_is_na
     start(laptop, "--join", server.address)
     await_mesh([server, laptop])
     dropping(laptop, "iifname wgoverlay tcp dport 7946")
-    assert f"on {laptop.name}, open this port" in find(server, laptop, f"port 7946 of {laptop.name}").remedy
-    remedy = find(laptop, server, f"port 7946 of {laptop.name}").remedy
+    assert f"on {laptop.name}, open this port" in find(server, laptop, f"port 7946 on {laptop.name}").remedy
+    remedy = find(laptop, server, f"port 7946 on {laptop.name}").remedy
     laptop.run("sh", "-ec", remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
     assert_good(laptop, server)
 
@@ -94,7 +94,7 @@ def test_the_firewall_of_a_relay_that_drops_packets_from_the_tunnel_is_named(
     for node in (laptop, desktop):
         start(node, "--join", server.address)
     until(lambda: states(laptop).get(desktop.name), 60, "the laptop knows the desktop")
-    found = find(laptop, desktop, f"no answer through the relay {server.name}: ")
+    found = find(laptop, desktop, f"no response through the relay {server.name}: ")
     assert found.remedy.startswith(f"on {server.name}, accept packets from wgoverlay in the firewall")
     rules(server, "")
     assert_good(laptop, desktop)

@@ -29,7 +29,7 @@ def test_the_cluster_key_cannot_be_changed_while_a_go_node_is_alive_or_remembere
     before = first.wesher("key", "show").stdout
     refusal = (
         f"wesher: error: Go nodes cannot change their key, and these nodes are or may be Go nodes: {third.name}; "
-        "replace them, or if they are gone, run: sudo wesher forget NAME\n"
+        "replace them or, if they no longer exist, run: sudo wesher forget NAME\n"
     )
     for dry in ([], ["--dry-run"]):
         refused = second.wesher("key", "rotate", *dry, check=False)

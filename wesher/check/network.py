@@ -53,7 +53,7 @@ def check_bind_address(start: PlannedStart) -> CheckOutput:
         return
     address = advertised.ip
     if report is not None and not is_of_this_host(report.source):
-        address, why = report.source, "other nodes reach this one there"
+        address, why = report.source, "other nodes reach this node at that address"
     yield ok(f"{start.bind_address.bind} is bound, {address} is advertised ({why})")
 
 
@@ -107,10 +107,10 @@ def _report_contact(
     elif fault := find_contact_fault(name, best, ports, get_open_command):
         yield warning(f"{name}: {fault}")
     elif best.is_udp_answered is None:
-        yield ok(f"{name} answers at {best.endpoint} by TCP; testing UDP needs the cluster key")
+        yield ok(f"{name} responds at {best.endpoint} over TCP; testing UDP needs the cluster key")
     else:
         return_path = ", and can reach this node in return" if best.is_own_port_reached else ""
-        yield ok(f"{name} answers at {best.endpoint} by TCP and UDP{return_path}")
+        yield ok(f"{name} responds at {best.endpoint} over TCP and UDP{return_path}")
 
 
 def check_path_mtu(start: PlannedStart) -> CheckOutput:
@@ -248,11 +248,11 @@ def check_routes(start: PlannedStart) -> CheckOutput:
         if route.address is None:
             yield ok(f"{route.network} is advertised without a health check")
         elif _passes_health_check(route):
-            yield ok(f"{route.network} is advertised; {route.address} answers the health check")
+            yield ok(f"{route.network} is advertised; {route.address} passes the health check")
         else:
             yield warning(
-                f"{route.network}: no answer from {route.address}, so other nodes would use another gateway; start "
-                "that host, or name another one in --routes"
+                f"{route.network}: no response from {route.address}, so other nodes would use another gateway; start "
+                "that host, or list a different one in --routes"
             )
 
 

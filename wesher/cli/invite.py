@@ -37,7 +37,7 @@ from wesher.text import Name, format_table
 @click.option("--at", metavar="HOST", default="", help="Put this host's public address or DNS name in the token.")
 @click.option("--installer", is_flag=True, help="Print wesher with the token, to pipe into `ssh HOST sudo sh`.")
 @click.option(
-    "--for", "pattern", metavar="PREFIX*", help="Let nodes with such names join without the owner's approval."
+    "--for", "pattern", metavar="PREFIX*", help="Let nodes with matching names join without the owner's approval."
 )
 @click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
 @owner_key_option

@@ -197,9 +197,11 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
             click.echo(line, err=True)
     except (DaemonNotRunning, ControlSocketError):
         raise CommandError(
-            f"the service is not responding, but keeps trying; see: journalctl -u {service.name}"
+            f"the service is not responding but will keep trying; see: journalctl -u {service.name}"
         ) from None
-    raise CommandError("no node answers through its tunnel yet; fix the cause above, and the service will keep trying")
+    raise CommandError(
+        "no node has responded through its tunnel yet; fix the cause above, and the service will keep trying"
+    )
 
 
 def _explain_missing_tunnel(service: InstalledService, examiner: TunnelExaminer) -> Iterator[str]:

@@ -192,7 +192,7 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
         )
     if candidate.public_key in statements.revoked or key in record.revoked:
         raise CommandError(
-            f"the key of {candidate.name} was revoked, which is final; run `sudo wesher status` on that node to see "
+            f"the key of {candidate.name} was revoked permanently; run `sudo wesher status` on that node to see "
             "how to get a new one"
         )
     check_not_covered(mesh, statements, name)
@@ -205,7 +205,9 @@ def _check_candidate(mesh: OwnedMesh, statements: Statements, candidate: Candida
     # One key follows from the other. A second gossip key would let its holder gossip in this node's name.
     mesh_own = (one for one in statements.certificates if mesh.has_signed(one.chain[0]))
     if any(one.public_key == candidate.public_key and one.gossip_key != candidate.gossip_key for one in mesh_own):
-        raise CommandError(f"the second half of this KEY is not that of {candidate.name}; take it from the node itself")
+        raise CommandError(
+            f"the second half of this KEY does not belong to {candidate.name}; take it from the node itself"
+        )
     taken = _list_taken_addresses(mesh, statements, name)
     if candidate.address in taken:
         free = _find_free_address(mesh.net, name, taken)
@@ -333,7 +335,7 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
 def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:
     """Return the keys that `word`, a name or a key, stands for. Raises CommandError for this node or an unknown one."""
     if word in (mesh.own_name, mesh.own_key):
-        raise CommandError(f"{Name(word)} is this node; revoke it from another one")
+        raise CommandError(f"{Name(word)} is this node; revoke it from another node")
     with suppress(ValueError):
         parse_public_key(word)
         return {word}

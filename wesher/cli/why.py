@@ -98,7 +98,7 @@ def ping(node: str | None, daemon: Daemon) -> None:
 
 def _describe_proof(proof: Proof | None) -> str:
     if proof is None:
-        return "not tested, because too many nodes do not answer"
+        return "not tested because too many nodes are not responding"
     if proof.answer_ms is not None:
         return f"answer in {proof.answer_ms:.1f} ms"
-    return "no answer, but packets arrive at both ends" if proof.works else "no answer"
+    return "no answer, but packets are arriving at both ends" if proof.works else "no answer"

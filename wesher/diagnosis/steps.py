@@ -159,7 +159,7 @@ def _check_gossip(facts: TunnelFacts) -> Step:
         far.name, outer, ports, lambda: facts.open_ports_command, answers_echo=local.answers_echo
     )
     if fault is None or fault.fault is Fault.WIREGUARD_CLOSED:  # the tunnel step reports that
-        return good(f"{far.addr} answers over TCP and UDP")
+        return good(f"{far.addr} responds over TCP and UDP")
     return broken(_blame_own_network(facts) if fault.fault is Fault.UDP_CLOSED and facts.witness else fault)
 
 
@@ -189,7 +189,9 @@ def _check_return_path(facts: TunnelFacts) -> Step:
     near, far = facts.near, facts.far
     if far.failure:
         reason = "it has failed" if near.state == "failed" else far.failure
-        return unknown(f"{far.name} could not be asked ({reason}); run there: sudo wesher why {near.name.argument}")
+        return unknown(
+            f"{far.name} could not be asked ({reason}); run this on that node: sudo wesher why {near.name.argument}"
+        )
     if far.tunnel is None:
         return unknown(f"{far.name} runs the Go wesher, which does not report this")
     if far.tunnel.is_tcp_open is False and far.tunnel.source_ip is not None and not facts.is_hidden(near):
@@ -259,16 +261,16 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
             return broken(Fault.HIDDEN_SILENT(name=far.name, other=near.name))
         return unknown(f"to test the tunnel, run on {near.name}: sudo wesher ping {far.name.argument}")
     if local.proof.answer_ms is not None:
-        return good(f"{far.name} answers through the tunnel in {local.proof.answer_ms:.1f} ms")
+        return good(f"{far.name} responded through the tunnel in {local.proof.answer_ms:.1f} ms")
     if facts.relay == far.name:
         return broken(Fault.TUNNEL_LOOPS(name=far.name))
     if facts.witness and not local.proof.arrives:
         return broken(_blame_own_network(facts))
     if not local.proof.works and (found := _find_hidden_fault(facts, local.proof)) is not None:
         relay = f"the relay {facts.relay}" if facts.relay else "any relay"
-        return broken(found, f"no answer through {relay}: " if found is facts.relay_fault else "")
+        return broken(found, f"no response through {relay}: " if found is facts.relay_fault else "")
     if near.state == "failed":
-        return unknown(f"no answer through the tunnel, because {far.name} has failed")
+        return unknown(f"no response through the tunnel because {far.name} has failed")
     if local.proof.works:
         return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
     if local.outer is not None and local.outer.is_wireguard_port_closed:
@@ -305,7 +307,7 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
         return unknown(f"only {facts.near.name} itself can test this")
     if local.tunnel_ms is None:
         reason = "" if local.proof.answer_ms is None else f"; its firewall may drop pings from {facts.interface}"
-        return unknown(f"not tested, because {facts.far.name} does not answer ping{reason}")
+        return unknown(f"not tested because {facts.far.name} is not responding to ping{reason}")
     if local.full_size_ms is not None:
         return good("full-size packets get through too")
     path_mtu = None if local.outer is None else local.outer.max_packet_bytes

@@ -63,7 +63,7 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
 def examine_pair(examiner: TunnelExaminer, near: Name, far: Name) -> dict[str, Step]:
     """Return the steps of the tunnel between two nodes that the user has named. Raises CommandError."""
     if near == far:
-        raise CommandError(f"{far} has no tunnel to itself; name another node")
+        raise CommandError(f"{far} has no tunnel to itself; specify another node")
     return examiner.examine_tunnel(near, far)
 
 
@@ -121,7 +121,7 @@ def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint
     if route.failing_for_s is not None:
         steps["health check"] = broken(Fault.NETWORK_SILENT(address=route.subnet, asked_address=route.health_check))
     elif route.health_check is not None:
-        steps["health check"] = good(f"{route.health_check} answers the health check")
+        steps["health check"] = good(f"{route.health_check} passes the health check")
     silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
     answer = _probe_host(target)
     return steps | {"connection": broken(silence) if answer is None else good(answer)}
@@ -170,12 +170,16 @@ def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
 def _probe_host(target: Endpoint) -> str | None:
     """Ping the target or connect to it, and describe its answer, which may be a refusal. None if it stays silent."""
     if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
-        return f"{target.ip} answers in {round_trip:.1f} ms"
+        return f"{target.ip} responded in {round_trip:.1f} ms"
     begin = time.monotonic()
     try:
         socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        return f"{target.ip} answers, but refuses port {target.port}" if target.port else f"{target.ip} answers"
+        return (
+            f"{target.ip} responded but refused a connection to port {target.port}"
+            if target.port
+            else f"{target.ip} responded"
+        )
     except OSError:
         return None
-    return f"{target.ip} answers on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms"
+    return f"{target.ip} responded on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms"

@@ -103,7 +103,7 @@ def await_name_server(address: Address, before: str, after: str) -> None:
     else:
         tear_down()
     see = f"sudo journalctl -u {names.SERVICE}" if has_systemd() else f"sudo ss -lntup sport = {NAMES_PORT}"
-    raise CommandError(f"the guests' name server does not answer, so nothing was changed; see: {see}")
+    raise CommandError(f"the guests' name server is not responding, so nothing was changed; see: {see}")
 
 
 def tear_down() -> None:
@@ -199,7 +199,7 @@ def find_problems(text: str) -> Iterator[str]:
         if any(guest.names for guest in read_guests(text)) and not names.is_answering(
             read_link(text).address.ip, _NAMES_TIMEOUT_S
         ):
-            yield "the guests' name server does not answer; run: sudo wesher gateway"
+            yield "the guests' name server is not responding; run: sudo wesher gateway"
         plan = read_forwarding(None, None)
         exits = read_plan_exits(plan)
         yield from judge(replace(plan, overlays=[one._replace(subnets=()) for one in plan.overlays]), exits)[1]

@@ -43,7 +43,7 @@ def settle_owners(invitation: Invitation, pinned: tuple[bytes, ...]) -> Invitati
     grant, net = invitation.grant, ip_network(invitation.overlay_net)
     if grant is None:
         if pinned and {*pinned} != {*invitation.owners}:
-            raise CommandError("the token does not have the owners in --owner; nothing was changed")
+            raise CommandError("the token's owners do not match --owner; nothing was changed")
         return invitation
     owners = pinned or invitation.owners
     signers = tuple(owner for owner in owners if is_signed((owner,), net, grant.signed.statement, grant.signature))
@@ -78,8 +78,8 @@ class SelfSigning:
     def _check_host(self, name: str) -> None:
         if not name.startswith(self.grant.prefix):
             raise CommandError(
-                f"the token only admits nodes named {self.grant.prefix}*, but this one is {Name(name)}; choose such a "
-                "NAME, run `sudo wesher set node-name=NAME`, and try again"
+                f"the token only admits nodes named {self.grant.prefix}*, but this one is {Name(name)}; choose a "
+                "matching NAME, run `sudo wesher set node-name=NAME`, and try again"
             )
         if self.service.get_option("WESHER_ADDRESS"):
             raise CommandError("a token cannot sign a static address; run `sudo wesher set address=`, and try again")

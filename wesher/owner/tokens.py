@@ -148,7 +148,7 @@ def check_not_token_node(mesh: OwnedMesh, name: str) -> None:
             program = f"wesher-owner {Name(mesh.own_name)}" if isinstance(mesh.key, RemoteKey) else "sudo wesher"
             command = qualify_commands(f"{program} revoke {shlex.quote(prefix + '*')}")
             raise CommandError(
-                f"{member.name} was admitted by a token, with which it could come back; to revoke that and all its "
+                f"{member.name} was admitted by a token, which it could use to rejoin; to revoke the token and all its "
                 f"nodes, run: {command}"
             )
 
@@ -159,7 +159,7 @@ def check_not_own_token(mesh: OwnedMesh, statements: Statements, keys: Collectio
     if any(encode_key(one.public_key) == mesh.own_key for one in statements.certificates):
         return
     if any(encode_key(one.public_key) in keys and mesh.own_name.startswith(one.prefix) for one in statements.tokens):
-        raise CommandError("this token may have admitted this node; revoke it from another one")
+        raise CommandError("this token may have admitted this node; revoke it from another node")
 
 
 def _read_token_key(member: ListedMember) -> bytes:

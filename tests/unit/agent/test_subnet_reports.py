@@ -56,7 +56,7 @@ class Reporting:
         ([announcing("gw1", str(OFFICE))], "gw1 is its gateway, but this node has no tunnel to it"),
         (
             [announcing("gw2", "10.42.0.0/16", str(OFFICE))],
-            "the route through gw2 is not used, because --accept-routes names other gateways",
+            "the route through gw2 is not used because --accept-routes lists other gateways",
         ),
     ],
 )
@@ -82,7 +82,7 @@ def test_a_node_that_leads_to_a_network_itself_misses_no_gateway(monkeypatch):
     assert reporting.get_problems() == []
     reporting.probe.silent_since = {ip_network("172.20.0.0/16"): reporting.clock}
     (problem,) = reporting.get_problems()
-    assert problem.startswith("172.20.0.0/16: no answer from 172.20.7.1")
+    assert problem.startswith("172.20.0.0/16: no response from 172.20.7.1")
 
 
 def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatch):

@@ -187,7 +187,7 @@ def test_each_contact_is_resolved_and_tried(get_findings):
     """A closed port or an unknown name is only a warning, because the contact may start later."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        text = f"127.0.0.1 answers at 127.0.0.1:{port} by TCP; testing UDP needs the cluster key"
+        text = f"127.0.0.1 responds at 127.0.0.1:{port} over TCP; testing UDP needs the cluster key"
         assert get_findings("join", "--join", f"127.0.0.1:{port}") == [("ok", text)]
     warnings = get_findings("join", "--join", f"127.0.0.1:{port},a..b")
     assert [level for level, _ in warnings] == ["warning", "warning"]
@@ -211,22 +211,22 @@ def own_options(directory: Path) -> Iterator[tuple[str, ...]]:
 @pytest.mark.parametrize(
     ("settings", "level", "text"),
     [
-        ({}, "ok", "answers at 127.0.0.1:{port} by TCP and UDP, and can reach this node in return"),
-        ({"uses_reply_address": False}, "ok", "answers at 127.0.0.1:{port} by TCP and UDP"),
+        ({}, "ok", "responds at 127.0.0.1:{port} over TCP and UDP, and can reach this node in return"),
+        ({"uses_reply_address": False}, "ok", "responds at 127.0.0.1:{port} over TCP and UDP"),
         (
             {"udp": False},
             "warning",
-            "127.0.0.1:{port} answers over TCP, but not over UDP; either end may drop it",
+            "127.0.0.1:{port} responds over TCP but not over UDP; either end may be dropping",
         ),
         (
             {"tcp": False},
             "warning",
-            "127.0.0.1:{port} answers over UDP, but not over TCP; on 127.0.0.1, open TCP port {port}",
+            "127.0.0.1:{port} responds over UDP but not over TCP; on 127.0.0.1, open TCP port {port}",
         ),
         (
             {"reaches_reply_address": False},
             "warning",
-            "but its own requests do not arrive here; open the ports on this host: ",
+            "but its own requests are not reaching this host; open the ports on this host: ",
         ),
     ],
 )
@@ -332,7 +332,7 @@ def test_a_contact_with_another_cluster_key_is_named(get_findings, own_options):
     with FakeMember(KEY[::-1]) as member:
         ((level, text),) = get_findings("join", *own_options, "--join", f"127.0.0.1:{member.port}")
     assert level == "warning"
-    assert text.startswith(f"127.0.0.1: 127.0.0.1:{member.port} answers with a different cluster key; ")
+    assert text.startswith(f"127.0.0.1: 127.0.0.1:{member.port} is using a different cluster key; ")
 
 
 def test_a_closed_wireguard_port_is_named(get_findings, own_options):
@@ -345,7 +345,7 @@ def test_a_closed_wireguard_port_is_named(get_findings, own_options):
             "join", *own_options, "--join", f"127.0.0.1:{member.port}", "--wireguard-port", port
         )
     assert level == "warning"
-    assert f"UDP port {port} of 127.0.0.1 is closed; on 127.0.0.1, open this port" in text
+    assert f"UDP port {port} on 127.0.0.1 is closed; on 127.0.0.1, open this port" in text
 
 
 @pytest.mark.parametrize(

@@ -158,8 +158,8 @@ def test_saved_members_that_get_no_hosts_line_are_named(get_findings, directory)
     """The file already has their names, or they are in another domain."""
     save(directory, SavedState(KEY, (*NODES, SavedNode("printer", "192.0.2.4", None)), None))
     writable = ("ok", f"{directory}/hosts can be written")
-    taken = "printer: name is this host's, or already in the hosts file"
-    outside = "a.b: name lies outside this node's domain"
+    taken = "printer: name belongs to this host or is already in the hosts file"
+    outside = "a.b: name is outside this node's domain"
     assert get_findings("hosts file") == [
         writable,
         ("warning", f"names of saved nodes that will not be written: {outside}, {taken}"),
@@ -172,9 +172,9 @@ def test_saved_members_that_get_no_hosts_line_are_named(get_findings, directory)
 def test_a_node_name_that_gets_no_hosts_line_on_other_nodes_is_a_warning(get_findings, directory, monkeypatch):
     """The hosts file of this node does not show the problem."""
     for name, reason in (
-        ("a.b", "name lies outside this node's domain"),
+        ("a.b", "name is outside this node's domain"),
         ("wpad", None),
-        ("node!a", "not a host name"),
+        ("node!a", "not a valid host name"),
     ):
         monkeypatch.setattr(plan.socket, "gethostname", lambda name=name: name)
         warnings = [

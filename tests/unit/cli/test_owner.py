@@ -212,7 +212,7 @@ def test_a_revoked_key_is_never_signed_again(run: Run, daemon: OwnersDaemon) -> 
     assert run("revoke", KEYS[2])[0] == 0
     code, _, err = run("approve", "web3", BOTH[2])
     assert (code, get_certificates(daemon)) == (1, [])
-    assert "the key of web3 was revoked, which is final" in err
+    assert "the key of web3 was revoked permanently" in err
 
 
 def test_a_key_is_not_signed_under_a_second_name(run: Run, daemon: OwnersDaemon) -> None:
@@ -221,7 +221,7 @@ def test_a_key_is_not_signed_under_a_second_name(run: Run, daemon: OwnersDaemon)
     daemon.members.clear()
     code, _, err = run("approve", "web3", BOTH[1])
     assert (code, daemon.received) == (1, [])
-    assert "web1 has this key too; if one host is a clone of the other, delete the clone's node key" in err
+    assert "web1 already uses this key; if one host is a clone of the other, delete the clone's node key" in err
 
 
 @pytest.mark.usefixtures("with_helper")
@@ -313,7 +313,7 @@ def test_a_revocation_is_signed_again_only_for_a_node_that_lacks_it(run: Run, da
 
 def test_this_node_cannot_evict_itself(run: Run, daemon: OwnersDaemon) -> None:
     daemon.add("node1", KEYS[1])
-    assert run("revoke", "node1") == (1, "", "wesher: error: node1 is this node; revoke it from another one\n")
+    assert run("revoke", "node1") == (1, "", "wesher: error: node1 is this node; revoke it from another node\n")
 
 
 def test_the_key_of_another_owner_is_refused(run: Run, daemon: OwnersDaemon, monkeypatch: pytest.MonkeyPatch) -> None:

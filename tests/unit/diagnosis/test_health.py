@@ -26,7 +26,7 @@ def test_an_ignored_node_is_not_reported_as_failed():
     """It runs, and waits for its owner. So a start would not help."""
     answer = status(peer(state="failed"), peer(name="b", state="failed"), problems=("UNSIGNED_IGNORED node-b",))
     ignored, failed = find_degraded(answer)
-    assert ignored.startswith("this node ignores node-b, because none of its owners has approved them")
+    assert ignored.startswith("this node is ignoring node-b because none of its owners has approved them")
     assert failed.startswith("b failed")
 
 
@@ -71,16 +71,18 @@ def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
         ),
         (
             status(peer(state="suspect")),
-            "node-b does not answer; check that it is running, and that its gossip port is open",
+            "node-b is not responding; check that it is running and that its gossip port is open",
         ),
         (
             status(peer(missed_pings=5)),
-            "node-b is alive, but does not answer this node over UDP (5 failures in a row); open its gossip port (UDP "
+            "node-b is alive but is not responding to this node over UDP (5 failures in a row); open its gossip port "
+            "(UDP "
             "7946) between the two nodes",
         ),
         (
             status(peer(failed_dials=2, gossip_addr="[fd00::2]:7947")),
-            "node-b is alive, but does not answer this node over TCP (2 failures in a row); open its gossip port (TCP "
+            "node-b is alive but is not responding to this node over TCP (2 failures in a row); open its gossip port "
+            "(TCP "
             "port of --cluster-port) between the two nodes",
         ),
         (
@@ -98,23 +100,23 @@ def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
         ),
         (
             status(refused=(refusal(hosts_reason="HOSTS_TAKEN"),)),
-            "no hosts line for node-c: name is this host's, or already in the hosts file; if the hosts file has a "
+            "no hosts line for node-c: name belongs to this host or is already in the hosts file; if the hosts file "
+            "has a "
             "line for it, remove that line; otherwise rename one of the two hosts, then restart wesher on it",
         ),
         (
             status(health_score=4),
-            "this node gets too few answers (health score 4); check whether it is short of CPU time, or its "
-            "network is losing packets",
+            "this node is receiving too few replies (health score 4); check for high CPU load or packet loss",
         ),
         (status(problems=("HOSTS_REPLACED",)), str(Fault.HOSTS_REPLACED())),
         (
             status(peer(), peer(name="node-c", since_s=1.0)),
-            "node-b, node-c advertise the same address, 192.0.2.2:7946, so other nodes reach only one of them; "
+            "node-b, node-c advertise the same address, 192.0.2.2:7946, so other nodes can reach only one of them; "
             + SHARING,
         ),
         (
             status(peer(gossip_addr="192.0.2.1:7946", public_key="BBBB")),
-            "node-a, node-b advertise the same address, 192.0.2.1:7946, so other nodes reach only one of them; "
+            "node-a, node-b advertise the same address, 192.0.2.1:7946, so other nodes can reach only one of them; "
             + SHARING,
         ),
     ],
@@ -132,7 +134,7 @@ def test_the_former_name_of_this_machine_is_no_fault():
     for state in ("alive", "suspect"):
         assert find_degraded(status(peer(name="former", state=state, **own), refused=refused)) == []
     (failed,) = find_degraded(status(peer(name="former", state="failed", **own)))
-    assert "node-a has its address now" in failed
+    assert "node-a now has its address" in failed
     assert "wesher forget former" in failed
 
 
@@ -160,7 +162,7 @@ def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():
 
     answer = make_hidden(status(peer(name="web"), peer(**DESK), problems=("NO_RELAY desk node-a",)))
     (found,) = find_degraded(answer)
-    assert found.startswith("desk and node-a are behind NAT, and no public node relays; ")
+    assert found.startswith("desk and node-a are behind NAT, and no public node is acting as a relay; ")
     assert list(health.list_expected_tunnels(read(NodeStatus, answer))) == [Name("web")]
 
 
@@ -185,20 +187,22 @@ def test_a_dead_tunnel_with_a_hidden_end_is_not_blamed_on_a_port_without_evidenc
         return [fault.explain() for fault in health.find_broken_tunnels(answer, proofs, 51820, "open it")]
 
     assert find(at_public) == [
-        "no packets arrive through the tunnel from desk; the cause may be at either end: run `sudo wesher why node-a` "
-        "there, and check that UDP port 51820 is open on this host: open it"
+        "no packets are arriving through the tunnel from desk; the cause may be at either end: run `sudo wesher why "
+        "node-a` on the remote node, and check that UDP port 51820 is open on this host: open it"
     ]
     assert find(at_hidden) == [
         "the tunnel to web is down; to see why, run: sudo wesher why web",
-        "no answer from laptop through a relay; run `sudo wesher why` with that name",
-        "no answer from desk through a relay; run `sudo wesher why` with that name",
+        "no response from laptop through a relay; run `sudo wesher why` with that name",
+        "no response from desk through a relay; run `sudo wesher why` with that name",
     ]
 
 
 def test_a_hidden_member_that_gets_through_shows_that_the_port_is_open():
     answer = read(NodeStatus, status(peer(**DESK), peer(**LAPTOP)))
     (found,) = health.find_broken_tunnels(answer, {Name("desk"): Proof(1.0), Name("laptop"): Proof()}, 51820, "open it")
-    assert found.explain().endswith("although other nodes behind NAT get through; run there: sudo wesher why node-a")
+    assert found.explain().endswith(
+        "although other nodes behind NAT are getting through; run this on the remote node: sudo wesher why node-a"
+    )
 
 
 def test_the_end_that_gets_no_packets_is_named():
@@ -217,13 +221,15 @@ def test_the_end_that_gets_no_packets_is_named():
     named = {Name(name): proof for name, proof in proofs.items()}
     found = [fault.explain() for fault in health.find_broken_tunnels(answer, named, 51820, "open it")]
     assert found == [
-        "h reports: no tunnel to node-a: more nodes than --max-peers allows; choose a higher NUMBER, and restart "
+        "h reports: no tunnel to node-a: more nodes than --max-peers allows; choose a higher NUMBER, then restart "
         "wesher with --max-peers NUMBER",
-        "no packets arrive through the tunnel at c, d; open UDP port 51820 there; `sudo wesher check` there shows the "
-        "command; if it is open, check that this host's network allows outbound UDP",
-        "no packets arrive through the tunnel from e; unless the other end's network blocks UDP, open UDP port "
+        "no packets are reaching c, d through the tunnel; open UDP port 51820 on the remote node; `sudo wesher check` "
+        "on that node shows the command; if the port is already open, check that this host's network allows outbound "
+        "UDP",
+        "no packets are arriving through the tunnel from e; unless the other end's network is blocking UDP, open UDP "
+        "port "
         "51820 on this host: open it",
-        "no answer through the tunnel from f; open UDP port 51820 on both hosts; on this one: open it",
+        "no response through the tunnel from f; open UDP port 51820 on both hosts; on this host: open it",
     ]
 
 

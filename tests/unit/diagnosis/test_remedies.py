@@ -33,8 +33,10 @@ def test_without_the_helper_the_user_compares_the_key(
     answer["node"] |= {"public_key": KEY, "gossip_key": GOSSIP_KEY, "overlay_addr": address}
     with serving(tmp_path, {"/status": answer}):
         _, out, _ = ask_daemon("status", "--check")
-    assert "if the key here starts with the output of `sudo wg show wgoverlay public-key` on this host" in out
-    assert out.endswith(f", have the owner run on a node of the mesh: sudo wesher approve {arguments}\n")
+    assert (
+        "if the key in this command starts with the output of `sudo wg show wgoverlay public-key` on this host" in out
+    )
+    assert out.endswith(f", have the owner run it on a node in the mesh: sudo wesher approve {arguments}\n")
 
 
 @pytest.mark.parametrize(
@@ -64,7 +66,7 @@ def test_the_agent_cannot_report_a_whole_command(ask_daemon: Run, tmp_path: Path
     """Root would run it."""
     with serving(tmp_path, {"/status": status(problems=(problem,))}):
         _, out, _ = ask_daemon("status")
-    assert "problem: the agent reports a problem that this command does not recognize" in out
+    assert "problem: the agent reported a problem that this command does not recognize" in out
 
 
 def test_without_the_helper_the_key_file_is_the_default_one(ask_daemon: Run, tmp_path: Path) -> None:

@@ -82,7 +82,11 @@ def test_all_steps_are_good_if_all_is_well():
         (change(outer=SILENT), "gossip", "on b, open TCP and UDP port 7946"),
         (change(outer=SILENT, answers_echo=False), "gossip", "check that b is up"),
         (change(outer=replace(SILENT, tcp_errno=ECONNREFUSED)), "gossip", "on b, start wesher"),
-        (change(outer=replace(SILENT, tcp_errno=ENETUNREACH), answers_echo=False), "gossip", "connect it to a network"),
+        (
+            change(outer=replace(SILENT, tcp_errno=ENETUNREACH), answers_echo=False),
+            "gossip",
+            "connect this host to a network",
+        ),
         (change(near={"source_ip": ROUTER}, outer=SILENT), "gossip", "without --advertise-addr"),
         (change(far={"is_tcp_open": False}), "return path", "open the ports on this host: open the ports"),
         (change(far={"missed_pings": 5}), "return path", "open the ports on this host: open the ports"),
@@ -91,15 +95,15 @@ def test_all_steps_are_good_if_all_is_well():
         (change(far={"refusal": Fault.PEER_TOO_MANY()}), "peers", "--max-peers NUMBER"),
         (change(near={"refusal": Fault.ADDRESS_CONFLICT(name="c")}), "peers", "rename one of the two"),
         (change(near={"refusal": Fault.CLOCK()}), "member", "correct whichever clock is wrong"),
-        (change(near={"refusal": Fault.PEER_REVOKED()}), "member", "`sudo wesher status` on that node"),
+        (change(near={"refusal": Fault.PEER_REVOKED()}), "member", "run `sudo wesher status` on it"),
         (change(far={"refusal": Fault.PEER_NOT_SIGNED()}), "member", "wesher-owner HOST approve"),
         (change(route_source=HERE.ip), "route", "ip route get 10.0.0.2"),
         (change(route_source=None), "route", "ip route get 10.0.0.2"),
         (change(proof=Proof(None, True, True)), "tunnel", "on b, accept packets from wgoverlay"),
         (change(proof=Proof(None, None, True)), "tunnel", "on b, accept packets from wgoverlay"),
-        (change(proof=Proof(None, False, True)), "tunnel", "open UDP port 51820 there"),
+        (change(proof=Proof(None, False, True)), "tunnel", "open UDP port 51820 on the remote node"),
         (change(proof=Proof(None, True, False)), "tunnel", "on this host: open the ports"),
-        (change(proof=Proof()), "tunnel", "on both hosts; on this one: open the ports"),
+        (change(proof=Proof()), "tunnel", "on both hosts; on this host: open the ports"),
         (change(proof=Proof(), outer=outer(is_wireguard_port_closed=True)), "tunnel", "on b, open this port"),
         (change(full_size_ms=None), "packet size", "--mtu 1420"),
         (change(full_size_ms=None, outer=outer(max_packet_bytes=1400)), "packet size", "--mtu 1340"),
@@ -221,6 +225,6 @@ def test_a_name_in_a_command_is_one_argument_for_the_shell():
         replace(FACTS.far, name=evil, failure=read_reason("NO_REPORT")),
     )
     steps = examine(replace(FACTS, near=near, far=far, local=None))
-    assert steps["return path"].text.endswith(f"run there: sudo wesher why -- {shown}")
+    assert steps["return path"].text.endswith(f"run this on that node: sudo wesher why -- {shown}")
     assert steps["tunnel"].text.endswith(f": sudo wesher ping -- {shown}")
     assert "curl$" not in "".join(map(style_line, format_steps(steps)))

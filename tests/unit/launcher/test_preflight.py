@@ -40,7 +40,7 @@ def test_a_start_waits_for_the_wireguard_go_of_an_earlier_run(
     assert ending.stdout is not None
     port = int(ending.stdout.readline())
     with closing(Preflight(replace(DEFAULTS, wireguard_port=port))) as checks:
-        with pytest.raises(LaunchError, match="Address already in use; stop the program that"):
+        with pytest.raises(LaunchError, match="Address already in use; stop the program shown by"):
             checks.check_port()
         monkeypatch.setattr(preflight.time, "sleep", lambda _: ending.communicate())
         checks.check_port(preflight.EXIT_TIMEOUT_S)

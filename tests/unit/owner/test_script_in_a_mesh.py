@@ -190,7 +190,7 @@ def test_the_new_owner_remembers_what_the_old_one_has_revoked(owned: Mesh) -> No
 
 
 def test_replace_says_to_leave_a_revoked_host_out(owned: Mesh) -> None:
-    owned.write("db2.quirk", "[ $2 != approve ] || { echo 'the key of db2 was revoked, which is final' >&2; exit 1; }")
+    owned.write("db2.quirk", "[ $2 != approve ] || { echo 'the key of db2 was revoked permanently' >&2; exit 1; }")
     assert "may still be an owner. Try again without db2. " in owned.run("replace db1 db2").screen
     owned.write("db2.quirk", "[ $2 != approve ] || exit 1")
     assert "may still be an owner. Run the same command again." in owned.run("replace db1 db2").screen
@@ -235,7 +235,7 @@ def test_a_missing_key_is_explained(mesh: Mesh) -> None:
 def test_add_acts_on_the_reason_why_a_join_has_failed(
     owned: Mesh, fault: Fault, status: int, suggests_an_address: bool
 ) -> None:
-    owned.write("reason", f"{fault.cause}\nno node answers through its tunnel yet\n")
+    owned.write("reason", f"{fault.cause}\nno node has responded through its tunnel yet\n")
     owned.write("web1.quirk", "[ $2 != join ] || { cat reason >&2; exit 1; }")
     session = owned.run("add db1 web1")
     assert (session.status, "--at" in session.screen) == (status, suggests_an_address)

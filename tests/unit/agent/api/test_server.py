@@ -338,7 +338,7 @@ def test_a_daemon_that_is_starting_answers_that_it_is_not_ready(tmp_path):
         path = str(tmp_path / "wgoverlay.sock")
         server = ControlServer(path, {})
         await server.start(server.listen())
-        with pytest.raises(ControlSocketError, match="is not ready: wesher is starting"):
+        with pytest.raises(ControlSocketError, match="is not ready: wesher is still starting"):
             await asyncio.to_thread(get, path, Answer)
         server.add_handlers({"/status": _status}, {})
         assert await asyncio.to_thread(get, path, Answer) == READ
