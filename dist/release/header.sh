@@ -80,6 +80,7 @@ main() {
     -h | --help) exec sed -n '2,9s/^# \{0,1\}//p; 9q' "$0" ;;
     --take-over) take_over=$1 && shift ;;
   esac
+  case ${1-} in *.run) fail "more than one installer was given; specify the one to install by its full name" ;; esac
   check_host
   if [ "$token" ] && has_other_installation; then
     is_read_from_file || cat >/dev/null
