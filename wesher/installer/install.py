@@ -67,7 +67,11 @@ def list_next_steps() -> list[str]:
         return []
     if any(Path("/var/lib/wesher").glob("*.json")):
         return [f"To rejoin the mesh, if wesher isn't running:  {start}"]
-    return [f"To start a new mesh:      {start}", "To join an existing one:  sudo wesher join"]
+    return [
+        "To join a mesh:      sudo wesher join",
+        "To start a new one:  sudo wesher set overlay-net=10.70.0.0/16  # or any range that you don't use",
+        f"                     {start}",
+    ]
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:
