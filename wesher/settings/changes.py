@@ -32,6 +32,8 @@ _REFUSALS: Final = {
 
 SETTABLE: Final = {one.name: one for one in (*DAEMON_OPTIONS, *HELPER_OPTIONS) if one.name not in _REFUSALS}
 
+_TAILSCALE_NAMES: Final = {"advertise-routes": "routes", "hostname": "node-name"}
+
 _PLAIN_VALUE: Final = re.compile(r"[\w%*+,./:=@\[\]-]*", re.ASCII)
 """What systemd, a shell and `docker run --env-file` all read the same way without quotes."""
 
@@ -45,7 +47,8 @@ def parse_changes(words: Iterable[str], settings: Mapping[str, str] = {}) -> dic
         if name in _REFUSALS:
             raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
         if name not in SETTABLE:
-            similar = get_close_matches(name.lower().removeprefix("wesher_").replace("_", "-"), SETTABLE, 1)
+            spelling = name.lower().removeprefix("wesher_").replace("_", "-")
+            similar = get_close_matches(_TAILSCALE_NAMES.get(spelling, spelling), SETTABLE, 1)
             fix = f"did you mean {similar[0]}?" if similar else "`wesher set --help` lists them"
             raise ValueError(f"there is no setting {name!r}; {fix}")
         option = SETTABLE[name]

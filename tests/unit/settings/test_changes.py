@@ -17,6 +17,7 @@ from wesher.settings.changes import SETTABLE, apply_changes, check_settings, lis
     [
         (["acept-routes=10.1.0.0/16"], "there is no setting 'acept-routes'; did you mean accept-routes"),
         (["WESHER_LOG_LEVEL=debug"], "did you mean log-level"),
+        (["advertise-routes=10.1.0.0/16"], "did you mean routes"),
         (["zzz=1"], "`wesher set --help` lists them"),
         (["mtu", "1300"], "mtu needs a value; write mtu=BYTES, or mtu= for the default"),
         (["join=a", "join=b"], "join is given twice"),
