@@ -45,7 +45,6 @@ _START: Final = "on {name}, [start]"
 _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
 _SHOWS_COMMAND: Final = "`sudo wesher check[unit]` on that node shows the command"
 _MAKE_WRITABLE: Final = "free up disk space or make the file writable"
-_COPY_OWNER: Final = "look up the KEY in another node's --owner, then [--owner KEY] on this node"
 _NO_FIXED_ADDRESS: Final = "[without --advertise-addr --bind-addr --bind-iface]"
 _ENABLE_NAT_TRAVERSAL: Final = (
     f"{_NO_FIXED_ADDRESS}, because these options turn off NAT traversal; Go nodes do not support it and must be "
@@ -135,7 +134,9 @@ class Fault(Enum):
     UNSIGNED_IGNORED = ("this node is ignoring {names} because none of its owners has approved them",
         "--owner, --unsigned and --overlay-net must be the same on both sides; if they match and you trust those "
         "nodes, have the owner run: wesher-owner HOST approve")
-    OWNER_MISSING = "the other nodes have an owner, but this node has none", _COPY_OWNER
+    OWNER_MISSING = ("the other nodes have an owner, but this node has none",
+        "copy the owner's KEY from another node's settings (`sudo wesher set` lists them), [--owner KEY], then have "
+        "the owner approve this node")
     WRONG_SIGNATURE = ("the signature is not from one of this node's owners",
         "pass the right --owner-key, or add its public key to the LIST in --owner and [--owner LIST] on every node")
     KEY_UNUSED = "the new cluster key {key} is not in use yet", "to continue, run: sudo wesher key rotate"

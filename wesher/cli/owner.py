@@ -345,7 +345,7 @@ def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> 
     if not keys:
         check_not_token_node(mesh, word)
         raise CommandError(
-            f"no approved key is known for {Name(word)}; see in `sudo wesher members` whether it is revoked already, "
-            "or pass its KEY"
+            f"no approved key is known for {Name(word)}; check the spelling, and whether it is already revoked, in "
+            "the output of the `members` command, or pass its key"
         )
     return keys  # even those that seem revoked: the node that was told may have kept it to itself
