@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -121,7 +121,7 @@ def _read_guests_file() -> str:
     return ""
 
 
-def _describe_guests() -> dict[str, object]:
+def _describe_guests() -> dict[str, list[dict[str, Any]]]:
     if text := _read_guests_file():
         from wesher.cli.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
         from wesher.gateway.guests import read_guests  # noqa: PLC0415
@@ -129,6 +129,10 @@ def _describe_guests() -> dict[str, object]:
         with suppress(UserError, ValueError):  # `status --check` reports it
             return {"guests": describe_guests(read_guests(text))}
     return {}
+
+
+def is_guest(name: str) -> bool:
+    return any(guest["name"] == name for guest in _describe_guests().get("guests", ()))
 
 
 def _render_status(status: NodeStatus, daemon: Daemon) -> str:

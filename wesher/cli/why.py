@@ -8,7 +8,7 @@ import sys
 import click
 
 from wesher.cli.options import complete_member, pass_daemon
-from wesher.cli.status import EXIT_DEGRADED
+from wesher.cli.status import EXIT_DEGRADED, is_guest
 from wesher.cli.terminal import show_text, style_line
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
@@ -35,6 +35,8 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
     Takes a few seconds, and needs root or the agent's group. The exit status is 4 if a step is broken.
     """
     status = daemon.get(NodeStatus)
+    if is_guest(node) and all(peer.name != Name(node) for peer in status.peers):
+        raise CommandError(f"{Name(node)} is a guest, not a node; for its last handshake, run: sudo wesher guest list")
     if other is None:
         status = try_direct_path(daemon, status, Name(node))
         near, (far, steps) = status.node.name, examine_target(daemon, status, node)

@@ -8,9 +8,12 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from errno import ECONNREFUSED
+from ipaddress import ip_network
 from itertools import compress
 from typing import Final
 
+from privhelper.addressing import Address
 from wesher.control.answers import (
     End,
     Key,
@@ -44,6 +47,7 @@ from wesher.diagnosis.steps import (
     is_ignoring,
 )
 from wesher.faults import Diagnosis, Fault
+from wesher.gateway.exits import read_exits
 from wesher.host.addresses import find_source_address
 from wesher.host.users import Credentials
 from wesher.launcher.wireguard.link import find_rules_in_front
@@ -272,6 +276,8 @@ class TunnelExaminer:
         name, is_node = Name(contact.host), found.has_cluster_key is not None or found.is_udp_answered
         if contact.port not in (0, gossip_port) and not is_node:  # probably the port of some other service
             return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
+        if found.tcp_errno not in (0, ECONNREFUSED) and not is_node and _is_remote_private(found.endpoint.ip):
+            return Fault.NO_SUBNET(name=name)
         ports = contact.port or gossip_port, wireguard_port
         fault = find_contact_fault(name, found, ports, self._suggest_firewall_commands)
         return fault or Fault.NO_MEMBER_HERE(name=name)
@@ -304,6 +310,11 @@ def _is_superseded_by_tests(fault: Fault, steps: Mapping[str, Step], *, has_brok
     if fault is Fault.TUNNELS_SILENT:  # either the broken tunnels have their own lines, or the tunnels work again
         return has_broken_tunnels or find_cause(steps) is None
     return fault is Fault.NOT_REACHED and "return path" in steps and steps["return path"].state is StepState.GOOD
+
+
+def _is_remote_private(address: Address) -> bool:
+    """Return whether this is a private address to which only a default route leads."""
+    return address.is_private and not any(read_exits([ip_network(address)], ()).values())
 
 
 def resolve(name: str) -> str | None:
