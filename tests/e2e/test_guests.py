@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.e2e.diagnosis import why
 from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
@@ -102,6 +103,15 @@ def test_a_changed_app_reaches_no_more_than_the_guest_may(guests: Guests) -> Non
     until(lambda: laptop.ping(NAS), 5, "it reaches the NAS")
     forbidden = (PRINTER, DESK, "192.168.7.1", "172.31.87.1", *map(overlay_address, (server, database)))
     assert [target for target in forbidden if laptop.ping(target)] == []
+
+
+def test_a_guest_whose_target_has_no_route_gets_a_warning_and_why_knows_both(guests: Guests) -> None:
+    server = guests.server
+    add = ("guest", "add", "--endpoint", server.address, "--reach")
+    assert "warning" not in server.wesher(*add, f"{NAS},{DESK}", "laptop").stderr
+    assert "default route leads to 192.168.44.5/32; " in server.wesher(*add, "192.168.44.5", "tablet").stderr
+    assert "no node advertises a subnet" in why(server, "192.168.44.5").text
+    assert "tablet is a guest" in server.wesher("why", "tablet", check=False).stderr
 
 
 def test_a_guest_that_cannot_be_added_changes_nothing(guests: Guests) -> None:

@@ -23,6 +23,7 @@ from wesher import messages
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.control.daemon import Daemon
 from wesher.gateway import guest_link
+from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
     DOMAIN,
     Guest,
@@ -146,6 +147,7 @@ def guest_add(
             )
         host, port = endpoint or (guest_link.find_public_host(daemon), 0)
         networks = guest_link.list_mesh_networks(daemon)
+        unrouted = _find_unrouted(reach, networks)
         reach = reach or networks
         text = before
         if not text:
@@ -177,6 +179,17 @@ def guest_add(
             guest_link.await_name_server(link.address.ip, before, after)
     click.echo(f"{settings}{picture}")
     click.echo("\n".join(_list_next_steps(new, link, port, has_picture=bool(picture))), err=True)
+    for network in unrouted:
+        messages.warn(
+            f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
+            "route here (docs/guides/subnets.md)"
+        )
+
+
+def _find_unrouted(reach: Sequence[Network], mesh_networks: Sequence[Network]) -> list[Network]:
+    """Return the private networks in `reach` that neither the mesh nor a route of this host leads to."""
+    private = [one for one in reach if one.is_private and not any(map(one.overlaps, mesh_networks))]
+    return [network for network, exits in read_exits(private, ()).items() if not exits]
 
 
 def _parse_file(parse: Callable[[str], _T], text: str) -> _T:
