@@ -91,7 +91,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +failing for \d+s$", first.wesher("status").stdout, re.MULTILINE)
     assert [line.partition(",")[0] for line in findings(first)] == [f"{NETWORK}: no response from 172.20.7.1"]
     events = member.wesher("events", "--no-follow").stdout
-    assert f"  network {NETWORK}: {first.name} -> {second.name}\n" in events
+    assert f"  subnet {NETWORK}: {first.name} -> {second.name}\n" in events
 
 
 def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> None:
