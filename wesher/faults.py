@@ -403,8 +403,8 @@ class Fault(Enum):
     # `wesher join`
     OLD_TOKEN = "{host} now has a different cluster key", "run `sudo wesher invite` on that node and use the new token"
     NO_CONTACT_ANSWERS = ("no node responded ({failures})",
-        "start one of these nodes and open its TCP port {port}, or run `sudo wesher invite` on another node and use "
-        "the new token")
+        "start one of these nodes and open its TCP port {port}, or create a new token with an ADDRESS that this host "
+        "can reach: sudo wesher invite --at ADDRESS")
     NO_TOKEN_CONTACT_ANSWERS = ("no node responded ({failures})",
         "start one of these nodes and open its TCP port {port}, or have the owner create a token with an ADDRESS that "
         "this host can reach: wesher-owner HOST invite --for '{prefix}*' --at ADDRESS")
