@@ -299,6 +299,8 @@ class Fault(Enum):
         "`sudo wesher members` lists the nodes; if the host is new, run `sudo wesher join` on it")
     NO_SUBNET = ("{name} is not a node, and no node advertises a subnet that contains it",
         "to reach it through the mesh, make a node on its network a gateway (docs/guides/subnets.md)")
+    NO_NODE_THERE = ("{name} is not a member, and nothing is listening on {endpoint}",
+        "if it should be in the mesh, run `sudo wesher check` on that host, or install wesher and join it")
     NO_NODE_AT_PORT = ("{name} is not a member, and wesher is not responding on its port {port}",
         "to test the host itself, leave out the port: sudo wesher why {name.argument}")
     NO_MEMBER_HERE = ("the host responds but is not a member of this mesh",

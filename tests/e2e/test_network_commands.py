@@ -58,9 +58,10 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     start(first, "--routes", f"{NETWORK}=172.20.7.1,{cluster}")
     until(lambda: status(first), 10, "the first gateway is up")
     start(member, "--join", first.address, "--accept-routes", f"{NETWORK},{OFFICE},{cluster}")
+    until(lambda: status(member)["peers"], 10, "it has joined")
+    assert why(member, "10.42.0.9").link == "gateway"  # even before the agent calls it a problem
     missing = f"{OFFICE}: no node advertises this subnet; on a node attached to it, restart wesher with --routes NET"
     until(lambda: [line.startswith(missing) for line in findings(member)] == [True], 30, "one network is missing")
-    assert why(member, "10.42.0.9").link == "gateway"
     office = OFFICE.replace("/16", "/24")
     daemon = start(second, "--join", first.address, "--routes", f"{NETWORK}=172.20.7.2,{office}")
     wrong = [
@@ -81,6 +82,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     until(lambda: find_gateways(member) == gateways, 30, "each network has its gateway")
     until(lambda: findings(member) == [], 30, "nothing is wrong")
     assert set(why(member, "172.20.7.1").links.values()) == {"ok"}
+    assert why(member, "172.20.7.1:631").text == "172.20.7.1 is refusing connections to TCP port 631"
     forward_to_a_host(lab, first, member, f"{NETWORK},{cluster}")
 
     first.inside.ip("address del 172.20.7.1/24 dev lan0")

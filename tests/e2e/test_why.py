@@ -192,6 +192,12 @@ def test_a_narrow_path_is_named_with_the_mtu_that_fits(make_lab: Callable[[int],
     assert_good(first, second)
 
 
+def test_a_host_that_never_was_a_member_is_not_told_to_start_wesher(make_lab: Callable[[int], Lab]) -> None:
+    node, website = make_lab(2).nodes
+    start_mesh([node])
+    assert why(node, website.address).text.startswith(f"{website.address} is not a member, and nothing is listening")
+
+
 @pytest.mark.cures("NOT_RUNNING")
 @pytest.mark.parametrize("end", ["killed", "stopped"])
 def test_a_member_that_does_not_run_is_named(make_lab: Callable[[int], Lab], end: str) -> None:

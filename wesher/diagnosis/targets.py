@@ -93,7 +93,7 @@ def _examine_subnet_host(
             return _examine_own_subnet(status, route, target)
     for accepted in status.subnets:
         if target.ip in accepted.subnet:
-            return _examine_accepted_subnet(examiner, status, accepted, target)
+            return _examine_accepted_subnet(examiner, status, members, accepted, target)
     for member in members:
         for found in member.subnets:
             if target.ip in found:
@@ -124,16 +124,23 @@ def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint
         steps["health check"] = good(f"{route.health_check} passes the health check")
     silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
     answer = _probe_host(target)
-    return steps | {"connection": broken(silence) if answer is None else good(answer)}
+    return steps | {"connection": answer or broken(silence)}
 
 
 def _examine_accepted_subnet(
-    examiner: TunnelExaminer, status: NodeStatus, accepted: ListedSubnet, target: Endpoint
+    examiner: TunnelExaminer,
+    status: NodeStatus,
+    members: Iterable[ListedMember],
+    accepted: ListedSubnet,
+    target: Endpoint,
 ) -> dict[str, Step]:
     steps, gateway = {"subnet": good(f"this node accepts {accepted.subnet}")}, accepted.gateway
     if gateway is None:
         problems = (one for one in status.problems if one.values.get("address") == str(accepted.subnet))
         problem = next(problems, None)
+        live = (member for member in members if member.state in ("alive", "suspect"))
+        if problem is None and not any(accepted.subnet in member.subnets for member in live):
+            problem = Fault.NETWORK_MISSING(address=accepted.subnet)  # which a newly started agent doesn't report yet
         return steps | {"gateway": unknown("no gateway for it yet") if problem is None else broken(problem)}
     failed = {peer.name for peer in status.peers if peer.state == "failed"}
     others = abbreviate_list([one.name for one in accepted.others if not one.unhealthy and one.name not in failed])
@@ -153,7 +160,7 @@ def _examine_accepted_subnet(
         path = f"packets leave from {source}" if source else "there is no route"
         steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
     if answer is not None:
-        return steps | {"connection": good(answer)}
+        return steps | {"connection": answer}
     forbidden = examiner.find_forbidding_rule(gateway, target.port, str(target if target.port else target.ip))
     return steps | {"connection": broken(forbidden or Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
 
@@ -167,19 +174,16 @@ def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
     return size if size.state is StepState.BROKEN else tunnel
 
 
-def _probe_host(target: Endpoint) -> str | None:
-    """Ping the target or connect to it, and describe its answer, which may be a refusal. None if it stays silent."""
+def _probe_host(target: Endpoint) -> Step | None:
+    """Ping the target or connect to it, and return the step "connection", or None if it stays silent."""
     if target.port == 0 and (round_trip := measure_round_trip(target.ip)) is not None:
-        return f"{target.ip} responded in {round_trip:.1f} ms"
+        return good(f"{target.ip} responded in {round_trip:.1f} ms")
     begin = time.monotonic()
     try:
         socket.create_connection((str(target.ip), target.port or DISCARD_PORT), _ANSWER_TIMEOUT_S).close()
     except ConnectionRefusedError:
-        return (
-            f"{target.ip} responded but refused a connection to port {target.port}"
-            if target.port
-            else f"{target.ip} responded"
-        )
+        refusal = Fault.SERVICE_REFUSES(name=Name(str(target.ip)), address=target.ip, port=target.port)
+        return broken(refusal) if target.port else good(f"{target.ip} responded")
     except OSError:
         return None
-    return f"{target.ip} responded on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms"
+    return good(f"{target.ip} responded on port {target.port} in {(time.monotonic() - begin) * 1000:.1f} ms")
