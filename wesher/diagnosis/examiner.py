@@ -280,8 +280,6 @@ class TunnelExaminer:
             return Fault.NO_SUBNET(name=name)
         ports = contact.port or gossip_port, wireguard_port
         fault = find_contact_fault(name, found, ports, self._suggest_firewall_commands)
-        if fault is not None and fault.fault is Fault.NOT_RUNNING:
-            return Fault.NO_NODE_THERE(name=name, endpoint=found.endpoint)
         return fault or Fault.NO_MEMBER_HERE(name=name)
 
     def _find_diverting_rules(self) -> Iterator[StatusFault]:

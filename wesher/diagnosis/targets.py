@@ -53,6 +53,8 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     if member is not None and member.token and member.state == "failed" and examiner.find_peer(far) is None:
         return far, {"member": broken(Fault.INSTANCE_GONE(name=far))}
     steps = examine_pair(examiner, examiner.own_name, far)
+    if member is None and (cause := find_cause(steps)) is not None and cause.fault is Fault.NOT_RUNNING:
+        return far, {"member": broken(Fault.NO_NODE_THERE(name=far, endpoint=cause.values["endpoint"]))}
     if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
         steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
         if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
