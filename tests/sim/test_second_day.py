@@ -15,8 +15,9 @@ from tests.sim.cluster import Cluster, Fault
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
-from tests.sim.world.internet import FORWARDED_PORTS, UNANSWERED_FLOW_S, Kind, Packet
+from tests.sim.world.internet import ANSWERED_FLOW_S, FORWARDED_PORTS, UNANSWERED_FLOW_S, Kind, Packet
 from tests.sim.world.second_day import World
+from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.address.outer import OuterAddress
 from wesher.mesh.metadata import decode
@@ -322,3 +323,23 @@ def test_a_dual_stack_server_is_a_relay_from_the_moment_it_starts(cluster: Clust
     for _ in range(200):
         cluster.run(0.01)
         assert world.hub.node is None or decode(world.hub.node.me.meta).is_relay
+
+
+def test_a_desktop_does_not_punch_a_hole_in_the_port_that_its_router_forwards(cluster: Cluster) -> None:
+    """The router would give that port to the desktop's flow, and the laptop could no longer reach the home server."""
+    world = start(cluster, Kind.HOME, Kind.PUBLIC)
+    home, elsewhere = world.sites[0], world.add_site(Kind.HOME, IPV4)
+    home.is_symmetric = elsewhere.is_symmetric = False
+    desktop, laptop = world.add_computer(home), world.add_computer(elsewhere)
+    for computer in (desktop, laptop):
+        world.join(computer)
+    world.expect_calm()
+    world.stop(world.hub)
+    cluster.run(ANSWERED_FLOW_S + 10)
+    traffic = Traffic(desktop, laptop)
+    cluster.run(12)
+    world.hub.power_on()
+    cluster.run(60)
+    traffic.stop()
+    world.expect_healing()
+    world.expect_calm()

@@ -18,7 +18,7 @@ _REASONS: Final[dict[PathReason, tuple[str, str]]] = {
     "lost":       ("direct path lost", "the direct path has stopped working"),
     "disabled":   ("no-direct here", "this node has no-direct set"),
     "declined":   ("no-direct there", "{name} has no-direct set"),
-    "no_address": ("no public address", "the relay sees no public addresses of the same IP version for the two nodes"),
+    "no_address": ("no public address", "the two nodes have no public addresses of their own in the same IP version"),
     "unanswered": ("no answer to NAT traversal", "{name} or the relay has not answered during NAT traversal"),
 }  # fmt: skip
 """The short and the long text for each reason."""

@@ -239,11 +239,16 @@ class HolePuncher:
         return RelayReason.FAILED
 
     def _make_offer(self, pair: _Pair) -> Offer:
-        """Offer the endpoint that the relay sees, and this host's IPv6 address, which is hardly ever translated."""
+        """Offer the endpoint that the relay sees, and this host's IPv6 address, which is hardly ever translated.
+
+        A router that forwards WireGuard's port to a neighbour would lend it to our flow toward the peer, and from then
+        on deliver to us what the peer sends to that neighbour. Behind such a router, only IPv6 is offered."""
         assert pair.relay is not None  # noqa: S101 - see _negotiate
         pinned, ipv6 = self._local_node.session.pinned, find_ipv6_sender()
         found = (ipv6 and Endpoint(ipv6, pinned.wireguard_port), pair.located)
         public = {one.ip.version: one for one in found if one and is_nat_endpoint(pinned, *one)}
+        if 4 in public and self._paths.is_behind_forwarding_router(public[4].ip):
+            del public[4]
         round_trip_s = self._node.round_trips.get(self._paths.get_name(pair.relay.ip) or "", _UNKNOWN_ROUND_TRIP_S)
         return Offer(
             ipv4=public.get(4),

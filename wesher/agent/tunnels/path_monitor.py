@@ -98,6 +98,7 @@ class PathMonitor:
         self._has_applied = asyncio.Event()
         self._changed = asyncio.Event()
         self._checked_at = self._keepalives_sent_at = -inf
+        self._reaches: Collection[Reach] = ()
         self._shared_ip: Address | None = None  # the public address, if a hidden neighbour sends from it too
 
     @property
@@ -115,7 +116,8 @@ class PathMonitor:
         members, now = {member.name: member for member in self._node.members()}, monotonic()
         reach = {peer.name: self._find_reach(peer, members.get(peer.name)) for peer in peers}
         relays = self._list_relays([peer for peer in peers if peer.name not in rejected_names], members, reach)
-        self._update_shared_ip(reach.values())
+        self._reaches = reach.values()
+        self._update_shared_ip(self._reaches)
         self._update_hidden_peers(peers, members, reach)
         while self._orders:
             self._orders.pop(0)()
@@ -188,6 +190,14 @@ class PathMonitor:
     def get_name(self, overlay_addr: Address | None) -> str | None:
         """Return the name of the peer that has this overlay address."""
         return next((peer.name for peer in self._peers.values() if peer.overlay_addr == overlay_addr), None)
+
+    def is_behind_forwarding_router(self, outer_ip: Address) -> bool:
+        """Return whether this hidden node, which a relay sees at `outer_ip`, shares its router with a public node.
+        That node may be down, or may not have noticed yet that the router has a new address."""
+        if any(member.endpoint.ip == outer_ip for member in self._node.members()):
+            return True
+        inner_ips = (peer.working for peer in self._reaches if peer.advertised not in (None, peer.working))
+        return any(ip is not None and is_same_link(ip, self._node.identity.own_ip) for ip in inner_ips)
 
     def on_member_suspected(self, member: Member) -> None:
         """Test the member's tunnel. If it relays for this node, choose again once it has had time to refute."""

@@ -58,7 +58,7 @@ class RelayReason(StrEnum):
     LOST = auto()  # a direct path has stopped working
     DISABLED = auto()  # this node has --no-direct
     DECLINED = auto()  # the peer has
-    NO_ADDRESS = auto()  # the two have no public endpoints in the same IP version
+    NO_ADDRESS = auto()  # the two have no usable public endpoints in the same IP version
     UNANSWERED = auto()  # the relay or the peer hasn't taken part
 
 
