@@ -146,7 +146,8 @@ def test_a_member_moves_to_another_mesh_with_the_printed_command(machines: tuple
     first, second = machines
     token = first.run_ok("wesher", "invite").splitlines()[-1]
     second.run_ok("systemctl", "stop", "wesher-privhelper", "wesher")
-    other = json.dumps({"ClusterKey": base64.b64encode(bytes(32)).decode(), "Nodes": []})
+    member = {"Name": "elsewhere", "Addr": "192.0.2.9", "Meta": None}
+    other = json.dumps({"ClusterKey": base64.b64encode(bytes(32)).decode(), "Nodes": [member]})
     second.run_ok("sh", "-c", f"cat >{STATE}", stdin=other)
     second.run_ok("systemctl", "start", "wesher")
     pid = main_pid(second, AGENT)
@@ -158,6 +159,16 @@ def test_a_member_moves_to_another_mesh_with_the_printed_command(machines: tuple
     done = join(second, token)
     assert done.status == 0, done
     assert "A" * 43 in second.run_ok("cat", f"{STATE}.left")
+
+
+def test_a_host_whose_service_was_started_too_early_joins_all_the_same(machines: tuple[Machine, Machine]) -> None:
+    first, second = machines
+    token = first.run_ok("wesher", "invite").splitlines()[-1]
+    second.run_ok("sh", "-c", f"wesher leave; rm -f {STATE} /etc/default/wesher; systemctl start wesher")
+    until(lambda: "ClusterKey" in second.run("cat", STATE).out, 15, "the host has founded a mesh of its own")
+    done = join(second, token)
+    assert done.status == 0, done
+    until(partial(pings, second, "server11"), 15, "the tunnel works")
 
 
 def test_a_host_joins_a_second_mesh_with_an_instance_of_the_service(machines: tuple[Machine, Machine]) -> None:

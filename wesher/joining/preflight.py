@@ -116,9 +116,13 @@ def _is_private_address(host: str) -> bool:
 
 def check_previous_mesh(service: InstalledService, saved: SavedState, view: MeshView) -> None:
     """Raise CommandError if the saved state belongs to another mesh, because it is the only way back there. A node that
-    merely missed a key rotation still knows some of the members."""
+    merely missed a key rotation still knows some of the members, and one that has always been alone has nothing to
+    go back to: its service was just started too early."""
     members = {(member.name.raw, str(member.addr)) for member in view.members}
-    if saved.cluster_key is None or any((node.name, node.gossip_addr) in members for node in saved.nodes):
+    has_had_company = saved.nodes or saved.ended_incarnations or saved.statements
+    if saved.cluster_key is None or not has_had_company:
+        return
+    if any((node.name, node.gossip_addr) in members for node in saved.nodes):
         return
     _refuse_to_join(Fault.IN_OTHER_MESH(interface=service.interface, path=service.state_file.path))
 
