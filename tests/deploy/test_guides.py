@@ -89,6 +89,7 @@ def test_guests_reach_what_the_guide_gives_them(lab: Lab, machines: dict[str, Ma
     connect(tablet, run(db1, pages.PHONES.find("sudo wesher guest add tablet").replace("10.70.82.47", ci)))
     until(lambda: tablet.ping(ci), 30, "the tablet reaches ci")
     assert not tablet.ping(web1)
+    assert "the rules don't apply to this node's guests" in db1.run("wesher", "set", "allow=*").err
 
     run(db1, pages.PHONES.find("sudo wesher guest remove"))
     assert not phone.ping(web1)

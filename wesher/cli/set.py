@@ -34,7 +34,7 @@ from wesher.mesh.metadata import check_room_for_token
 from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, UserError, warn
-from wesher.options import OPTIONS_BY_NAME, describe_value
+from wesher.options import GUESTS_FILE, OPTIONS_BY_NAME, describe_value
 from wesher.settings.access import describe_forbidden, find_unmatched_rules
 from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
 from wesher.settings.clients import list_clients, list_tracked_clients
@@ -134,7 +134,9 @@ def _is_admitted_by_token(settings: Mapping[str, str], options: StartOptions) ->
 
 
 def _review_access_rules(rules: Sequence[AccessRule], old: Mapping[str, str], *, force: bool) -> None:
-    """Warn about rules that name no node. Unless forced, raise CommandError if the rules cut off a connection."""
+    """Warn about guests, and rules that name no node. Unless forced, raise CommandError if a connection is cut off."""
+    if os.path.exists(GUESTS_FILE):
+        warn("the rules don't apply to this node's guests; `sudo wesher guest list` shows what they may reach")
     daemon = Daemon(_get_setting(old, "runtime-dir"), _get_setting(old, "interface"))
     try:
         overlay_addr, members = daemon.get(NodeStatus).node.overlay_addr, daemon.get(MemberList).members
