@@ -7,6 +7,7 @@ Square brackets in a fix mark a step that depends on how wesher runs, by hand or
 
     [start], [restart]    start or restart wesher
     [--mtu 1340]          set this option: with `wesher set`, or by restarting wesher with it
+    [--routes +NET]       add to this list, in the same way
     [without --no-relay]  return these options to their defaults
     [wireguard-go]        start wireguard-go
     [unit]                the --unit option of `wesher check`, if there is a service
@@ -173,7 +174,7 @@ class Fault(Enum):
     NETWORK_WITHOUT_TUNNEL = ("{address}: {name} is its gateway, but this node has no tunnel to it",
         "run `sudo wesher why {name}` to see why")
     NETWORK_NOT_ACCEPTED = ("{name} advertises {address}, but this node does not accept the route",
-        "if you trust {name}, [--accept-routes {address}]; to keep other subnets, list them too, separated by commas")
+        "if you trust {name}, [--accept-routes +{address}]")
     NETWORK_HOST_SILENT = ("{address} is not responding through {name}",
         "check that the host is up; if it is, run this on {name}: sudo wesher check[unit]")
 
@@ -332,7 +333,8 @@ class Fault(Enum):
     STRANGER = ("{far} is not in the member list of {near}",
         "on {far}, run `sudo wesher status`; if it is not in a mesh, join it to this mesh")
     LEFT = ("{name} left the mesh{since}",  # as a node also does at every shutdown
-        f"{_START}; if it is running again but has a new public ADDRESS, {_JOIN_AGAIN}")
+        f"{_START}, or install and join it again if wesher was uninstalled; if it is running but has a new public "
+        f"ADDRESS, {_JOIN_AGAIN}")
     HIDDEN = ("{name} advertises {ip} but is not responding at that address, and its packets are coming from {source}",
         f"on {{name}}, {_ENABLE_NAT_TRAVERSAL}")
     HIDDEN_SILENT = ("{name} is behind NAT or a firewall and has not opened its tunnel to {other}",
@@ -525,6 +527,8 @@ def _expand_step(step: str) -> str:
             return f"run `sudo {command}`"
         case ["without", *options]:
             by_hand, words = f"without {', '.join(options)}", [f"{option[2:]}=" for option in options]
+        case [option, value] if value.startswith("+"):
+            by_hand, words = f"with {value[1:]} added to {option}", [f"{option[2:]}+={value[1:]}"]
         case _:
             option, value = step.split()
             by_hand, words = f"with {step}", [*["--force"] * (option in _MESH_WIDE_OPTIONS), f"{option[2:]}={value}"]

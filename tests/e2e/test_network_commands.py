@@ -72,7 +72,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     ]
     until(lambda: findings(member) == wrong, 30, "both faults are named")
     assert f"if you trust {second.name}, " in (remedy := why(first, "10.42.0.9").remedy)
-    assert f"--accept-routes {office}" in remedy
+    assert f"{office} added to --accept-routes" in remedy
 
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(20) == 0

@@ -71,6 +71,13 @@ def test_a_fix_changes_a_setting_in_the_way_that_fits_the_service(service: str, 
     assert Fault.NO_RELAY().remedy.endswith(unsetting)
 
 
+def test_the_fix_for_a_subnet_keeps_those_that_are_already_accepted() -> None:
+    fault = Fault.NETWORK_NOT_ACCEPTED(name="gw", address="192.168.7.0/24")
+    assert fault.remedy.endswith("restart wesher with 192.168.7.0/24 added to --accept-routes")
+    use_service("wesher-privhelper")
+    assert fault.remedy.endswith("run `sudo wesher set accept-routes+=192.168.7.0/24`")
+
+
 def test_wesher_set_knows_every_setting_that_a_fix_names() -> None:
     use_service("wesher-privhelper")
     fixes = " ".join(fault(**dict.fromkeys(fault.fields, Name("x"))).remedy for fault in Fault)
