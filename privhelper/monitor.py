@@ -134,6 +134,8 @@ class Monitor:
         wanted = self._staged
         self._staged = []
         self.phase = Phase.CONFIGURED
+        if protocol.unpack_peer.cache_info().currsize > 2 * len(wanted):  # mostly endpoints that are no longer in use
+            protocol.unpack_peer.cache_clear()
         check_unique(wanted)
         check_subnets(self._tunnels.pinned.accept_routes, wanted)
         verdicts = self._tunnels.set_peers(wanted)

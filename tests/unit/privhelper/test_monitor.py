@@ -24,6 +24,7 @@ from privhelper.protocol import (
     PeerStatus,
     Violation,
     encode_event,
+    unpack_peer,
 )
 from tests.lab.helper_protocol import (
     ActivePeers,
@@ -310,6 +311,14 @@ def test_a_set_is_applied_only_after_its_last_part() -> None:
     assert [] == helper.pop_steps()
     assert Verdicts((OK, OK)) == helper.send(SetPeers(()))
     assert helper.has((A, B))
+
+
+def test_the_cache_of_peers_grows_to_twice_the_set_however_often_they_move() -> None:
+    helper, sizes = Helper().configured(), []
+    for port in range(2000, 2020):
+        helper.send(SetPeers((A, B, replace(C, nat_port=port))))
+        sizes.append(unpack_peer.cache_info().currsize)
+    assert max(sizes) == 6
 
 
 def test_verdicts_come_in_the_order_of_all_parts() -> None:
