@@ -34,13 +34,17 @@ class Correspondent(NamedTuple):
     gossip_key: bytes | None = None
 
 
-@lru_cache(maxsize=4096)  # idle nodes spend much of their time on a few addresses
 def make_endpoint(addr: bytes, port: int) -> Endpoint:
     """Return the endpoint for a 4- or 16-byte address. Both forms of an IPv4 address yield the same endpoint, but Go
     nodes treat them as different addresses, so compare members by `addr`."""
+    return Endpoint(_read_address(addr), port)
+
+
+@lru_cache(maxsize=4096)  # without the port, or every accepted connection would add an entry
+def _read_address(addr: bytes) -> IPv4Address | IPv6Address:
     ip = ip_address(addr)
     mapped = ip.ipv4_mapped if isinstance(ip, IPv6Address) else None
-    return Endpoint(mapped or ip, port)
+    return mapped or ip
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from tests.unit.swim.single_node import (
 from tests.unit.swim.virtual_network import START, endpoint
 from wesher.swim.config import SwimConfig
 from wesher.swim.event import NameConflictDetected
+from wesher.swim.io import make_endpoint
 from wesher.swim.node import Node
 from wesher.wire.messages import Ack, Dead, NodeState, Ping, Suspect
 
@@ -123,3 +124,7 @@ def test_a_live_member_cannot_change_the_form_of_its_address(accusations):
     node.drain_events()
     node.receive_datagram(sealed(RETURN), STRANGER, START)
     assert [type(event) for event in node.drain_events()] == [NameConflictDetected]
+
+
+def test_connections_from_one_host_share_its_address_instead_of_filling_a_cache() -> None:
+    assert make_endpoint(b"\xc0\x00\x02\x07", 40000).ip is make_endpoint(b"\xc0\x00\x02\x07", 40001).ip
