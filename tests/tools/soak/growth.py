@@ -2,7 +2,7 @@
 
 For memory, the medians of the first and the last quarter of all samples are compared. Samples from the first minutes do
 not count, because Python's allocator needs this time to settle. A median ignores a short peak. An agent remembers all
-earlier members, so each name that is gone allows some growth.
+earlier members and its recent events, so each name that is gone and each event allows some growth.
 
 Descriptors are compared in the same way. In addition, their exact number before the first event and after the last is
 compared. Connections to members that are gone for ever do not count there.
@@ -26,6 +26,9 @@ MAX_GROWTH_KB: Final = 1024
 MAX_GROWTH_PER_NAME_KB: Final = 6
 """kB by which an agent may grow for each name that has gone meanwhile. A name takes 0.4 kB in the state file, and 2.5
 kB while the file is written. The allocator and other records of the name need as much again."""
+
+MAX_GROWTH_PER_EVENT_KB: Final = 0.6
+"""What one disturbance adds to the history that `wesher events` shows, until that is full: 1.4 entries of 0.43 kB."""
 
 SYN_SENT: Final = "02"
 """The state of a connection in /proc/net/tcp."""
@@ -68,14 +71,18 @@ class Growth:
         size = max(1, len(samples) // 4)
         return samples[:size], samples[-size:]
 
-    def problems(self, after: float, gone: Iterable[float] = ()) -> Iterator[str]:
-        """Report what has grown. `gone` has the times at which names have gone for ever."""
+    def problems(self, after: float, gone: Iterable[float], events: Iterable[float]) -> Iterator[str]:
+        """Report what has grown. `gone` has the times at which names have gone for ever, and `events` those of all
+        disturbances."""
         if self.program not in CHECKED_PROGRAMS:
             return
         first, last = self.quarters(after)
-        names = sum(first[0].at <= at <= last[-1].at for at in gone) if self.program == "agent" else 0
+        names, disturbances = (
+            sum(first[0].at <= at <= last[-1].at for at in times) if self.program == "agent" else 0
+            for times in (gone, events)
+        )
         for what, allowed, unit in (
-            ("rss", MAX_GROWTH_KB + names * MAX_GROWTH_PER_NAME_KB, " kB"),
+            ("rss", MAX_GROWTH_KB + names * MAX_GROWTH_PER_NAME_KB + disturbances * MAX_GROWTH_PER_EVENT_KB, " kB"),
             ("descriptors", MAX_NEW_DESCRIPTORS, ""),
         ):
             before, now = (median(getattr(one, what) for one in part) for part in (first, last))

@@ -137,6 +137,7 @@ class Soak:
         self._log = (directory / "story.txt").open("w", buffering=1)
         self._growths: list[Growth] = []
         self._names_gone: list[float] = []
+        self._event_times: list[float] = []
         self._at_rest: dict[int, int] = {}
         address = "45.33.{}.10" if has_nat else "192.168.77.{}"
         self._free = deque(map(address.format, range(len(lab.nodes) + 1, LAST_ADDRESS)))
@@ -334,6 +335,7 @@ class Soak:
             return
         event, machine = drawn
         self.happened[event.name] += 1
+        self._event_times.append(self._now)
         self.log(f"{event.name}: {event.happen(self, machine)}")
 
     def _measure(self) -> None:
@@ -394,7 +396,8 @@ class Soak:
         problems += self._descriptors()
         after = min(SETTLING_S, self._seconds / 4)
         if self._seconds >= 2 * SETTLING_S:
-            problems += (problem for process in self._growths for problem in process.problems(after, self._names_gone))
+            for process in self._growths:
+                problems += process.problems(after, self._names_gone, self._event_times)
         else:
             self._say(f"NOT JUDGED: memory, which comes to rest in {SETTLING_S:.0f} s; give twice as long at least")
         for process in self._growths:
