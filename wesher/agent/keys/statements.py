@@ -189,7 +189,7 @@ class StatementExchange:
             for name, meta in self._known_nodes.get_metadata(self._node.members()).items():
                 if is_revoked(meta, revoked):
                     self._member_log.report("revoked", name)
-                    self._turned_away.pop(name, None)
+            self._turned_away.clear()  # it may list a revoked node by its address; the others return at the next dial
         self._node.evict_refused(monotonic())
         self._changed.set()
 

@@ -191,6 +191,15 @@ async def test_being_turned_away_is_no_lasting_problem_and_none_at_all_by_a_revo
 
 
 @in_event_loop
+async def test_a_revocation_does_not_revive_the_complaint_from_before_the_approval() -> None:
+    node = OwnedNode(approve_me())
+    node.keys.on_event(PushPullFinished(THIEF.endpoint, join=True, failure=TurnedAway.NOT_APPROVED))
+    node.meet(THIEF)
+    await post(node, OWNER.revoke(THIEF.public_key))
+    assert node.keys.statements.problems == []
+
+
+@in_event_loop
 async def test_a_node_without_an_owner_learns_at_the_door_that_it_needs_one() -> None:
     node = OwnedNode(pinned=PINNED)
     node.keys.on_event(PushPullFinished(DB.endpoint, join=True, failure=TurnedAway.HAS_OWNER))
