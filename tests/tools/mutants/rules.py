@@ -78,7 +78,7 @@ SETS: Final = {
             "wesher.swim.door": ALL,
             "wesher.swim.rate_limit": ALL,
             "wesher.swim.stream_table": ALL,
-            "wesher.swim.io": ("make_endpoint",),
+            "wesher.swim.io": ("make_endpoint", "_read_address"),
             "wesher.agent.relay.forwarding": ALL,
         },
         enums=(ForgetDecision, NodeState, StreamPurpose, Decision, ProbePurpose),

@@ -16,6 +16,7 @@ from tests.unit.swim.single_node import (
     alive,
     discard_output,
     entry,
+    find_member,
     make_node_with,
     sealed,
     stream,
@@ -26,7 +27,8 @@ from tests.unit.swim.single_node import (
 from tests.unit.swim.virtual_network import START, endpoint
 from wesher.swim.io import Endpoint, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
-from wesher.wire.messages import Ack, Alive, Dead, Ping, PushPull, Suspect
+from wesher.swim.probe import ProbePurpose
+from wesher.wire.messages import Ack, Alive, Dead, NodeState, Ping, PushPull, Suspect
 
 HOME = Endpoint(ip_address("84.57.1.10"), 40000)
 
@@ -251,3 +253,24 @@ def test_a_stranger_does_not_use_up_the_answers_for_a_hidden_member() -> None:
         node.drain_actions()
         node.receive_datagram(ping, HOME, now)
         assert [to for to, _ in take_messages(node, Alive)] == [HOME]
+
+
+def test_a_watcher_probes_out_of_turn_and_suspects_as_in_a_regular_probe(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = make_node_with("b")
+    monkeypatch.setattr(node._prober._schedule, "_is_go_node", lambda _: False)
+    monkeypatch.setattr(node._prober._schedule, "take_turn", lambda *_, **__: (None, False))
+    node.receive_datagram(sealed(alive("h", 9, meta=HIDDEN)), endpoint(2), START)
+    purposes = set()
+    while find_member(node, "h").state is NodeState.ALIVE and node.get_timer() < START + 30:
+        node.handle_timer(node.get_timer())
+        purposes |= {probe.purpose for probe in node._prober._probes.values()}
+    assert purposes == {ProbePurpose.WATCH}
+    assert find_member(node, "h").state is NodeState.SUSPECT
+
+
+@pytest.mark.parametrize("is_public", [True, False])
+def test_only_a_public_members_ping_counts_as_being_watched(*, is_public: bool) -> None:
+    node = make_node_with("b")
+    source = (endpoint(2).ip.packed, endpoint(2).port) if is_public else (b"", 0)
+    node.receive_datagram(sealed(Ping(7, "a", *source, "b")), endpoint(2), START)
+    assert (node._prober._schedule._watched_at == START) is is_public
