@@ -333,8 +333,8 @@ class Fault(Enum):
     STRANGER = ("{far} is not in the member list of {near}",
         "on {far}, run `sudo wesher status`; if it is not in a mesh, join it to this mesh")
     LEFT = ("{name} left the mesh{since}",  # as a node also does at every shutdown
-        f"{_START}, or install and join it again if wesher was uninstalled; if it is running but has a new public "
-        f"ADDRESS, {_JOIN_AGAIN}")
+        f"{_START}; if wesher was uninstalled there, install it and join again; if it is running but has a new "
+        f"public ADDRESS, {_JOIN_AGAIN}")
     HIDDEN = ("{name} advertises {ip} but is not responding at that address, and its packets are coming from {source}",
         f"on {{name}}, {_ENABLE_NAT_TRAVERSAL}")
     HIDDEN_SILENT = ("{name} is behind NAT or a firewall and has not opened its tunnel to {other}",
