@@ -161,7 +161,7 @@ class Pinned:
     def allowed_ips(self, peer: Peer) -> AllowedIps:
         """Return the addresses that WireGuard may send to `peer`, and accept from it."""
         allowed: set[tuple[Address, int]] = {(peer.overlay_addr, peer.overlay_addr.max_prefixlen)}
-        for bit, subnet in enumerate(self.accepted_subnets):
+        for bit, (subnet, _) in enumerate(self.accept_routes):
             if peer.subnets & (1 << bit):
                 allowed.add((subnet.network_address, subnet.prefixlen))
         return frozenset(allowed)
