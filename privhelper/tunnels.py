@@ -247,9 +247,10 @@ class Tunnels:
         """Make `accepted` the only peers on the device, and the only ones with a route."""
         self._active = {peer.public_key: peer for peer in accepted}
         allowed = {peer.public_key: self.pinned.allowed_ips(peer) for peer in accepted}
-        if self._needs_reading(allowed) or any(map(self._has_moved, accepted)):
+        if self._needs_reading(allowed):
             self._refresh_from_device()
         on_device = self._on_device or {}
+        roamed = self._find_roamed(accepted)
 
         # The only way to drop a session is to remove the peer and add it again.
         removed = [key for key in on_device if key not in self._active or key in self._resets]
@@ -258,8 +259,7 @@ class Tunnels:
         keep_endpoint = set()
         for key, peer in self._active.items():
             has_endpoint = key in kept and not self._needs_endpoint(peer)
-            if key in kept and self._has_moved(peer) and self._readings[key].endpoint == peer.endpoint:
-                # WireGuard has roamed there already, and knows which port the peer's router has chosen.
+            if key in kept and key in roamed:  # only WireGuard knows which port the peer's router has chosen
                 self._retire_endpoint(peer)
                 has_endpoint = True
             if has_endpoint and kept[key] == allowed[key]:
@@ -308,6 +308,14 @@ class Tunnels:
             return True
         given = self._given_endpoints[peer.public_key]
         return given is not None and given != (peer.endpoint, peer.port)
+
+    def _find_roamed(self, peers: Sequence[Peer]) -> set[bytes]:
+        """Return the public keys of the peers that have moved to an address which WireGuard is already using."""
+        moved = {peer.public_key: peer.endpoint for peer in peers if self._has_moved(peer)}
+        if not moved:
+            return set()
+        readings = self.device.read(only=moved) or {}
+        return {status.public_key for status in readings if (status.public_key, status.endpoint) in moved.items()}
 
     def _has_moved(self, peer: Peer) -> bool:
         """Return whether the peer is to be reached directly, at another address than the one it was last given."""

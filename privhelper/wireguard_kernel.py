@@ -84,10 +84,11 @@ class KernelDevice:
             attribute(PRIVATE_KEY, private_key),
         )
 
-    def read(self) -> dict[PeerStatus, AllowedIps] | None:
+    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
         """Return each peer's status with its allowed IPs, or None if another program has changed the device's key.
 
-        A peer whose keepalive has been changed is reported without allowed IPs, so that it is set again.
+        A peer whose keepalive has been changed is reported without allowed IPs, so that it is set again. If `only` has
+        any public keys, all other peers are skipped, because parsing them takes most of the time.
         """
         public_key = b""
         statuses: dict[bytes, PeerStatus] = {}
@@ -99,6 +100,8 @@ class KernelDevice:
                 self.port = unpack_int(part[LISTEN_PORT])
             for peer in elements(part.get(PEERS, b"")):
                 key = peer[_PEER_KEY]
+                if only and key not in only:
+                    continue
                 if key not in statuses:  # a peer with many allowed IPs continues in the next part
                     statuses[key] = _unpack_status(peer)
                     allowed[key] = set()

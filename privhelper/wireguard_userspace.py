@@ -55,14 +55,15 @@ class UserspaceDevice:
         # The peers go first, because wireguard-go deadlocks if its key changes during one of their handshakes.
         self._set(["replace_peers=true", f"private_key={private_key.hex()}", f"listen_port={port}"])
 
-    def read(self) -> dict[PeerStatus, AllowedIps] | None:
+    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
         """Return each peer's status with its allowed IPs, or None if the device's key has changed since the first call.
 
-        A peer whose keepalive has been changed is reported without allowed IPs, so that it is set again.
+        A peer whose keepalive has been changed is reported without allowed IPs, so that it is set again. If `only` has
+        any public keys, all other peers are skipped, because parsing them takes most of the time.
         """
         answer = self.exchange("get=1\n\n")
         with suppress(ValueError, KeyError):
-            return self._parse_device(answer)
+            return self._parse_device(answer, only)
         raise OSError(errno.EPROTO, "wireguard-go reports invalid peers")
 
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
@@ -90,7 +91,7 @@ class UserspaceDevice:
         lines += [f"allowed_ip={address}/{length}" for address, length in self._pinned.allowed_ips(peer)]
         return "\n".join(lines)
 
-    def _parse_device(self, answer: str) -> dict[PeerStatus, AllowedIps] | None:
+    def _parse_device(self, answer: str, only: Collection[bytes]) -> dict[PeerStatus, AllowedIps] | None:
         """Return the result of `read`, and note the port and key. Raises ValueError or KeyError if it is malformed."""
         device, *peers = split_sections(answer)
         fields = parse_fields(device)
@@ -98,6 +99,9 @@ class UserspaceDevice:
         key_hash = hash(fields.get("private_key", ""))
         if self._key_hash is None:
             self._key_hash = key_hash
+        if only:
+            first_lines = {f"public_key={key.hex()}" for key in only}
+            peers = [peer for peer in peers if peer.partition("\n")[0] in first_lines]
         readings = {_parse_status(peer): self._parse_allowed_ips(peer) for peer in peers}
         return readings if key_hash == self._key_hash else None
 
@@ -171,7 +175,7 @@ def _parse_endpoint(endpoint: str) -> tuple[Address, int]:
 
 def split_sections(answer: str) -> list[str]:
     """Split an answer to `get` into the device's own section, followed by one for each peer."""
-    return re.split(r"^(?=public_key=)", answer, flags=re.MULTILINE)
+    return re.split(r"\n(?=public_key=)", "\n" + answer)  # the device's section may be empty
 
 
 def parse_fields(section: str) -> dict[str, str]:

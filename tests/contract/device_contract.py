@@ -63,8 +63,8 @@ class Device(Protocol):
     def reset(self, private_key: bytes) -> None:
         """Set this private key, and remove all peers."""
 
-    def read(self) -> dict[PeerStatus, AllowedIps] | None:
-        """Return every peer with its allowed IPs. Return None if another program changed the key."""
+    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
+        """Return all peers, or `only` these, with their allowed IPs, or None if another program changed the key."""
 
     def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], placed: Collection[bytes] = ()) -> None:
         """Remove peers by public key, then add or change others. The `placed` ones keep the endpoint that they have."""
@@ -168,6 +168,15 @@ def a_peer_has_the_networks_to_which_it_leads(subject: Subject) -> None:
         subject.device.apply([], changed, [A.public_key, B.public_key])
         assert_has(subject, *changed, V6)
         assert_reported_ips_are_real(subject)
+
+
+@claim
+def a_reading_can_be_limited_to_some_peers(subject: Subject) -> None:
+    """A key that the device doesn't have is ignored."""
+    subject.device.apply([], [A, B, V6])
+    readings = subject.device.read(only={B.public_key, V6.public_key, b"\x7e" * 32}) or {}
+    endpoints = {status.public_key: status.endpoint for status in readings}
+    assert endpoints == {B.public_key: B.endpoint, V6.public_key: V6.endpoint}
 
 
 @claim

@@ -91,9 +91,9 @@ class FakeDevice:
         self.keepalives.clear()
         self.ports.clear()
 
-    def read(self) -> dict[PeerStatus, AllowedIps] | None:
+    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
         """Return the peers with their allowed IPs. Return None if the key was changed."""
-        self.kernel.step("read", None)
+        self.kernel.step("read", set(only) or None)
         owned: dict[bytes, set[tuple[Address, int]]] = {key: set() for key in self.peers}
         for network, owner in ((ip_network(allowed), owner) for allowed, owner in self.allowed.items()):
             owned[owner].add((network.network_address, network.prefixlen))
@@ -104,6 +104,7 @@ class FakeDevice:
                 frozenset(owned[key] if self.keepalives.get(key) == self.keepalive else ())
             )
             for key, endpoint in self.peers.items()
+            if not only or key in only
         }
 
     def _get_port(self, key: bytes) -> int:

@@ -7,7 +7,7 @@ there. Each request takes some time, and a few take long.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -41,11 +41,11 @@ class SilentDevice(FakeDevice):
     calendar: Callable[[], float] = lambda: 0.0
     """Returns the seconds since 2020."""
 
-    def read(self) -> dict[PeerStatus, AllowedIps] | None:
+    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
         """Read the peers, as if there were always traffic: each reachable peer has just made a handshake."""
         now = EPOCH_2020 + int(self.calendar())
         self.handshakes |= {key: now for key in self.peers if self.can_handshake(key)}
-        return super().read()
+        return super().read(only)
 
 
 class Helper:

@@ -92,8 +92,8 @@ class WireGuard(FakeDevice):
             if tunnel.staged:
                 self._flush(tunnel)
 
-    def read(self) -> dict[PeerStatus, AllowedIps] | None:
-        found = super().read()
+    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
+        found = super().read(only)
         return found and {self._complete(status): ips for status, ips in found.items()}
 
     def _complete(self, status: PeerStatus) -> PeerStatus:

@@ -488,6 +488,14 @@ def test_an_endpoint_that_wireguard_has_roamed_to_is_not_set_and_so_keeps_its_po
     assert helper.device.peers[A.public_key] == C.endpoint
 
 
+def test_a_peer_that_moves_is_the_only_one_read_from_the_device() -> None:
+    """Parsing all of a thousand peers would double the time that the request takes."""
+    helper = Helper().configured(A, B)
+    helper.kernel.forget()
+    helper.send(SetPeers((replace(A, endpoint=C.endpoint), B)))
+    assert [keys for verb, keys in helper.kernel.done if verb == "read"] == [{A.public_key}]
+
+
 def test_a_peer_gets_its_new_endpoint_again_if_wireguard_returns_to_the_former_one() -> None:
     """While both addresses of the peer work, a late packet from the former one is enough for that. Later, that address
     is gone, and the tunnel would lead nowhere. An endpoint that gossip never announced stays."""
