@@ -337,7 +337,7 @@ class Fault(Enum):
         f"public ADDRESS, {_JOIN_AGAIN}")
     HIDDEN = ("{name} advertises {ip} but is not responding at that address, and its packets are coming from {source}",
         f"on {{name}}, {_ENABLE_NAT_TRAVERSAL}")
-    HIDDEN_SILENT = ("{name} is behind NAT or a firewall and has not opened its tunnel to {other}",
+    HIDDEN_SILENT = ("{name} has not opened its tunnel to {other}, so it is either not running or cut off",
         f"{_START}; if it is already running, run this on that node: sudo wesher why {{other.argument}}")
     HIDDEN_BLOCKED = ("no packets from {hidden} are reaching {name} through the tunnel",
         "open UDP port {port} on {name}; if it is already open, allow outbound traffic to that port in the router or "

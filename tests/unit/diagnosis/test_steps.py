@@ -166,6 +166,13 @@ def test_a_closed_gossip_port_of_a_hidden_member_counts_only_if_the_tunnel_works
     assert not re.search("forward|--advertise-addr|--keepalive", cause.remedy)
 
 
+def test_nat_is_not_blamed_for_a_node_that_may_simply_be_gone():
+    cause = find_cause(examine(hide(change(CLOSED, **SILENT_TUNNEL), "far")))
+    assert cause is not None
+    assert "not running" in cause.cause
+    assert "NAT" not in cause.cause
+
+
 def test_no_step_is_broken_between_hidden_members_with_a_relay():
     """The text names the relay. A third member cannot know whether an idle tunnel between them works."""
     facts = hide(change({"source_ip": ROUTER}, {"source_ip": ROUTER}, outer=None), "near", "far", relay=Name("r"))
