@@ -218,7 +218,11 @@ class HostsFile:
             os.fsync(self._fd)
 
     def _read(self) -> bytes:
-        content = os.pread(self._fd, MAX_FILE + 1, 0)
+        # A buffer of MAX_FILE only fits at the top of the heap, which would creep up with every content that is cached.
+        size = min(os.fstat(self._fd).st_size, MAX_FILE)
+        content = os.pread(self._fd, size + 1, 0)
+        if len(content) > size:  # the file may have just grown
+            content = os.pread(self._fd, MAX_FILE + 1, 0)
         if len(content) > MAX_FILE:
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
         return content

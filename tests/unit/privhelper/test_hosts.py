@@ -10,6 +10,7 @@ import errno
 import fcntl
 import os
 import struct
+import tracemalloc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -907,3 +908,23 @@ def test_the_name_of_this_host_is_taken_even_if_the_node_has_another_name(tmp_pa
     with path.open("r+b") as file:
         hosts = HostsFile(file.fileno(), pinned(path), host_name="Web.Example.org")
         assert hosts.taken_names() == {"printer", "web.example.org", "web"}
+
+
+def test_reading_a_small_file_takes_a_small_buffer() -> None:
+    """Buffers for the largest possible file made the helper's heap grow with every change of the mesh."""
+    with hosts_file(b"192.168.1.1 git\n") as (_, file):
+        tracemalloc.start()
+        try:
+            assert file.taken_names() == {"git"}
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < MAX_FILE / 10
+
+
+def test_a_file_that_grows_just_before_it_is_read_is_read_in_full() -> None:
+    with hosts_file(b"192.168.1.1 git\n") as (path, file):
+        before = path.stat()
+        path.write_bytes(b"192.168.1.1 git\n192.168.1.2 mail\n")
+        with mock.patch.object(os, "fstat", return_value=before):
+            assert file.taken_names() == {"git", "mail"}
