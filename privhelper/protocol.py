@@ -230,7 +230,9 @@ def decode_request(data: bytes, *, has_owner: bool = False) -> Request:
             records = unpack_records(body, SIGNED_PEER if has_owner else PEER, count)
             if more and not records:
                 raise Violation(ViolationCode.COUNT)
-            return Request(sequence, op, peers=tuple(map(unpack_peer, records)), more=more)
+            # Tuples that are built from an iterator get resized, and then pile up on CPython's free lists.
+            peers = [unpack_peer(record) for record in records]
+            return Request(sequence, op, peers=tuple(peers), more=more)
         case Op.WRITE_HOSTS | Op.BYE:
             if count:
                 raise Violation(ViolationCode.COUNT)
