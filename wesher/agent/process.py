@@ -12,6 +12,7 @@ exit status        0 after leaving or detaching; 1 after an error; 2 if the opti
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import resource
@@ -20,7 +21,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from privhelper import log as logs
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
@@ -38,6 +39,8 @@ from wesher.faults import use_interface
 from wesher.host.addresses import InterfaceReader
 from wesher.mesh.saved_state import SavedState
 from wesher.wire.keyring import Keyring
+
+COLLECTION_INTERVAL_S: Final = 300.0  # a full garbage collection takes tens of milliseconds
 
 log = logging.getLogger("agent")
 
@@ -112,6 +115,7 @@ async def _run(config: AgentConfig) -> None:
             targets = partial(agent.api.get_metrics_targets, metrics_listener.getsockname()[1])
             server = ControlServer("", {"/metrics": routes["/metrics"], "/targets": targets})
             await server.start(metrics_listener, session.pinned.overlay_net if config.has_metrics_for_overlay else None)
+        schedule_garbage_collection()
         await agent.run()
     finally:
         await control.finish_commands()
@@ -133,6 +137,17 @@ async def _open_session_unless_stopped(
         opening.cancel()
         return None
     return await opening
+
+
+def schedule_garbage_collection(interval_s: float = COLLECTION_INTERVAL_S) -> None:
+    """Run a full collection at every interval, for as long as the loop runs.
+
+    CPython waits until its long-lived objects have grown by a quarter. Until then, closed connections (asyncio's
+    transports are reference cycles) and the interpreter's free lists hold on to megabytes.
+    """
+    loop = asyncio.get_running_loop()
+    loop.call_later(interval_s, gc.collect)
+    loop.call_later(interval_s, schedule_garbage_collection, interval_s)
 
 
 def enter_sandbox(config: AgentConfig) -> list[str]:
