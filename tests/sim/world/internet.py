@@ -59,6 +59,7 @@ class _Flow:
     outer: Endpoint
     expires_at: float
     is_answered: bool = False
+    is_displaced: bool = False  # another host had the port that it would have got
 
 
 class Conntrack:
@@ -73,9 +74,19 @@ class Conntrack:
         """Return the source of an outgoing packet. A new flow takes the first of `outer_ends` that is free."""
         flow = self._touch(self._by_inner.get((packet.protocol, packet.source, packet.to)))
         if flow is None:
-            outer = next(end for end in outer_ends if not self._is_taken(packet.protocol, end, packet.to))
+            outer, is_displaced = next(outer_ends), False
+            while (holder := self._find_holder(packet.protocol, outer, packet.to)) is not None:
+                is_displaced |= holder.inner.ip != _ROUTER
+                outer = next(outer_ends)
             flow = self.add(packet.protocol, packet.source, outer, packet.to)
+            flow.is_displaced = is_displaced
         return flow.outer
+
+    def has_displaced_flow(self, port: int) -> bool:
+        flows = self._by_inner.values()
+        return any(
+            flow.is_displaced and flow.inner.port == port and flow.expires_at > self._clock.now for flow in flows
+        )
 
     def receive(self, packet: Packet) -> Endpoint | None:
         """Return the inner destination of an incoming packet, or None if it belongs to no flow."""
@@ -87,9 +98,9 @@ class Conntrack:
         self._by_inner[protocol, inner, remote] = self._by_outer[protocol, outer, remote] = flow
         return flow
 
-    def _is_taken(self, protocol: str, outer: Endpoint, remote: Endpoint) -> bool:
+    def _find_holder(self, protocol: str, outer: Endpoint, remote: Endpoint) -> _Flow | None:
         flow = self._by_outer.get((protocol, outer, remote))
-        return flow is not None and flow.expires_at > self._clock.now
+        return flow if flow is not None and flow.expires_at > self._clock.now else None
 
     def _touch(self, flow: _Flow | None, *, is_answer: bool = False) -> _Flow | None:
         if flow is None or flow.expires_at <= self._clock.now:
@@ -158,6 +169,11 @@ class Site:
         if self.kind is Kind.HOME:
             return [self._public_net[1]] if host is self.server else []
         return [self._public_net[host.number] if version == 4 else host.addresses[6] for version in self.versions]
+
+    def varies_port(self, port: int) -> bool:
+        """Return whether the router maps `port` differently for different destinations. Besides a symmetric NAT, any
+        router does so while a flow lasts that found the usual port taken by a neighbour, who may be long gone."""
+        return self.is_symmetric or self._flows.has_displaced_flow(port)
 
     def find_host(self, address: Address) -> Host | None:
         return next((host for host in self.hosts if host.addresses.get(address.version) == address), None)
