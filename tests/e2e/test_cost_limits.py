@@ -23,7 +23,7 @@ from tests.lab.installation import find_python
 COMMAND = "import wesher.cli.main as main\nmain.CommandTable()[{!r}]"
 AGENT = "import sys\nsys.modules['ssl'] = None\nimport wesher.agent.process"
 
-IDLE_S = 20
+IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over the limit
 
 
 @pytest.mark.parametrize(
@@ -55,8 +55,8 @@ def test_a_process_imports_only_what_it_needs(imports: str, most: int, never: se
 @pytest.mark.root
 @pytest.mark.parametrize(("size", "most"), [(1, 900), (3, 2400)])
 def test_an_idle_agent_makes_few_system_calls(make_lab: Callable[[int], Lab], size: int, most: int) -> None:
-    """The limits are per minute. The calls come in bursts, so the rate depends on where the sample falls: 700 to 820
-    for a lone node, which only checks its address, and 1,840 to 2,140 for one of three."""
+    """The limits are per minute. A lone node, which only checks its address, makes 700 to 820 calls, and one of three
+    about 2,000."""
     nodes = make_lab(size).nodes
     daemon = start_mesh(nodes)[-1] if size > 1 else start(nodes[0])
     until(lambda: status(nodes[-1]), 15, "the node is up")
