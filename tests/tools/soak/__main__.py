@@ -39,7 +39,6 @@ def main() -> int:
     parser.add_argument("--every", type=float, default=2.0, help="seconds between two events")
     parser.add_argument("--nat", action="store_true", help="put half of the machines behind routers that move")
     parser.add_argument("--owner", action="store_true", help="give the mesh an owner, who approves and revokes")
-    parser.add_argument("--without", action="append", default=[], help="an ability whose events are left out")
     parser.add_argument("--directory", type=Path, help="logs and story, kept; else only after a failure")
     options = parser.parse_args()
     directory = options.directory or Path(tempfile.mkdtemp(prefix="soak-", dir="/var/tmp"))
@@ -57,7 +56,6 @@ def main() -> int:
             every=options.every,
             minutes=options.minutes,
             directory=directory,
-            without=options.without,
             has_nat=options.nat,
             has_owner=options.owner,
             say=say,

@@ -182,7 +182,7 @@ EVENTS: Final = (
     Event("collide", "collide", _stoppable_in_reach, _collide, needs="free choice of addresses"),
     Event("address change", "move", _stoppable_without_nat, _move),
     Event("address change", "crash and move", _stoppable_without_nat, _crash_and_move),
-    Event("address change", "change under the daemon", _movable, _readdress, needs="following an address"),
+    Event("address change", "change under the daemon", _movable, _readdress),
     Event("router", "move of the router", _behind_nat, _move_router, needs="NAT"),
     Event("revoke", "revoke", _stoppable, _revoke, needs="an owner"),
 )

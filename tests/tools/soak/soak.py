@@ -16,7 +16,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from importlib.util import find_spec
 from ipaddress import ip_network
 from itertools import count, cycle
 from pathlib import Path
@@ -63,21 +62,6 @@ SETTLING_S: Final = 300.0
 """Seconds until the memory has settled. In a short run, a quarter of the run counts instead."""
 
 
-def _can_rotate(node: Node) -> bool:
-    return "rotate" in node.wesher("key", "--help", check=False).stdout
-
-
-def _follows_addresses(node: Node) -> bool:
-    return find_spec("wesher.agent.address.choice") is not None
-
-
-ABILITIES: Final[dict[str, Callable[[Node], bool]]] = {
-    "key rotate": _can_rotate,
-    "following an address": _follows_addresses,
-}
-"""Abilities that events may need, and that some versions of the program do not have."""
-
-
 def _build_internet(lab: Lab) -> dict[Node, Router]:
     """Make the nodes public and hidden in alternating pairs, and return the routers of the hidden ones."""
     routers: dict[Node, Router] = {}
@@ -105,7 +89,6 @@ class Soak:
         every: float,
         minutes: float,
         directory: Path,
-        without: Iterable[str],
         has_nat: bool,
         has_owner: bool,
         say: Callable[[str], None],
@@ -115,9 +98,8 @@ class Soak:
         self.lab = lab
         self.numbers = count(1)
         self.cut_off: set[Machine] = set()
-        self.lacks = {name for name, can in ABILITIES.items() if not can(lab.nodes[0])} | set(without)
         # With an owner, the cluster key can't be rotated, and certificates fix the overlay addresses.
-        self.lacks |= {"key rotate", "free choice of addresses"} if has_owner else {"an owner"}
+        self.lacks = {"key rotate", "free choice of addresses"} if has_owner else {"an owner"}
         self.lacks |= set() if has_nat else {"NAT"}
         self._owner = MeshOwner(NET) if has_owner else None
         self._routers = _build_internet(lab) if has_nat else {}
