@@ -496,6 +496,14 @@ def test_a_peer_that_moves_is_the_only_one_read_from_the_device() -> None:
     assert [keys for verb, keys in helper.kernel.done if verb == "read"] == [{A.public_key}]
 
 
+def test_a_changed_key_is_noticed_by_the_check_after_a_peer_has_moved() -> None:
+    helper = Helper().configured(A)
+    helper.device.key = C.public_key
+    helper.send(SetPeers((replace(A, endpoint=C.endpoint),)))
+    with pytest.raises(TunnelsLost, match="changed the key"):
+        helper.tunnels.check()
+
+
 def test_a_peer_gets_its_new_endpoint_again_if_wireguard_returns_to_the_former_one() -> None:
     """While both addresses of the peer work, a late packet from the former one is enough for that. Later, that address
     is gone, and the tunnel would lead nowhere. An endpoint that gossip never announced stays."""
