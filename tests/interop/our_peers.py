@@ -177,6 +177,14 @@ class _Driver(GossipTransport):
         super().__init__(node, cable, tcp, on_event)  # type: ignore[arg-type]  # what it uses of a socket, Cable has
         self._cable = cable
 
+    async def stop_without_leaks(self) -> None:
+        """asyncio leaks a connection that it has only just accepted when its server closes. The daemon exits anyway,
+        but here the ResourceWarning would fail a later test."""
+        self._loop.remove_reader(self._tcp)
+        await asyncio.sleep(0)  # asyncio creates the connection's transport
+        await asyncio.sleep(0)  # and calls connection_made
+        self.stop()
+
     def _create_accepted_stream(self) -> asyncio.Protocol:
         return _HangUp() if self._cable.refuses_streams else super()._create_accepted_stream()
 
@@ -267,7 +275,7 @@ class OurNode:
         """Stop without a message to the others, and close the sockets."""
         if self._runs:
             self._runs = False
-            self._loop.do(self._gossip.stop)
+            self._loop.run(self._gossip.stop_without_leaks())
 
     def isolate(self, others: Iterable[IPv4Address | IPv6Address]) -> None:
         """Block datagrams and streams to and from these addresses. An empty list ends the cut."""
