@@ -127,6 +127,20 @@ def test_an_unsolicited_packet_takes_the_port_of_an_open_router_away(
     assert (here.ask(outside) == (router.address, GOSSIP)) == keeps_port
 
 
+def test_a_new_flow_gets_the_port_of_the_sockets_newest_flow(lab: Lab, open_port: Open) -> None:
+    """Hole punching depends on this once a neighbour has taken the usual port, and the simulator's routers copy it."""
+    node, neighbour, public = lab.nodes
+    make_public(public)
+    Router(lab, [node, neighbour])
+    here = open_port(node, WIREGUARD)
+    earlier, contested, later = (open_port(public, number) for number in range(5000, 5003))
+    open_port(neighbour, WIREGUARD).ask(contested)
+
+    usual, fallback, following = (here.ask(port)[1] for port in (earlier, contested, later))
+
+    assert usual == WIREGUARD != fallback == following
+
+
 def test_the_backbone_delays_packets_and_loses_its_share(make_lab: Callable[[int], Lab], open_port: Open) -> None:
     lab = make_lab(2)
     node, public = lab.nodes

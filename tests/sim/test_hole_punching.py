@@ -20,6 +20,7 @@ from tests.sim.world.host import ETHERNET_INDEX, TUNNEL_INDEX, Host
 from tests.sim.world.internet import Kind, Packet
 from tests.sim.world.second_day import World
 from tests.sim.world.traffic import Traffic
+from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.relay import rendezvous
 from wesher.mesh.traversal.attempts import MIN_INTERVAL_S, REST_S, RETRY_DELAY_S, STABLE_S
 from wesher.swim.io import Endpoint
@@ -116,6 +117,18 @@ def test_the_switch_loses_less_than_half_a_second(cluster: Cluster, routers: tup
     relayed = relay.packets
     cluster.run(5)
     assert relay.packets == relayed
+
+
+def test_a_tunnel_becomes_direct_even_if_a_neighbour_had_taken_wireguards_port(cluster: Cluster) -> None:
+    def take_port(pair: Pair) -> None:
+        neighbour = Host(pair.world.internet, has_firewall=False)
+        pair.one.host.site.plug_in(neighbour, 20)
+        neighbour.send("udp", WIREGUARD_PORT, Endpoint(pair.world.hub.host.addresses[4], WIREGUARD_PORT), b"")
+
+    pair = start(cluster, prepare=take_port)
+    pair.punch()
+    assert f":{WIREGUARD_PORT}" in pair.one.describe_path(pair.other)
+    assert f":{WIREGUARD_PORT}" not in pair.other.describe_path(pair.one)
 
 
 def test_an_attempt_that_a_stalled_helper_has_missed_is_repeated_soon(cluster: Cluster) -> None:

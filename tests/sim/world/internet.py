@@ -59,7 +59,6 @@ class _Flow:
     outer: Endpoint
     expires_at: float
     is_answered: bool = False
-    is_displaced: bool = False  # another host had the port that it would have got
 
 
 class Conntrack:
@@ -69,24 +68,20 @@ class Conntrack:
         self._clock = clock
         self._by_inner: dict[tuple[str, Endpoint, Endpoint], _Flow] = {}
         self._by_outer: dict[tuple[str, Endpoint, Endpoint], _Flow] = {}
+        self._by_socket: dict[tuple[str, Endpoint], list[_Flow]] = {}  # the flows that it has opened, newest first
 
     def send(self, packet: Packet, outer_ends: Iterator[Endpoint]) -> Endpoint:
         """Return the source of an outgoing packet. A new flow takes the first of `outer_ends` that is free."""
         flow = self._touch(self._by_inner.get((packet.protocol, packet.source, packet.to)))
         if flow is None:
-            outer, is_displaced = next(outer_ends), False
-            while (holder := self._find_holder(packet.protocol, outer, packet.to)) is not None:
-                is_displaced |= holder.inner.ip != _ROUTER
-                outer = next(outer_ends)
+            outer = next(end for end in outer_ends if not self._is_taken(packet.protocol, end, packet.to))
             flow = self.add(packet.protocol, packet.source, outer, packet.to)
-            flow.is_displaced = is_displaced
+            self._by_socket[packet.protocol, packet.source] = [flow, *self.list_flows(packet.protocol, packet.source)]
         return flow.outer
 
-    def has_displaced_flow(self, port: int) -> bool:
-        flows = self._by_inner.values()
-        return any(
-            flow.is_displaced and flow.inner.port == port and flow.expires_at > self._clock.now for flow in flows
-        )
+    def list_flows(self, protocol: str, inner: Endpoint) -> list[_Flow]:
+        """Return the live flows that a socket has opened, newest first."""
+        return [flow for flow in self._by_socket.get((protocol, inner), []) if flow.expires_at > self._clock.now]
 
     def receive(self, packet: Packet) -> Endpoint | None:
         """Return the inner destination of an incoming packet, or None if it belongs to no flow."""
@@ -98,9 +93,9 @@ class Conntrack:
         self._by_inner[protocol, inner, remote] = self._by_outer[protocol, outer, remote] = flow
         return flow
 
-    def _find_holder(self, protocol: str, outer: Endpoint, remote: Endpoint) -> _Flow | None:
+    def _is_taken(self, protocol: str, outer: Endpoint, remote: Endpoint) -> bool:
         flow = self._by_outer.get((protocol, outer, remote))
-        return flow if flow is not None and flow.expires_at > self._clock.now else None
+        return flow is not None and flow.expires_at > self._clock.now
 
     def _touch(self, flow: _Flow | None, *, is_answer: bool = False) -> _Flow | None:
         if flow is None or flow.expires_at <= self._clock.now:
@@ -171,9 +166,10 @@ class Site:
         return [self._public_net[host.number] if version == 4 else host.addresses[6] for version in self.versions]
 
     def varies_port(self, port: int) -> bool:
-        """Return whether the router maps `port` differently for different destinations. Besides a symmetric NAT, any
-        router does so while a flow lasts that found the usual port taken by a neighbour, who may be long gone."""
-        return self.is_symmetric or self._flows.has_displaced_flow(port)
+        """Return whether different hosts on the Internet see a UDP socket of this site at different ports. Besides a
+        symmetric NAT, that happens to any router that has found the usual port taken for only some of them."""
+        sockets = [self._flows.list_flows("udp", Endpoint(host.addresses[4], port)) for host in self.hosts]
+        return self.is_symmetric or any(len({one.outer for one in flows if one.is_answered}) > 1 for flows in sockets)
 
     def find_host(self, address: Address) -> Host | None:
         return next((host for host in self.hosts if host.addresses.get(address.version) == address), None)
@@ -202,13 +198,16 @@ class Site:
     def _translate_source(self, sender: Host, packet: Packet) -> Endpoint:
         source = packet.source
         if self.kind is Kind.HOME:
-            return self._flows.send(packet, iter([source]) if source.ip.version == 6 else self._offer_ports(source))
+            return self._flows.send(packet, iter([source]) if source.ip.version == 6 else self._offer_ports(packet))
         return source if source.ip.version == 6 else Endpoint(self._public_net[sender.number], source.port)
 
-    def _offer_ports(self, inner: Endpoint) -> Iterator[Endpoint]:
+    def _offer_ports(self, packet: Packet) -> Iterator[Endpoint]:
+        """Like Linux, prefer the port of the socket's newest flow, even if that flow only got it as a fallback."""
+        inner = packet.source
         if self.moves_ports and inner not in self._moved_ports:
             self._moved_ports[inner] = self.internet.rng.randrange(10_000, 50_000)
         if not self.is_symmetric:
+            yield from (flow.outer for flow in self._flows.list_flows(packet.protocol, inner)[:1])
             yield Endpoint(self._public_net[1], self._moved_ports.get(inner, inner.port))
         while True:
             yield Endpoint(self._public_net[1], self.internet.rng.randrange(10_000, 50_000))

@@ -181,8 +181,9 @@ class World:
             return False
         if all(6 in site.versions for site in sites):
             return True
-        is_hard = any(site.varies_port(WIREGUARD_PORT) for site in sites) or all(site.is_open for site in sites)
-        return all(site.versions == (4,) for site in sites) and not is_hard
+        if any(site.versions != (4,) for site in sites):
+            return False
+        return not (any(site.varies_port(WIREGUARD_PORT) for site in sites) or all(site.is_open for site in sites))
 
     # --- the invariants
 
