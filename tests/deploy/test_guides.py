@@ -89,7 +89,6 @@ def test_guests_reach_what_the_guide_gives_them(lab: Lab, machines: dict[str, Ma
     connect(tablet, run(db1, pages.PHONES.find("sudo wesher guest add tablet").replace("10.70.82.47", ci)))
     until(lambda: tablet.ping(ci), 30, "the tablet reaches ci")
     assert not tablet.ping(web1)
-    assert "the rules don't apply to this node's guests" in db1.run("wesher", "set", "allow=*").err
 
     run(db1, pages.PHONES.find("sudo wesher guest remove"))
     assert not phone.ping(web1)
@@ -113,7 +112,10 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
         type_as_owner(approval)
     await_mesh(machines)
 
-    run(db1, pages.ACCESS_RULES.find("sudo wesher set allow='"))
+    run(db1, pages.PHONES.find("sudo wesher guest add phone"))
+    first_rules = db1.run("sh", "-ec", pages.ACCESS_RULES.find("sudo wesher set allow='"))
+    assert first_rules.status == 0, first_rules.err
+    assert "the rules don't apply to this node's guests" in first_rules.err
     assert [is_blocked(web1), is_blocked(ci), is_blocked(ci, 443)] == [False, True, True]
     run(db1, pages.ACCESS_RULES.find("sudo wesher set allow+="))
     assert [is_blocked(web1), is_blocked(ci), is_blocked(ci, 443)] == [False, True, False]
