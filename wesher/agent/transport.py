@@ -63,6 +63,16 @@ _ExchangeKey = tuple[type[Event], Endpoint, ReportRequest | None]
 _Result = TypeVar("_Result", PushPullFinished, ViewQueryFinished)
 
 
+@dataclass(slots=True)
+class _Exchange:
+    """A push/pull or view query that callers wait for. It has several `attempts` under way if an earlier one was
+    abandoned, and its `result` is the first success, or else the last failure."""
+
+    result: asyncio.Future[Any]
+    attempts: int = 0
+    is_abandoned: bool = False
+
+
 class GossipTransport:
     """Runs `node` on the gossip sockets, and calls `on_event` for each of its events."""
 
@@ -79,8 +89,7 @@ class GossipTransport:
         self._timer: asyncio.TimerHandle | None = None
         self._dials: dict[int, asyncio.Task[None]] = {}
         self._is_running = False
-        self._exchanges: dict[_ExchangeKey, asyncio.Future[Any]] = {}
-        self._abandoned: set[_ExchangeKey] = set()
+        self._exchanges: dict[_ExchangeKey, _Exchange] = {}
         self.failed_dials: Counter[Endpoint] = Counter()
         """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
         self._timer_ran = asyncio.Event()
@@ -182,20 +191,18 @@ class GossipTransport:
     async def _exchange(
         self, kind: type[_Result], to: Endpoint, request: ReportRequest | None, start: Callable[[float], None]
     ) -> _Result:
-        """Call `start`, and wait for the exchange with `to` to finish. Identical concurrent exchanges share one run,
-        unless a caller has given up on it: the kernel may by now be waiting many seconds to repeat its SYN."""
-        key = kind, to, request
-        is_shared = key in self._exchanges and key not in self._abandoned
-        result = self._exchanges.setdefault(key, self._loop.create_future())
-        if not is_shared:
-            self._abandoned.discard(key)
+        """Call `start`, and wait for the exchange with `to` to finish. Identical exchanges share one attempt, unless
+        a caller has given up on it: the kernel may by now be waiting many seconds to repeat its SYN."""
+        exchange = self._exchanges.setdefault((kind, to, request), _Exchange(self._loop.create_future()))
+        if exchange.attempts == 0 or exchange.is_abandoned:
+            exchange.attempts += 1
+            exchange.is_abandoned = False
             start(monotonic())
             self.process_output()
         try:
-            finished: _Result = await asyncio.shield(result)  # another caller may be waiting for it too
+            finished: _Result = await asyncio.shield(exchange.result)  # another caller may be waiting for it too
         except asyncio.CancelledError:
-            if self._exchanges.get(key) is result:
-                self._abandoned.add(key)
+            exchange.is_abandoned = True
             raise
         return finished
 
@@ -215,9 +222,10 @@ class GossipTransport:
                 is_regular = isinstance(event, PushPullFinished) and not event.join
                 request = event.request if isinstance(event, ViewQueryFinished) else None
                 key = type(event), event.endpoint, request
-                if not is_regular and key in self._exchanges:
-                    self._abandoned.discard(key)
-                    self._exchanges.pop(key).set_result(event)
+                if not is_regular and (exchange := self._exchanges.get(key)):
+                    exchange.attempts -= 1
+                    if exchange.attempts == 0 or not event.failure:
+                        self._exchanges.pop(key).result.set_result(event)
 
     # --- input
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import count
@@ -250,6 +251,21 @@ def test_a_connection_without_an_answer_is_cancelled_after_the_deadline():
             await wait_until(lambda: bool(a.events))
             assert a.events == [PushPullFinished(Endpoint(LOOPBACK, full.getsockname()[1]), True, "no answer in time")]
             await wait_until(lambda: not [task for task in asyncio.all_tasks() if task is not asyncio.current_task()])
+
+    run_scenario(scenario, "a")
+
+
+def test_a_query_is_not_ended_by_the_timeout_of_one_that_was_given_up():
+    """A server whose public address had changed lost the answers that way, and went on advertising the old one."""
+
+    async def scenario(a: RealNode) -> None:
+        with socket.create_server((str(LOOPBACK), 0)) as silent:
+            to = Endpoint(LOOPBACK, silent.getsockname()[1])
+            with suppress(TimeoutError):
+                await asyncio.wait_for(a.gossip.query_view(to), QUICK.stream_timeout / 2)
+            result = await a.gossip.query_view(to)
+            assert len(a.events) == 2
+            assert result is a.events[1]
 
     run_scenario(scenario, "a")
 
