@@ -85,10 +85,11 @@ def test_the_graph_of_a_cut_mesh_shows_which_members_do_not_see_each_other(make_
 
 @on_ipv4
 def test_a_link_that_is_cut_in_one_direction_has_no_handshake(make_lab: Callable[[int], Lab]) -> None:
-    """Packets of node3 do not reach node1. Gossip uses a relay, so both see each other. WireGuard cannot do that."""
+    """node3's packets don't reach node1. The two still see each other, because node2 pings each on the other's behalf,
+    but it doesn't relay their tunnel."""
     one, two, three = nodes = make_lab(3).nodes
     three.run("ip", "neighbour", "add", one.address, "lladdr", "02:00:00:00:00:01", "dev", "eth0", "nud", "permanent")
-    start(two)
+    start(two, "--no-relay")
     for node in (one, three):
         start(node, "--join", two.address)
     for node in nodes:
