@@ -26,6 +26,9 @@ RESTART_LINES = (
 )
 """Lines in the log of a Go node that has started again with the same name."""
 
+MISSED_PROBE = "other probes failed|Failed fallback ping"
+"""What a Go node logs if it happens to probe a node whose agent is restarting."""
+
 DEVICE_FILE = "/run/device"
 """The settings that a Go peer's WireGuard device got, on its machine."""
 

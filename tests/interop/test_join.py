@@ -138,7 +138,8 @@ def test_one_join_heals_a_cluster_whose_halves_have_forgotten_each_other(cluster
     for node in ours:
         node.isolate({at(go).ip for go in gos})
     cluster.peers.allow("Failed fallback ping|Push/Pull with ours. failed|other probes failed")
-    cluster.peers.allow("Refuting a dead message")  # wesher nodes remember the end of members that they have forgotten
+    # wesher nodes remember the end of members that they have forgotten, and may still have a suspicion queued.
+    cluster.peers.allow("Refuting a (suspect|dead) message")
     cluster.until_they_know(gos, {go.name for go in gos}, within=40)
     cluster.until_they_know(ours, {node.name for node in ours}, within=40)
 
