@@ -21,13 +21,38 @@ def test_a_missing_hosts_file_is_made_readable_for_all_users(machine: Machine) -
     assert "644 root" == machine.run_ok("stat", "--format", "%a %U", "/etc/hosts").strip()
 
 
-def test_a_start_command_ends_with_an_error_and_the_service_starts_when_it_can(machine: Machine) -> None:
-    """The helper ends at once, and its agent with it. Without a time limit, the command would wait for ever."""
+def break_helper(machine: Machine) -> None:
+    """Keep systemd from opening the hosts file for the helper, until the file is unmounted."""
     connect(machine)
     machine.run_ok("systemctl", "start", "wesher-wireguard-go")
     machine.run_ok("sh", "-ec", "mount --bind /etc/hosts /etc/hosts; mount -o remount,bind,ro /etc/hosts")
-    done = machine.run("systemctl", "start", AGENT)
-    assert (done.status, done.err.strip()) == (1, "Job for wesher.service timed out.")
+
+
+def test_a_start_command_ends_with_an_error_and_the_service_starts_when_it_can(machine: Machine) -> None:
+    break_helper(machine)
+    for command in ("start", "restart"):
+        done = machine.run("systemctl", command, AGENT)
+        assert done.status == 1
+        assert done.err.startswith("Job for wesher.service failed")
+    assert "wesher-privhelper.service cannot start; see: sudo journalctl -u wesher-privhelper" in machine.journal()
+    machine.run_ok("umount", "/etc/hosts")
+    until(lambda: main_pid(machine, HELPER) > 0 and status(machine), 30, "helper and agent run")
+
+
+def test_a_restart_succeeds_as_soon_as_the_helper_can_start(machine: Machine) -> None:
+    break_helper(machine)
+    assert machine.run("systemctl", "start", AGENT).status == 1
+    machine.run_ok("sh", "-ec", f"umount /etc/hosts; systemctl restart {AGENT}")
+    assert status(machine)
+
+
+def test_systemd_never_gives_up_on_an_agent_whose_helper_fails(machine: Machine) -> None:
+    """A job timeout of 90 s once left the agent down for good if it expired between the agent's stop and its next
+    start. The unit `slow` stretches that moment beyond the timeout."""
+    break_helper(machine)
+    machine.run_ok("systemctl", "start", "--no-block", AGENT)
+    until(lambda: "wesher-privhelper.service: Failed" in machine.journal(), 30, "the helper has failed")
+    machine.run_ok("systemd-run", "--unit=slow", "--service-type=oneshot", f"--property=Before={AGENT}", "sleep", "95")
     machine.run_ok("umount", "/etc/hosts")
     until(lambda: main_pid(machine, HELPER) > 0 and status(machine), 30, "helper and agent run")
 

@@ -43,7 +43,7 @@ find_denials() { dmesg | grep 'avc: *denied' | grep -E 'scontext=[^ ]*:init_t:|w
 # The units' 90 s are too little for an emulated machine on a busy host.
 allow_slow_starts() {
   for unit in wesher wesher-; do
-    printf '[Unit]\nJobRunningTimeoutSec=900\n[Service]\nTimeoutStartSec=900\n' |
+    printf '[Service]\nTimeoutStartSec=900\n' |
       install -D -m 644 /dev/stdin /etc/systemd/system/$unit.service.d/slow.conf
   done
 }

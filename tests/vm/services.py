@@ -52,7 +52,6 @@ def install() -> None:
     """Install the units and the users."""
     for unit in sorted([*SHIPPED.glob("*.service"), *SHIPPED.glob("*.socket")]):
         text = unit.read_text().replace("/usr/bin/wesher", f"{BIN}/wesher")
-        text = text.replace("JobRunningTimeoutSec=90", f"JobRunningTimeoutSec={START_LIMIT_S:g}")
         text = text.replace("TimeoutStartSec=90\n", "")
         text = text.replace("[Service]\n", f"[Service]\nTimeoutStartSec={START_LIMIT_S:g}\n")
         (UNITS / unit.name).write_text(text)

@@ -41,8 +41,9 @@ def block_known_addresses() -> None:
 
 
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
-    """Restart the helper of `unit` if its settings have changed or its key was deleted, and tell `report` about each
-    step. If the interface has a new name, also move its files and blocking routes, even if no helper is running."""
+    """Restart the helper of `unit` if it has failed, its settings have changed or its key was deleted, and tell
+    `report` about each step. If the interface has a new name, also move its files and blocking routes, even if no
+    helper is running. Raises UserError."""
     try:
         found = read_service(unit)
         if found.helper is None:
@@ -61,6 +62,8 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
         former = find_former_interface(wanted.key_dir, interface)
         if former and find_helper(former) is None:
             _migrate_interface_state(former, wanted, found, report)
+        if found.helper["SubState"] == "auto-restart" and found.helper["Result"] != "success":
+            _retry_helper(helper_unit)
     elif not _is_current(running.settings, wanted):
         report(f"restarting {helper_unit}, because its settings have changed")
         if running.settings["interface"] == interface:
@@ -69,6 +72,18 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
             systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
             _migrate_interface_state(running.settings["interface"], wanted, found, report)
             systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit.replace("-privhelper", "-wireguard-go", 1))
+
+
+def _retry_helper(unit: str) -> None:
+    """Start a failed helper now, and raise UserError if it fails again.
+
+    Each of systemd's own retries restarts the agent through PartOf=, so `systemctl start` would otherwise wait forever.
+    JobRunningTimeoutSec= is no substitute: if it expires between the agent's stop and its start, the agent stays down.
+    """
+    try:
+        systemctl(_IGNORE_DEPENDENCIES, "restart", unit)
+    except messages.UserError:
+        raise messages.UserError(f"{unit}.service cannot start; see: sudo journalctl -u {unit}") from None
 
 
 def _read_option(name: str, text: str | None = None) -> Any:
