@@ -188,6 +188,7 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Policy, Peer]]] = {
         (POLICY, peer("node-a", endpoint=ip_address("127.0.0.1"))),
         (POLICY, peer("node-a", endpoint=ip_address("ff02::1"))),
         (POLICY, peer("node-a", endpoint=ip_address("ffff::1"))),
+        (POLICY, peer("node-a", endpoint=ip_address("192.168.1.1"), nat_port=40000)),
     ],
     PeerVerdict.ENDPOINT_LOCAL: [
         (refusing("192.0.2.2", PeerVerdict.ENDPOINT_LOCAL), GOOD),

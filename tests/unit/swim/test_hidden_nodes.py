@@ -18,6 +18,7 @@ from tests.unit.swim.single_node import (
     entry,
     find_member,
     make_node_with,
+    pass_time,
     sealed,
     stream,
     take_messages,
@@ -28,7 +29,7 @@ from tests.unit.swim.virtual_network import START, endpoint
 from wesher.swim.io import Endpoint, StreamConnected, StreamData, StreamEnded
 from wesher.swim.node import Node
 from wesher.swim.probe import ProbePurpose
-from wesher.wire.messages import Ack, Alive, Dead, NodeState, Ping, PushPull, Suspect
+from wesher.wire.messages import Ack, Alive, Dead, IndirectPing, NodeState, Ping, PushPull, Suspect
 
 HOME = Endpoint(ip_address("84.57.1.10"), 40000)
 
@@ -266,6 +267,23 @@ def test_a_watcher_probes_out_of_turn_and_suspects_as_in_a_regular_probe(monkeyp
         purposes |= {probe.purpose for probe in node._prober._probes.values()}
     assert purposes == {ProbePurpose.WATCH}
     assert find_member(node, "h").state is NodeState.SUSPECT
+
+
+@pytest.mark.parametrize("watcher", range(6))
+def test_a_hidden_members_watcher_is_among_the_intermediaries_exactly_once(
+    monkeypatch: pytest.MonkeyPatch, watcher: int
+) -> None:
+    """The random choice is the same in each case, so it includes some of these watchers and misses the others."""
+    names = "bcdefg"
+    node = make_node_with(*names)
+    node.receive_datagram(sealed(alive("h", 9, meta=HIDDEN)), endpoint(2), START)
+    monkeypatch.setattr(node._prober._schedule, "find_watcher", lambda _: find_member(node, names[watcher]))
+    monkeypatch.setattr(node._prober._schedule, "take_turn", lambda *_, **__: (find_member(node, "h"), False))
+    now, _, _ = wait_for_ping(node)
+    pass_time(node, now + LAN.probe_timeout)
+    asked = [to for to, _ in take_messages(node, IndirectPing)]
+    assert len(set(asked)) == len(asked) == LAN.indirect_checks
+    assert endpoint(2 + watcher) in asked
 
 
 @pytest.mark.parametrize("is_public", [True, False])

@@ -30,8 +30,17 @@ from wesher.swim.io import (
 )
 from wesher.swim.node import Node
 from wesher.swim.stream_table import MAX_STREAMS
+from wesher.swim.view_query import read_member_digest
 from wesher.wire.codec import encode
-from wesher.wire.extensions import KeyPhase, KeyRecord, UnknownExtension, decode_extensions, encode_extensions
+from wesher.wire.extensions import (
+    DIGEST_SIZE,
+    KeyPhase,
+    KeyRecord,
+    MemberDigest,
+    UnknownExtension,
+    decode_extensions,
+    encode_extensions,
+)
 from wesher.wire.keyring import Keyring
 from wesher.wire.limits import VSN
 from wesher.wire.messages import (
@@ -63,6 +72,15 @@ def test_a_push_pull_is_answered_before_it_is_merged():
     mine = tuple(member.as_push_pull_entry() for member in node.members())
     assert serve(node, stream(PushPull(True, (entry("c", 3),)))) == [(1, PushPull(True, mine)), (1, "close")]
     assert [event.member.name for event in node.drain_events()] == ["c"]
+
+
+def test_a_brief_push_pull_is_answered_with_the_digest_and_only_the_nodes_own_entry():
+    node = make_node_with("b", "c")
+    request = PushPull(False, (), encode_extensions([MemberDigest(bytes(DIGEST_SIZE))]))
+    (_, answer), end = serve(node, stream(request))
+    assert [member.name for member in answer.nodes] == ["a"]
+    assert read_member_digest(answer) == node._outbox.member_digest
+    assert end == (1, "close")
 
 
 def test_a_deferred_answer_also_closes_its_stream():
