@@ -269,21 +269,20 @@ def test_a_watcher_probes_out_of_turn_and_suspects_as_in_a_regular_probe(monkeyp
     assert find_member(node, "h").state is NodeState.SUSPECT
 
 
-@pytest.mark.parametrize("watcher", range(6))
-def test_a_hidden_members_watcher_is_among_the_intermediaries_exactly_once(
-    monkeypatch: pytest.MonkeyPatch, watcher: int
+@pytest.mark.parametrize("watcher", "abcdefg")
+def test_a_hidden_members_watcher_is_one_of_the_intermediaries_unless_it_is_the_prober(
+    monkeypatch: pytest.MonkeyPatch, watcher: str
 ) -> None:
     """The random choice is the same in each case, so it includes some of these watchers and misses the others."""
-    names = "bcdefg"
-    node = make_node_with(*names)
+    node = make_node_with(*"bcdefg")
     node.receive_datagram(sealed(alive("h", 9, meta=HIDDEN)), endpoint(2), START)
-    monkeypatch.setattr(node._prober._schedule, "find_watcher", lambda _: find_member(node, names[watcher]))
+    monkeypatch.setattr(node._prober._schedule, "find_watcher", lambda _: find_member(node, watcher))
     monkeypatch.setattr(node._prober._schedule, "take_turn", lambda *_, **__: (find_member(node, "h"), False))
     now, _, _ = wait_for_ping(node)
     pass_time(node, now + LAN.probe_timeout)
-    asked = [to for to, _ in take_messages(node, IndirectPing)]
+    asked = [to.ip.packed for to, _ in take_messages(node, IndirectPing)]
     assert len(set(asked)) == len(asked) == LAN.indirect_checks
-    assert endpoint(2 + watcher) in asked
+    assert (find_member(node, watcher).addr in asked) is (watcher != "a")
 
 
 @pytest.mark.parametrize("is_public", [True, False])
