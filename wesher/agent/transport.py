@@ -43,6 +43,7 @@ from wesher.swim.node import Node
 from wesher.swim.view_query import HANDSHAKE_REQUEST, ReportRequest
 from wesher.wire import traversal
 from wesher.wire.errors import WireError
+from wesher.wire.extensions import AddressRequest
 from wesher.wire.limits import MAX_DATAGRAM_BYTES
 
 _MAX_DATAGRAMS_PER_DRAIN: Final = 256
@@ -212,20 +213,25 @@ class GossipTransport:
             case MemberJoined(member):
                 self.failed_dials.pop(member.endpoint, None)
             case PushPullFinished() | ViewQueryFinished():
+                request = event.request if isinstance(event, ViewQueryFinished) else None
                 is_connected = not event.failure or event.is_unreadable or isinstance(event.failure, TurnedAway)
                 if is_connected:
                     self.failed_dials.pop(event.endpoint, None)
-                else:
+                elif not (isinstance(request, AddressRequest) and self._has_detour(event.endpoint)):
                     if len(self.failed_dials) >= self._node.config.max_members:  # mostly stale addresses by now
                         self.failed_dials.clear()
                     self.failed_dials[event.endpoint] += 1
                 is_regular = isinstance(event, PushPullFinished) and not event.join
-                request = event.request if isinstance(event, ViewQueryFinished) else None
                 key = type(event), event.endpoint, request
                 if not is_regular and (exchange := self._exchanges.get(key)):
                     exchange.attempts -= 1
                     if exchange.attempts == 0 or not event.failure:
                         self._exchanges.pop(key).result.set_result(event)
+
+    def _has_detour(self, endpoint: Endpoint) -> bool:
+        """Return whether gossip reaches the member that advertises `endpoint` at another address. An address request
+        ignores that, so its failure proves nothing: neighbours often can't reach each other's public address."""
+        return any(member.endpoint == endpoint != self._node.locate(member) for member in self._node.get_live_others())
 
     # --- input
 

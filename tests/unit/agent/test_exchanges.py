@@ -7,10 +7,12 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from tests.unit.agent.fake_local_node import Transport
+from tests.unit.swim.single_node import make_node_with
 from tests.unit.swim.virtual_network import START, endpoint, make_node
 from wesher.swim.event import MemberJoined, PushPullFinished, ViewQueryFinished
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member
+from wesher.wire.extensions import AddressRequest
 from wesher.wire.messages import NodeState
 
 
@@ -84,6 +86,25 @@ def test_failed_connections_are_counted_until_one_succeeds():
         return [*found, dict(transport.failed_dials)]
 
     assert with_transport(run) == [{endpoint(2): 2, endpoint(3): 2}, {}]
+
+
+def test_an_address_request_to_a_neighbours_public_address_does_not_count_as_a_closed_port():
+    """Gossip reaches b at its local address, and c at the one that it advertises."""
+
+    async def run() -> dict[Endpoint, int]:
+        node = make_node_with("b", "c")
+        book = node._address_book
+        book.set_candidates({"b": [endpoint(9).ip, endpoint(2).ip]})
+        book.add_ping("b", endpoint(9).ip, 1)
+        book.on_ack(1)
+        transport = Transport(node)
+        for to in (endpoint(2), endpoint(3)):
+            transport.finish(ViewQueryFinished(to, "timed out", request=AddressRequest(to.ip, "a")))
+        assert dict(transport.failed_dials) == {endpoint(3): 1}
+        transport.finish(ViewQueryFinished(endpoint(2), "timed out"))
+        return dict(transport.failed_dials)
+
+    assert asyncio.run(run()) == {endpoint(2): 1, endpoint(3): 1}
 
 
 def test_the_number_of_remembered_failures_is_limited():
