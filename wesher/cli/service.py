@@ -33,7 +33,7 @@ def block() -> None:
 @service.command()
 @click.argument("unit")
 def refresh(unit: str) -> None:
-    """Restart UNIT's helper if it has failed or its settings have changed."""
+    """Restart UNIT's helper if it has failed or is out of date."""
     undo_abandoned_trial_at_start(unit, click.echo)
     refresh_helper(unit, click.echo)
 
