@@ -45,7 +45,7 @@ def test_each_page_that_the_code_or_a_message_names_exists() -> None:
 def has_unknown_word(words: list[str]) -> bool:
     """Return whether the words after `wesher` have a command or a long option that it doesn't know."""
     command: click.Command = cli
-    context = click.Context(cli)
+    context = click.Context(cli, **cli.context_settings)  # a command keeps the help option of its first context
     while isinstance(command, click.Group) and words and re.fullmatch("[a-z][a-z-]*", words[0]):
         if (found := command.get_command(context, words[0])) is None:
             return True

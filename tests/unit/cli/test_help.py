@@ -33,7 +33,7 @@ COMMANDS = dict(find_commands(cli, "wesher"))
 def format_help(path: str) -> str:
     """Return the output of `--help` on a terminal of 80 columns."""
     command = COMMANDS[path]
-    return command.get_help(click.Context(command, info_name=path, terminal_width=80, **command.context_settings))
+    return command.get_help(click.Context(command, info_name=path, terminal_width=80, **cli.context_settings))
 
 
 def read_headings(text: str) -> list[str]:
