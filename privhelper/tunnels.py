@@ -210,14 +210,17 @@ class Tunnels:
         outcome = (self._wanted, verdicts, around)
         if outcome == self._settled and not self._resets:
             return verdicts
+        was_settled = self._settled is not None
         self._settled = None
         judged = list(zip(self._wanted, verdicts, strict=True))
+        old_lines = self._lines
         self._lines = self._select_lines(judged)
-        if self.hosts is not None:
+        if self.hosts is not None and not (was_settled and self._lines == old_lines):
             # Names go before their tunnels, or their traffic could be sent unencrypted. On failure, `check` retries.
             with suppress(OSError):
                 self.hosts.keep_only(self._lines)
-        self._apply([peer for peer, (verdict, _) in judged if verdict is PeerVerdict.ACCEPTED])
+        accepted = [peer for peer, (verdict, _) in judged if verdict is PeerVerdict.ACCEPTED]
+        self._apply(accepted, in_place=self._active if was_settled else {})
         self._unblock_needless(around)
         if self._around.addresses - around.addresses:  # WireGuard may still be sending from an address that is gone
             self.device.listen()
@@ -243,21 +246,29 @@ class Tunnels:
         self._verdict_cache = {peer: cache[peer] for peer in self._wanted}
         return verdicts
 
-    def _apply(self, accepted: Sequence[Peer]) -> None:
-        """Make `accepted` the only peers on the device, and the only ones with a route."""
+    def _apply(self, accepted: Sequence[Peer], in_place: Mapping[bytes, Peer]) -> None:
+        """Make `accepted` the only peers on the device, and the only ones with a route.
+
+        `in_place` holds the peers that are known to be set up completely, by public key. Those that haven't changed are
+        skipped, which in a large mesh is nearly all of them.
+        """
         self._active = {peer.public_key: peer for peer in accepted}
-        allowed = {peer.public_key: self.pinned.allowed_ips(peer) for peer in accepted}
+        pending: Sequence[Peer] = [peer for peer in accepted if peer != in_place.get(peer.public_key)]
+        allowed = {key: ips for key, ips in (self._on_device or {}).items() if key in self._active}
+        allowed |= {peer.public_key: self.pinned.allowed_ips(peer) for peer in pending}
         if self._needs_reading(allowed):
             self._refresh_from_device()
+            pending = accepted  # the reading may have shown a fault in any of them
         on_device = self._on_device or {}
-        roamed = self._find_roamed(accepted)
+        roamed = self._find_roamed(pending)
 
         # The only way to drop a session is to remove the peer and add it again.
         removed = [key for key in on_device if key not in self._active or key in self._resets]
         kept = {key: on_device[key] for key in on_device.keys() - removed}
         changed = []
         keep_endpoint = set()
-        for key, peer in self._active.items():
+        for peer in pending:
+            key = peer.public_key
             has_endpoint = key in kept and not self._needs_endpoint(peer)
             if key in kept and key in roamed:  # only WireGuard knows which port the peer's router has chosen
                 self._retire_endpoint(peer)
@@ -271,7 +282,7 @@ class Tunnels:
             else:
                 self._retire_endpoint(peer)
 
-        for peer in accepted:
+        for peer in pending:
             if not get_prefix_length(peer):
                 self.transient.discard(peer.overlay_addr)
             elif peer.overlay_addr not in self.link.blocked:
@@ -355,8 +366,9 @@ class Tunnels:
         never_used = [ip for ip in idle if ip in self._unused]
         needless.update(never_used[: -self.pinned.max_peers])  # all but the newest
         needless.update([ip for ip in idle if ip in self.transient][: -self.pinned.max_peers])
-        # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
-        needless -= {status.endpoint for status in self._readings.values()}
+        if needless:
+            # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
+            needless -= {status.endpoint for status in self._readings.values()}
 
         self.link.unblock([ip for ip in idle if ip in needless or policy.covers(around.networks, ip)])
         self._unused = {ip: rx_bytes for ip, rx_bytes in self._unused.items() if ip in self.link.blocked}

@@ -105,13 +105,14 @@ def test_an_agent_cannot_read_the_rest_of_another_agents_status() -> None:
     assert StatusPart((), False) == helper.send(Status(1))
 
 
-def test_the_hosts_lines_of_an_earlier_run_stay_until_the_first_set() -> None:
+@pytest.mark.parametrize("first_set", [(), (B,)])
+def test_the_hosts_lines_of_an_earlier_run_stay_until_the_first_set(first_set: tuple[Peer, ...]) -> None:
     """Most of them will be wanted again, and other programs need the names until then."""
     helper = Helper().addressed()
     helper.hosts.lines = (line(A),)
     assert [] == helper.tunnels.check()
     assert (line(A),) == helper.hosts.lines
-    helper.send(SetPeers((B,)))
+    helper.send(SetPeers(first_set))
     assert () == helper.hosts.lines
 
 
