@@ -208,16 +208,10 @@ class _InUse:
 
 
 def surroundings(
-    host: HostNetworks,
-    overlay: Network,
-    resolvers: Iterable[Address] = (),
-    own_link: int = 0,
-    ours: Iterable[Address] = (),
+    host: HostNetworks, overlay: Network, resolvers: Iterable[Address] = (), own_link: int = 0
 ) -> Surroundings:
-    """Return the networks and addresses of `host` that concern `overlay`.
-
-    This instance's `own_link` doesn't count, and neither do the addresses in `ours`: the link's own, and its peers'.
-    """
+    """Return the networks and addresses of `host` that concern `overlay`. The networks of this instance's `own_link`
+    don't count, but its address is among `addresses`."""
     in_use = _classify(host, overlay, own_link)
     in_use.needed.update(ip_network(resolver) for resolver in resolvers)
     lans = _select_within(in_use.lans, overlay)
@@ -234,7 +228,7 @@ def surroundings(
         needed=_select_single_addresses(_select_within(in_use.needed, overlay)),
         lans=tuple(sorted(plausible, key=str)),
         doubtful=tuple(sorted(lans.difference(plausible), key=str)),
-        addresses=frozenset(addresses.difference(ours)),
+        addresses=frozenset(addresses),
     )
 
 

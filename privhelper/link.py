@@ -58,8 +58,9 @@ class Link:
     _routed: set[Address] = field(default_factory=set)  # the addresses with a tunnel route
     _blocked: dict[Address, None] = field(default_factory=dict)  # those with a blocking route, as an ordered set
     _compared_at: int | None = None  # what `changes.count` returned when the routes were last compared
+    _networks: host.HostNetworks | None = None  # the snapshot for which the next two fields hold
+    _surroundings: Surroundings = field(default_factory=Surroundings)
     _endpoint_verdicts: dict[Address, PeerVerdict] = field(default_factory=dict)
-    _verdicts_for: host.HostNetworks | None = None  # the networks for which `_endpoint_verdicts` holds
 
     # --- the address and the routes
 
@@ -134,26 +135,35 @@ class Link:
 
     def surroundings(self) -> Surroundings:
         """Return the host's networks and addresses that concern the overlay. Accepted subnets count as configured."""
-        ours = set(self._routed)
-        if self._address is not None:
-            ours.add(self._address)
-        found = host.surroundings(self.changes.networks(), self.pinned.overlay_net, self.resolvers, self.index, ours)
-        return replace(found, networks=(*found.networks, *self.pinned.accepted_subnets))
+        self._follow_networks()
+        found = self._surroundings
+        return replace(
+            found,
+            networks=(*found.networks, *self.pinned.accepted_subnets),
+            addresses=found.addresses - self._routed - {self._address},
+        )
+
+    def _follow_networks(self) -> None:
+        """Renew what was derived from the host's networks, if they have changed."""
+        networks = self.changes.networks()
+        if networks is not self._networks:
+            self._surroundings = host.surroundings(networks, self.pinned.overlay_net, self.resolvers, self.index)
+            self._endpoint_verdicts = {}
+            self._networks = networks
 
     def refused_endpoints(self, endpoints: Collection[Address]) -> dict[Address, PeerVerdict]:
         """Return the endpoints whose packets would stay on this host or enter this link, each with its verdict.
 
         The kernel's answers are cached until the networks change. Addresses with a tunnel are left to `Policy`.
         """
-        networks = self.changes.networks()
+        self._follow_networks()
         endpoints = set(endpoints) - self._routed
-        verdicts = self._endpoint_verdicts if networks is self._verdicts_for else {}
+        verdicts = self._endpoint_verdicts
         unknown = [ip for ip in endpoints if ip not in verdicts]
         answers = self.routing.ask(routes.GET_ROUTE, [routes.route_query(ip) for ip in unknown])
         for ip, route in zip(unknown, answers, strict=True):
             verdicts[ip] = self._judge_route(route)
         self._endpoint_verdicts = {ip: verdicts[ip] for ip in endpoints}
-        self._verdicts_for = networks
         return {ip: verdicts[ip] for ip in endpoints if verdicts[ip] is not PeerVerdict.ACCEPTED}
 
     def _judge_route(self, route: bytes | None) -> PeerVerdict:
