@@ -297,8 +297,8 @@ class Policy:
 
     def _find_new_on_lans(self, peers: Sequence[Peer]) -> list[Peer]:
         """Return the peers whose address lies in a network from DHCP or a router, unless it is blocked already."""
-        on_lans = [peer for peer in peers if covers(self.surroundings.lans, peer.overlay_addr)]
-        return [peer for peer in on_lans if peer.overlay_addr not in self.blocked]
+        new = [peer for peer in peers if peer.overlay_addr not in self.blocked]
+        return [peer for peer in new if covers(self.surroundings.lans, peer.overlay_addr)]
 
     def _find_excess(self, peers: Sequence[Peer], active: Collection[bytes]) -> list[Peer]:
         """Return the peers beyond --max-peers or MAX_BLOCKED. Active peers count first, then the agent's order."""
@@ -328,11 +328,13 @@ def _find_bad_overlay_endpoints(peers: Sequence[Peer]) -> list[Peer]:
     A relayed peer's endpoint must be the overlay address of one of `peers` that has its own endpoint outside the
     overlay, so a relay is never behind another relay. No other endpoint may be the overlay address of one of `peers`.
     """
-    overlay = {peer.overlay_addr for peer in peers}
-    direct = [peer for peer in peers if not peer.relay_port and peer.endpoint != LEARNED]
-    relays = {peer.overlay_addr for peer in direct if peer.endpoint not in overlay}
-    without_relay = [peer for peer in peers if peer.relay_port and peer.endpoint not in relays]
-    into_overlay = [peer for peer in peers if not peer.relay_port and peer.endpoint in overlay]
+    peer_at = {peer.overlay_addr: peer for peer in peers}
+
+    def can_relay(peer: Peer | None) -> bool:
+        return peer is not None and not peer.relay_port and peer.endpoint != LEARNED and peer.endpoint not in peer_at
+
+    without_relay = [peer for peer in peers if peer.relay_port and not can_relay(peer_at.get(peer.endpoint))]
+    into_overlay = [peer for peer in peers if not peer.relay_port and peer.endpoint in peer_at]
     return without_relay + into_overlay
 
 
