@@ -175,7 +175,8 @@ def _parse_endpoint(endpoint: str) -> tuple[Address, int]:
 
 def split_sections(answer: str) -> list[str]:
     """Split an answer to `get` into the device's own section, followed by one for each peer."""
-    return re.split(r"\n(?=public_key=)", "\n" + answer)  # the device's section may be empty
+    device, *peers = ("\n" + answer).split("\npublic_key=")  # the device's section may be empty
+    return [device, *(f"public_key={peer}" for peer in peers)]
 
 
 def parse_fields(section: str) -> dict[str, str]:
