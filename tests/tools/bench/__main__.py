@@ -110,7 +110,7 @@ def make_steps(sizes: list[int]) -> Iterator[Step]:
         yield from [partial(measure_mesh, size=size, idle_s=30)] * (3 if size <= SMALL else 1)
     for size in LARGE_SIZES:
         yield from [partial(measure_large_mesh, size=size, idle_s=0)] * 3
-    yield partial(measure_helper, rounds=5)
+    yield partial(measure_helper, rounds=9)
     for section in SECTIONS.values():
         yield from section
     yield partial(measure_large_mesh, size=LARGE_SIZES[-1], idle_s=600)  # last, because it takes longest

@@ -1,4 +1,4 @@
-"""Measure the helper's speed and memory. Each result has a limit.
+"""Measure the helper's speed and memory, and hold them to limits.
 
 The time for a set of 1,000 peers is compared with the time of `wg` and `ip` for the same peers and routes. Both are
 measured in turn, because the speed of a machine changes. Each result is the median of several measurements.
@@ -27,6 +27,10 @@ PEERS = 1000
 OTHER = "wgbench"
 NET = "10.64.0.0/10"
 ELSEWHERE = "192.0.2.200"
+UNCHANGED_MS = 20
+CHANGED_MS = 30
+REFERENCE_MS = 200
+"""The two aims above are for a machine on which `wg` and `ip` take this long, and the limits scale with that time."""
 
 
 def measure_speed(rounds: int) -> Iterator[Result]:
@@ -47,10 +51,15 @@ def measure_speed(rounds: int) -> Iterator[Result]:
                 time.sleep(0.5)  # the helper reads thousands of notifications about its own changes
                 unchanged.append(seconds(lambda: agent.set(wanted)))
                 changed += [seconds(lambda: agent.set(other)), seconds(lambda: agent.set(wanted))]
-    against = median(first) / median(by_wg_and_ip)
-    yield Result(f"first set of {PEERS} peers, against wg and ip, times", against, limit=1.3)
-    yield Result("the same set again, ms", 1000 * median(unchanged), limit=20)
-    yield Result("a set in which one peer has changed, ms", 1000 * median(changed), limit=30)
+    baseline_s = median(by_wg_and_ip)
+    yield Result(f"wg and ip add {PEERS} peers, ms", 1000 * baseline_s)
+    yield Result(f"first set of {PEERS} peers, against wg and ip, times", median(first) / baseline_s, limit=1.3)
+    for what, times, aim_ms in (
+        ("the same set again", unchanged, UNCHANGED_MS),
+        ("a set in which one peer has changed", changed, CHANGED_MS),
+    ):
+        yield Result(f"{what}, ms", 1000 * median(times), aim=aim_ms)
+        yield Result(f"{what}, against wg and ip, times", median(times) / baseline_s, limit=aim_ms / REFERENCE_MS)
 
 
 def seconds(act: Callable[[], object]) -> float:
