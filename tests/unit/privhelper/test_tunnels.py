@@ -7,11 +7,12 @@ import errno
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
+from unittest.mock import patch
 
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import HostsVerdict, PeerVerdict, Policy, Surroundings
+from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Policy, Surroundings
 from privhelper.protocol import MAX_PART, HostsResult, Op, Peer
 from privhelper.tunnels import Tunnels, TunnelsLost
 from tests.lab.helper_protocol import (
@@ -477,6 +478,19 @@ def test_a_new_endpoint_from_gossip_replaces_a_learned_one() -> None:
     helper = _roamed()
     helper.send(SetPeers((replace(A, endpoint=C.endpoint), B)))
     assert helper.device.peers[A.public_key] == C.endpoint
+
+
+def test_a_moved_peer_causes_no_work_for_other_peers_or_the_hosts_file() -> None:
+    """With 1,000 peers, that work put the helper over its time limit."""
+    helper = Helper().configured(A, B)
+    moved = replace(A, endpoint=C.endpoint)
+    with (
+        patch.object(Pinned, "allowed_ips", autospec=True, side_effect=Pinned.allowed_ips) as allowed_ips,
+        patch.object(helper.hosts, "keep_only") as keep_only,
+    ):
+        helper.send(SetPeers((moved, B)))
+    assert {call.args[1] for call in allowed_ips.call_args_list} == {moved}
+    keep_only.assert_not_called()
 
 
 def test_an_endpoint_that_wireguard_has_roamed_to_is_not_set_and_so_keeps_its_port() -> None:
