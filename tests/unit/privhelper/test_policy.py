@@ -424,6 +424,11 @@ ENDPOINTS: Mapping[str, tuple[Policy, list[Peer], PeerVerdict]] = {
         OVERLAY,
     ),
     "a relay that is refused for its port": (POLICY, [replace(RELAY, relay_port=1), RELAYED], OVERLAY),
+    "a relay that is refused for its endpoint": (
+        POLICY,
+        [OTHER, replace(RELAY, endpoint=OTHER.overlay_addr), RELAYED],
+        OVERLAY,
+    ),
     "a relay that is refused for its key": (POLICY, [replace(RELAY, public_key=bytes(32)), RELAYED], OVERLAY),
     "a relay beyond the limit": (changed(POLICY, max_peers=2), [RELAYED, OTHER, RELAY], OVERLAY),
 }
