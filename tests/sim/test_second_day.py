@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from itertools import pairwise
 
@@ -16,7 +17,7 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.host import Host
 from tests.sim.world.internet import ANSWERED_FLOW_S, FORWARDED_PORTS, UNANSWERED_FLOW_S, Kind, Packet
-from tests.sim.world.second_day import World
+from tests.sim.world.second_day import EVENTS, World, move
 from tests.sim.world.traffic import Traffic
 from tests.sim.world.wireguard import PORT as WIREGUARD_PORT
 from wesher.agent.address.outer import OuterAddress
@@ -116,6 +117,20 @@ def test_a_dns_name_follows_a_home_server_to_its_new_address(cluster: Cluster) -
     world.update_dns()
     world.expect_healing()
     world.expect_calm()
+
+
+@pytest.mark.parametrize("has_dns_name", [False, True])
+def test_a_laptop_that_loses_ipv6_needs_the_dns_name_of_a_cloud_server_that_it_joined_over_ipv6(
+    cluster: Cluster, has_dns_name: bool
+) -> None:
+    """No packet has ever carried the server's public IPv4 address, so without the name nobody can know it."""
+    world = World(cluster, Kind.CLOUD, BOTH, has_dns_name=has_dns_name)
+    laptop = world.add_computer(world.add_site(Kind.HOME, IPV6))
+    world.set_up()
+    assert EVENTS[move](world, laptop) == has_dns_name
+    world.add_site(Kind.HOME, IPV4).plug_in(laptop.host, laptop.host.number)
+    with nullcontext() if has_dns_name else pytest.raises(Fault, match="not healed"):
+        world.expect_healing()
 
 
 @pytest.mark.parametrize("has_hairpin", [False, True])

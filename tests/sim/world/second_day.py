@@ -8,7 +8,8 @@
     it tells the truth     When all can talk, no agent reports a problem
 
 A node can only find others whose address it knows. So the first server keeps its public address, unless all nodes have
-its DNS name, and a laptop only leaves a mesh that somebody has joined from the Internet or by that name.
+its DNS name. A laptop may move to a network without IPv6, so it only leaves a mesh that knows that name or the server's
+public IPv4 address. Behind a cloud's NAT, not even the server knows that address until somebody has joined through it.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class World:
         self.sites: list[Site] = []
         self.blocked: list[Pair] = []
         self.has_dns_name = has_dns_name
-        self.knows_public_address = has_dns_name
+        self.knows_public_ipv4 = has_dns_name
         site = self.add_site(kind, versions)
         self.hub = self.add_computer(site)
         site.server = self.hub.host if kind is Kind.HOME else None
@@ -143,7 +144,8 @@ class World:
         addresses = [self.hub.host.addresses[4]] if host.site is self.hub.host.site else self.list_hub_addresses()
         address = next(one for one in addresses if one.version in host.addresses)
         computer.contacts = [DNS_NAME] * self.has_dns_name
-        self.knows_public_address |= not address.is_private
+        self.knows_public_ipv4 |= address.version == 4 and not address.is_private
+        self.knows_public_ipv4 |= not self.hub.host.addresses[4].is_private
         if self.rng.random() < 0.6:
             self.cluster.report(f"{computer.name} joins {address} with a token, and has --join {computer.contacts}")
             computer.take_token(self.hub.name, address)
@@ -400,7 +402,7 @@ EVENTS: Final[dict[Callable[[World, Computer], None], Callable[[World, Computer]
     stay_off: lambda *_: True,
     lose_agent: lambda *_: True,
     lose_all_power: lambda world, computer: computer is world.hub,
-    move: lambda world, computer: world.knows_public_address and not is_public(computer),
+    move: lambda world, computer: world.knows_public_ipv4 and not is_public(computer),
     get_new_address: lambda world, computer: world.has_dns_name or computer.host.site is not world.hub.host.site,
     be_partitioned: lambda *_: True,
     be_filtered: lambda world, computer: computer is not world.hub,
