@@ -76,9 +76,9 @@ def check_flood(server: Node, flooder: Node, port: int, victim: Node) -> None:
             for _ in range(100):
                 flood.sendto(encode_query("mesh"), (SERVER, port))
             time.sleep(0.01)
-        assert flooder.ping(SERVER), "the flood has arrived"
+        until(lambda: flooder.ping(SERVER), 5, "the flood has arrived")  # the flood can push a ping out of a queue
         asking.sendto(encode_query("mesh"), (SERVER, 53))
-        assert victim.ping(SERVER), "the query has arrived"
+        until(lambda: victim.ping(SERVER), 5, "the query has arrived")
         os.kill(pid, signal.SIGCONT)
         until(lambda: select.select([asking], [], [], 0)[0], 3, "the victim has its answer")
 
