@@ -203,6 +203,7 @@ SETS: Final = {
         },
         enums=(Op, Flag, Event, ViolationCode, Backend, HostsResult, Phase, PeerVerdict, HostsVerdict, Cause),
         tests=(
+            "tests/unit/privhelper/test_access.py",
             "tests/unit/privhelper/test_addressing.py",
             "tests/unit/privhelper/test_certificates.py",
             "tests/unit/privhelper/test_lifetime.py",
