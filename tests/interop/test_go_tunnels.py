@@ -25,6 +25,13 @@ def has_session(node: Node) -> bool:
     return not node.run("wg", "show", INTERFACE, "latest-handshakes").stdout.endswith("\t0\n")
 
 
+def drop_session(node: Node) -> bool:
+    """Replace the node's peer, and return whether the session is still gone afterwards. It may be back already, because
+    our node repeats its request for 15 s after the member has joined."""
+    node.run("wg", "setconf", INTERFACE, DEVICE_FILE)
+    return not has_session(node)
+
+
 @pytest.mark.guards("C-95")
 def test_a_member_that_has_lost_its_sessions_begins_new_ones_at_the_next_change(
     make_lab: Callable[[int], Lab], peers: GoPeers
@@ -37,8 +44,7 @@ def test_a_member_that_has_lost_its_sessions_begins_new_ones_at_the_next_change(
     peers.start(theirs.name, theirs.address, node=theirs, meta=meta, join=[ours.address])
     until(lambda: has_session(theirs), 10, "the tunnel works")
 
-    theirs.run("wg", "setconf", INTERFACE, DEVICE_FILE)
-    assert not has_session(theirs)
+    until(lambda: drop_session(theirs), 10, "the member has no session")
     peers.start(third.name, third.address, node=third, join=[ours.address])
 
     until(lambda: has_session(theirs), 10, "the member has a new session")
