@@ -11,7 +11,7 @@ one seed, and runs only if asked for.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from tests.sim.cluster import Cluster
@@ -55,16 +55,27 @@ SHAPES: Final[dict[str, Callable[[Cluster, list[Machine]], None]]] = {
 
 
 def measure_healing_time(shape: str, length: float, seed: int) -> float:
-    """Return the seconds from the end of the cut until the mesh is complete. Raise Fault if this takes too long."""
+    """Return the seconds from the end of the cut until the mesh is complete. Raise Fault if this takes too long, or if
+    it doesn't stay complete."""
     with virtual_system():
         cluster = Cluster(f"{shape} {length} {seed}")
         machines = start_mesh(cluster, SIZE)
         SHAPES[shape](cluster, machines)
         cluster.run(length)
         cluster.calm()
-        took = cluster.converge(machines, within=MAX_HEALING_S)
+        took = cluster.converge(machines, within=MAX_HEALING_S, stable_for=0)
+        # Connection attempts from before the end of the cut still time out, and each makes a member refute a suspicion.
+        # A node that misses that gossip only learns the new incarnation from a push/pull, but must not lose anybody.
+        cluster.add_check(lambda: _find_lost_members(machines))
+        cluster.converge(machines, within=0, stable_for=MAX_HEALING_S)
         cluster.end()
     return took
+
+
+def _find_lost_members(machines: list[Machine]) -> Iterator[str]:
+    for machine in machines:
+        if machine.node is None or len(machine.node.get_live_others()) < SIZE - 1:
+            yield f"{machine.name} has lost a member again"
 
 
 def main() -> None:
