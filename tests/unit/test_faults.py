@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from tests.lab.faults import assert_reports, expect, expect_cause, expect_fix
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.status_answers import peer, status
 from wesher.cli.main import CommandTable
@@ -130,3 +131,21 @@ def test_a_command_for_a_second_mesh_suggests_commands_for_that_mesh(ask_daemon,
         (tmp_path / "wgoverlay.sock").rename(tmp_path / "lab.sock")
         error = ask_daemon("ping", "--interface", "lab", "db1")[2]
     assert error.endswith("run: sudo wesher why --interface lab db1\n")
+
+
+@pytest.mark.parametrize("fault", [fault for fault in Fault if fault.cause], ids=lambda fault: fault.name)
+def test_a_test_can_expect_any_fault_without_its_values(fault: Fault) -> None:
+    printed = fault(**dict.fromkeys(fault.fields, Name("db1")))
+    assert (str(printed), printed.cause) == (expect(fault), expect_cause(fault))
+    assert not expect_cause(fault).is_in("db1: everything is fine")
+
+
+def test_an_expected_fault_fits_no_other_code_or_value() -> None:
+    printed = str(Fault.TCP_CLOSED(endpoint="192.0.2.1:7946", name="db1", port=7946))
+    assert_reports(f"warning: {printed}\n", Fault.TCP_CLOSED, name="db1")
+    assert f"warning: {printed}" != expect_fix(Fault.TCP_CLOSED)
+    for fault, name in ((Fault.UDP_CLOSED, "db1"), (Fault.TCP_CLOSED, "db2"), (Fault.TCP_CLOSED, "d.1")):
+        with pytest.raises(AssertionError, match=fault.name):
+            assert_reports(printed, fault, name=name)
+    with pytest.raises(TypeError, match="no field host"):
+        expect(Fault.TCP_CLOSED, host="db1")
