@@ -6,6 +6,8 @@ import json
 from typing import NamedTuple
 
 from tests.lab import Node, until
+from tests.lab.faults import Wording, as_wording, expect_cause, expect_fix
+from wesher.faults import Fault
 
 
 class Answer(NamedTuple):
@@ -32,14 +34,14 @@ def assert_good(node: Node, other: Node) -> None:
     until(lambda: set(why(node, other.name).links.values()) == {"ok"}, 30, "no link is broken")
 
 
-def find(node: Node, other: Node, words: str) -> Answer:
+def find(node: Node, other: Node, words: str | Wording) -> Answer:
     """Wait until `wesher why` names a cause with these words, and return its answer. No remedy asks for a forwarded
     port, or for an option that NAT traversal makes unnecessary."""
     found: list[Answer] = []
 
     def look() -> bool:
         found[:] = [why(node, other.name)]
-        return words in found[0].text
+        return as_wording(words).is_in(found[0].text)
 
     until(look, 60, f"{node.name} finds: {words}")
     assert not any(word in found[0].remedy for word in ("forward", "--advertise-addr", "--keepalive"))
@@ -49,10 +51,10 @@ def find(node: Node, other: Node, words: str) -> Answer:
 def assert_blocked(hidden: Node, public: Node) -> None:
     """Check the remedies for a tunnel that a hidden member cannot open. The public one cannot ask it, and names the
     command for it. This command has both remedies."""
-    found = find(public, hidden, "has not opened its tunnel to")
-    assert found.remedy.endswith(f"if it is already running, run this on that node: sudo wesher why {public.name}")
-    found = find(hidden, public, "no packets from")
-    assert found.remedy.startswith(f"open UDP port 51820 on {public.name}; if it is already open, allow outbound")
+    found = find(public, hidden, expect_cause(Fault.HIDDEN_SILENT))
+    assert found.remedy == expect_fix(Fault.HIDDEN_SILENT, name=hidden.name, other=public.name)
+    found = find(hidden, public, expect_cause(Fault.HIDDEN_BLOCKED))
+    assert found.remedy == expect_fix(Fault.HIDDEN_BLOCKED, name=public.name, hidden=hidden.name, port=51820)
 
 
 def findings(node: Node) -> list[str]:

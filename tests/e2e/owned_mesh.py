@@ -10,8 +10,10 @@ import pytest
 
 from tests.e2e.mesh import ask, await_mesh, managed_names, peer_keys, public_key, send, start, status
 from tests.lab import Daemon, Node, until
+from tests.lab.faults import Wording, as_wording, expect_cause
 from tests.lab.owner import Owner, as_argument
 from wesher.control.answers import AcceptedStatements, MemberList
+from wesher.faults import Fault
 from wesher.wire.extensions import SignedStatement
 
 OWNER, OTHER_OWNER = Owner(), Owner(b"another owner has another key ..")
@@ -86,13 +88,18 @@ def problems(node: Node) -> str:
     return " ".join(map(str, status(node)["problems"]))
 
 
-def find(node: Node, words: str, *command: str) -> str:
+def is_turned_away(node: Node) -> bool:
+    """Return whether the node has learned that its own key is revoked."""
+    return expect_cause(Fault.EVICTED_HERE).is_in(problems(node))
+
+
+def find(node: Node, words: str | Wording, *command: str) -> str:
     """Run a command until it prints a line with these words, and return this line."""
     found: list[str] = []
 
     def look() -> bool:
         lines = node.wesher(*(command or ("status", "--check")), check=False).stdout.splitlines()
-        found[:] = [line for line in lines if words in line]
+        found[:] = [line for line in lines if as_wording(words).is_in(line)]
         return bool(found)
 
     until(look, 20, f"{node.name} prints: {words}")

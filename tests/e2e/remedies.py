@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tests.e2e.mesh import start, status
 from tests.lab import Node, until
+from tests.lab.faults import Wording, as_wording
 from tests.lab.lab import wesher_command
 
 
@@ -29,13 +30,13 @@ class Machine:
         self.daemon.signal(number)
         self.daemon.wait(20)
 
-    def find(self, words: str) -> str:
+    def find(self, words: str | Wording) -> str:
         """Wait until `status --check` prints a line with these words, and return it."""
         found: list[str] = []
 
         def look() -> bool:
             lines = self.node.wesher("status", "--check", check=False).stdout.splitlines()
-            found[:] = [line for line in lines if words in line]
+            found[:] = [line for line in lines if as_wording(words).is_in(line)]
             return bool(found)
 
         until(look, 40, f"{self.node.name} reports: {words}")

@@ -15,6 +15,8 @@ from tests.e2e.mesh import managed_names, rename, start
 from tests.e2e.owned_mesh import OWNED, approve, start_approved
 from tests.lab import Lab, Node, until
 from tests.lab.datagrams import stream_datagrams
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER
 
 pytestmark = pytest.mark.root
@@ -51,7 +53,7 @@ def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) 
     assert [count_netfilter_sockets(daemon.pid) for daemon in (ruled, plain)] == [1, 0]
     assert "access rules: web*:5432" in database.wesher("status").stdout.splitlines()
     assert why(web, "db1:22").text == "the access rules of db1 do not allow web1 to reach port 22"
-    assert why(web, "db1:5432").text == "db1 is refusing connections to TCP port 5432"
+    assert why(web, "db1:5432").text == expect_cause(Fault.SERVICE_REFUSES, name="db1", port=5432)
     until(lambda: not any(map(findings, lab.nodes)), 30, "no node reports a problem")
 
     ruled.signal(signal.SIGTERM)

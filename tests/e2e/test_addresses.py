@@ -14,7 +14,9 @@ from privhelper.addressing import Network, derive, is_edge
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import INTERFACE, await_mesh, managed_names, overlay_addresses, rename, start, status
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect, expect_cause
 from tests.lab.turns import on_ipv4
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -130,17 +132,14 @@ def test_a_node_that_finds_no_free_address_keeps_its_own_and_reports_the_problem
     await_mesh([first, second])
     daemon = start(third, "--join", first.address, *options)
 
-    until(lambda: "no other address it can use" in "".join(status(third)["problems"]), 15, "it reports the problem")
+    until(lambda: expect(Fault.ADDRESS_TAKEN) in status(third)["problems"], 15, "it reports the problem")
     (problem,) = status(third)["problems"]
     (address,) = overlay_addresses(third)
     holder = next(node for node in (first, second) if overlay_addresses(node) == {address})
-    assert problem == (
-        f"overlay address {address} belongs to {holder.name}, which claimed it first, and this node has no other "
-        "address it can use; use a larger --overlay-net, or rename one of the two hosts"
-    )
+    assert problem == expect(Fault.ADDRESS_TAKEN, address=address, name=holder.name)
     check = third.wesher("status", "--check", check=False)
     assert (check.returncode, problem in check.stdout) == (4, True)
-    assert daemon.stderr_text().count("no other address it can use") == 1
+    assert expect_cause(Fault.ADDRESS_TAKEN).count_in(daemon.stderr_text()) == 1
     await_mesh([first, second])
 
 
@@ -179,11 +178,8 @@ def test_the_later_of_two_nodes_with_the_same_given_address_reports_the_problem(
     until(lambda: status(first)["node"]["uptime_s"] > 1.5, 10, "a claim is dated by the second")
     start(second, *options, "--join", first.address)
 
-    problem = (
-        f"overlay address 10.20.30.5 belongs to {first.name}, which claimed it first, but --address assigns it to this "
-        "node; "
-    )
-    until(lambda: "".join(status(second)["problems"]).startswith(problem), 15, "the later node reports the problem")
+    problem = expect(Fault.GIVEN_ADDRESS_TAKEN, address="10.20.30.5", name=first.name)
+    until(lambda: status(second)["problems"][:1] == [problem], 15, "the later node reports the problem")
     assert overlay_addresses(first) == overlay_addresses(second) == {"10.20.30.5"}
     assert status(first)["problems"] == []
 
@@ -197,7 +193,7 @@ def test_a_node_without_static_addresses_refuses_a_member_with_a_given_address(m
 
     until(lambda: status(plain)["refused"], 15, "it is refused")
     (refused,) = status(plain)["refused"]
-    assert (refused["name"], refused["peer_reason"]) == (given.name, "overlay address is not derived from the name")
+    assert (refused["name"], refused["peer_reason"]) == (given.name, expect_cause(Fault.PEER_NOT_DERIVED))
     assert "--static-addresses" in plain.wesher("status", "--check", check=False).stdout
 
 

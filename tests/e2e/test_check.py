@@ -26,8 +26,10 @@ from tests.e2e.mesh import (
 from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect
 from tests.lab.installation import is_release
 from tests.lab.turns import on_ipv4
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -289,8 +291,8 @@ def test_a_check_tries_the_contacts_and_does_not_disturb_them(lab: Lab) -> None:
         f"{first.address} responds at {first.address}:7946 over TCP and UDP, and can reach this node in return",
     )
     assert silent[0] == "warning"
-    assert silent[1].startswith(f"{third.address}: nothing is listening on {third.address}:7946, or ")
+    assert silent[1] == f"{third.address}: " + expect(Fault.NOT_RUNNING, endpoint=f"{third.address}:7946")
     assert unknown[0] == "warning"
-    assert unknown[1].startswith("nobody.invalid: the name cannot be resolved")
+    assert unknown[1] in ["nobody.invalid: " + expect(fault) for fault in (Fault.UNRESOLVED, Fault.NO_NAME_SERVER)]
     assert own == ("ok", f"{second.address} is this node itself, and is skipped")
     assert (daemon.alive(), daemon.stderr_text(), status(first)["mesh"]["size"]) == (True, "", 1)

@@ -9,7 +9,9 @@ from tests.e2e.firewall import FILTER, ONLY_ANSWERS, dropping, rules
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, KEY_FILE, USERS, start, status
 from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.lab import Lab, until
+from tests.lab.faults import assert_reports, expect, expect_cause
 from tests.lab.turns import on_ipv4
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, on_ipv4]
 
@@ -23,17 +25,13 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) ->
     dropping(first, "udp dport 7946")
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
-    assert (
-        "192.168.77.1:7946 responds over TCP but not over UDP; either end may be dropping"
-        in checked.of("warning")["join"]
-    )
+    assert_reports(checked.of("warning")["join"], Fault.UDP_CLOSED, endpoint="192.168.77.1:7946")
 
     dropping(first, "tcp dport 7946")
     checked = check_join(second, first)
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
-    assert (
-        "192.168.77.1:7946 responds over UDP but not over TCP; on 192.168.77.1, open TCP port 7946"
-        in checked.of("warning")["join"]
+    assert_reports(
+        checked.of("warning")["join"], Fault.TCP_CLOSED, endpoint="192.168.77.1:7946", name="192.168.77.1", port=7946
     )
 
     rules(first, FILTER.format(policy="accept", rules="udp dport 51820 reject"))
@@ -61,7 +59,7 @@ def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab, beg
 
     assert (checked.code, set(checked.of("warning"))) == (0, {"join"})
     said, _, commands = checked.of("warning")["join"].partition("; open the ports on this host: ")
-    assert said.endswith("but its own requests are not reaching this host")
+    assert said == expect_cause(Fault.ONLY_ANSWERS_ARRIVE)
     assert checked.of("ok")["ports"].endswith(f", run: {commands}")
     second.run("sh", "-ec", commands.replace("sudo ", ""))  # the test is root
     checked = check_join(second, first)
@@ -84,9 +82,8 @@ def test_a_check_names_the_mtu_for_a_narrow_path(lab: Lab, version: int, fitting
     checked = check(second, *options)
 
     assert (checked.code, set(checked.of("warning"))) == (0, {"path mtu"})
-    assert checked.of("warning")["path mtu"] == (
-        f"the path MTU to {addresses[0]} is too small for tunnels with --mtu 1420; on both nodes, "
-        f"restart wesher with --mtu {fitting}"
+    assert checked.of("warning")["path mtu"] == expect(
+        Fault.PATH_TOO_NARROW, name=addresses[0], old_mtu=1420, mtu=fitting
     )
     checked = check(second, *options, "--mtu", str(fitting))
     assert checked.of("warning") == {}

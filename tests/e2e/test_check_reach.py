@@ -9,6 +9,8 @@ import pytest
 from tests.e2e.checks import check_join, mesh_of_one
 from tests.e2e.mesh import start, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
+from tests.lab.faults import assert_reports
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -62,10 +64,7 @@ def test_a_firewall_of_this_host_gets_the_command_that_opens_it(pair: tuple[Lab,
     mesh_of_one(server)
     checked = check_join(machine, server)
     assert checked.of("ok")["address"] == HIDDEN
-    assert (
-        "but its own requests are not reaching this host; open the ports on this host: "
-        in checked.of("warning")["join"]
-    )
+    assert_reports(checked.of("warning")["join"], Fault.ONLY_ANSWERS_ARRIVE)
 
 
 def test_a_fixed_address_must_be_reached(pair: tuple[Lab, Node, Node]) -> None:
@@ -75,5 +74,5 @@ def test_a_fixed_address_must_be_reached(pair: tuple[Lab, Node, Node]) -> None:
     close_firewall(machine)
     mesh_of_one(server)
     checked = check_join(machine, server, "--bind-addr", machine.address)
-    assert "its own requests are not reaching this host" in checked.of("warning")["join"]
+    assert_reports(checked.of("warning")["join"], Fault.ONLY_ANSWERS_ARRIVE)
     assert f"{machine.address} is advertised" in checked.of("ok")["address"]

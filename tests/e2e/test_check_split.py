@@ -16,7 +16,9 @@ from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, K
 from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect
 from tests.lab.lab import wesher_command
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -112,7 +114,8 @@ def test_one_check_can_cover_helper_and_agent(node: Node) -> None:
     assert good["wireguard"] == f"wireguard-go, already running on interface {INTERFACE}"
     assert good["hosts file"] == "/etc/hosts can be written"
     assert " in 10.9.0.0/16" in good["overlay"]
-    assert checked.of("warning")["join"].startswith("nobody.invalid: the name cannot be resolved")
+    unresolved = ["nobody.invalid: " + expect(fault) for fault in (Fault.UNRESOLVED, Fault.NO_NAME_SERVER)]
+    assert checked.of("warning")["join"] in unresolved
 
 
 def test_a_host_without_systemd_has_no_service_to_check(node: Node) -> None:

@@ -31,8 +31,10 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import as_user, helper_socket, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import assert_reports
 from tests.lab.helper_protocol import Bye, Hello, encode_request
 from tests.lab.lab import wesher_command
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -170,7 +172,7 @@ def test_a_dhcp_server_cannot_replace_a_working_tunnel(exposed: Pair, what: str)
 
     until(lambda: any(network in problem for problem in status(exposed.sender)["problems"]), 10, "status names it")
 
-    assert "set its route's protocol to static" in exposed.sender.wesher("status", "--check", check=False).stdout
+    assert_reports(exposed.sender.wesher("status", "--check", check=False).stdout, Fault.NETWORK_OVERLAPS)
     assert exposed.sender.ping(exposed.receiver.name)
     exposed.assert_nothing_in_clear()
     for route in routes:

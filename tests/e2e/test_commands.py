@@ -9,7 +9,9 @@ import pytest
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, INTERFACE, start, start_mesh
 from tests.e2e.split import as_user
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
+from wesher.faults import Fault
 from wesher.version import VERSION
 
 pytestmark = pytest.mark.root
@@ -59,7 +61,7 @@ def test_a_node_that_no_contact_answers_is_degraded(lab: Lab) -> None:
     until(lambda: check(first)[0] in (0, 4), 10, "node1 is up")
     status, findings = check(first)
     assert (4, 1) == (status, len(findings))
-    assert findings[0].startswith(f"not joined: no response yet from {second.address}: nothing is listening on ")
+    assert findings[0] == expect_cause(Fault.NO_ANSWER, names=second.address) + ": " + expect(Fault.NOT_RUNNING)
     start(second)
     until(lambda: check(first) == (0, []), 30, "joined")
 
@@ -91,13 +93,9 @@ def test_a_node_that_cannot_write_its_state_file_is_degraded(lab: Lab) -> None:
     start(other, "--join", node.address)
     until(lambda: check(node)[0] == 4, 15, "the check reports the file")
     (finding,) = check(node)[1]
-    assert finding.startswith(f"state file {file} cannot be written: ")
-    assert finding.endswith("; free up disk space or make the file writable")
+    assert finding == expect(Fault.STATE_NOT_WRITTEN, path=file)
     rotated = node.wesher("key", "rotate", check=False)
-    assert (rotated.returncode, rotated.stderr) == (
-        1,
-        "wesher: error: the state file cannot be written (see the log); nothing has changed\n",
-    )
+    assert (rotated.returncode, rotated.stderr) == (1, "wesher: error: " + expect(Fault.KEY_NOT_SAVED) + "\n")
     node.run("sh", "-c", f"rmdir {file} && mv /tmp/kept {file}")
     until(lambda: node.wesher("key", "rotate", check=False).returncode == 0, 30, "there is room for a key")
     assert check(node) == (0, [])

@@ -10,6 +10,8 @@ import pytest
 
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, await_mesh, start, states, status
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import Wording, as_wording, expect_cause
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -21,13 +23,15 @@ def watch(node: Node) -> Daemon:
     return node.start("events", "--json")
 
 
-def await_event(watching: Daemon, kind: str, member: str | None = None, *, detail: str = "", times: int = 1) -> None:
+def await_event(
+    watching: Daemon, kind: str, member: str | None = None, *, detail: str | Wording = "", times: int = 1
+) -> None:
     """Wait until the command has printed this event so many times. `detail` is the beginning of the event's detail."""
 
     def has_happened() -> bool:
         events = map(json.loads, watching.stdout_text().splitlines())
         found = [event for event in events if (event["kind"], event["member"]) == (kind, member)]
-        return [(event["detail"] or "").startswith(detail) for event in found] == [True] * times
+        return [as_wording(detail).is_start_of(event["detail"] or "") for event in found] == [True] * times
 
     until(has_happened, 40, f"{kind} {member or ''}")
 
@@ -74,7 +78,7 @@ def test_a_problem_is_an_event_and_the_command_ends_with_the_daemon(make_lab: Ca
     first, second = make_lab(2).nodes
     watching = watch(first)
     file = "/var/lib/wesher/wgoverlay.json"
-    problem = f"state file {file} cannot be written: "
+    problem = expect_cause(Fault.STATE_NOT_WRITTEN, path=file)
     first.run("sh", "-c", f"mv {file} /tmp/kept && install -d -o {AGENT_UID} {file}")
     start(second, "--join", first.address)
     await_event(watching, "problem", detail=problem)

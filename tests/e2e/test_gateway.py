@@ -16,8 +16,10 @@ import pytest
 
 from tests.e2e.mesh import managed_names, public_key, start, start_mesh, status
 from tests.lab import Daemon, Lab, Node, pages, until
+from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import inside
+from wesher.faults import Fault
 from wesher.gateway.guests import Guest, add_guest
 from wesher.gateway.system import has_rule_for
 from wesher.options import GUESTS_FILE
@@ -494,7 +496,7 @@ def test_packets_for_a_subnet_never_follow_the_default_route(router: Router, los
     gateway.inside.ip(loss)
     assert gateway.ping("172.20.7.50")
     assert not member.ping("172.20.7.50")
-    assert "no specific route to it" in gateway.wesher("gateway").stderr
+    assert_reports(gateway.wesher("gateway").stderr, Fault.GATEWAY_NO_ROUTE)
     assert not member.ping("172.20.7.50")
     gateway.run("ip", "route", "add", OFFICE, "via", "172.20.8.50")
     assert gateway.wesher("gateway").stderr == ""
@@ -684,7 +686,7 @@ def test_the_check_of_a_gateway_names_what_is_missing(lab: Lab) -> None:
         lines = gateway.wesher("check", "--routes", OFFICE, check=False).stdout.splitlines()
         return "".join(line for line in lines if " forwarding " in line)
 
-    assert "`wesher gateway` has failed or has not been run" in gateway.wesher("status", "--check", check=False).stdout
+    assert_reports(gateway.wesher("status", "--check", check=False).stdout, Fault.GATEWAY_NOT_SET_UP)
     assert "packets from the mesh to 172.20.7.0/24 are not forwarded" in check()
     gateway.run("sh", "-euc", check().partition("; run: sudo ")[2].replace("wesher", wesher_command(), 1))
     assert check() == ""

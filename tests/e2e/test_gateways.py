@@ -11,8 +11,10 @@ import pytest
 from tests.e2e.mesh import ask, managed_names, start, status
 from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
+from tests.lab.faults import expect
 from tests.lab.office import Office
 from wesher.control.answers import MemberList
+from wesher.faults import Fault
 from wesher.gateway.verdicts import VERDICTS_FILE
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -92,14 +94,14 @@ def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> Non
     until(lambda: member.ping(office.host), 10, "the member reaches the network")
     start(second, "--join", first.address, "--routes", office.net)
 
-    def reports(reason: str) -> bool:
-        return reason in first.wesher("status", "--check", check=False).stdout
+    def reports(reason: Fault) -> bool:
+        return expect(reason).is_in(first.wesher("status", "--check", check=False).stdout)
 
     sysctl = "sysctl -w net.ipv4.conf.office.forwarding="
     for cause, reason, fix in (
-        ("iptables -A FORWARD -j REJECT", "another firewall", "iptables -I FORWARD -j ACCEPT"),
-        (f"ip route del {office.net} dev office", "has no specific route", f"ip route add {office.net} dev office"),
-        (f"{sysctl}0", "forwarding is disabled", f"{sysctl}1"),
+        ("iptables -A FORWARD -j REJECT", Fault.GATEWAY_BLOCKED, "iptables -I FORWARD -j ACCEPT"),
+        (f"ip route del {office.net} dev office", Fault.GATEWAY_NO_ROUTE, f"ip route add {office.net} dev office"),
+        (f"{sysctl}0", Fault.GATEWAY_SYSCTL_OFF, f"{sysctl}1"),
     ):
         first.run(*cause.split())
         until(partial(reports, reason), 20, f"the gateway says: {reason}")
@@ -109,7 +111,7 @@ def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> Non
 
     watcher.kill()
     first.write(VERDICTS_FILE, b"0\n" + first.read(VERDICTS_FILE).partition(b"\n")[2], 0o644)  # skip the wait
-    until(partial(reports, "has stopped checking"), 20, "the verdict has expired")
+    until(partial(reports, Fault.GATEWAY_UNWATCHED), 20, "the verdict has expired")
     first.wesher("gateway", "--routes", office.net)
     until(lambda: not status(first)["problems"], 10, "the gateway is healthy again")
 

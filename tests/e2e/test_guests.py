@@ -14,6 +14,8 @@ from tests.e2e.diagnosis import why
 from tests.e2e.guests import FILE, LINK, connect
 from tests.e2e.mesh import await_mesh, managed_names, overlay_addresses, start, start_mesh, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -110,7 +112,7 @@ def test_a_guest_whose_target_has_no_route_gets_a_warning_and_why_knows_both(gue
     add = ("guest", "add", "--endpoint", server.address, "--reach")
     assert "warning" not in server.wesher(*add, f"{NAS},{DESK}", "laptop").stderr
     assert "default route leads to 192.168.44.5/32; " in server.wesher(*add, "192.168.44.5", "tablet").stderr
-    assert "no node advertises a subnet" in why(server, "192.168.44.5").text
+    assert why(server, "192.168.44.5").text == expect_cause(Fault.NO_SUBNET, name="192.168.44.5")
     assert "tablet is a guest" in server.wesher("why", "tablet", check=False).stderr
 
 

@@ -16,7 +16,9 @@ from tests.e2e.layouts import Layout
 from tests.e2e.mesh import USERS, await_mesh, join_up, move, public_key, start, start_mesh, states, status
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect
 from tests.lab.turns import on_ipv4
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -243,11 +245,7 @@ def test_a_node_that_gets_its_lost_address_back_is_a_member_again(make_lab: Call
     node.run("ip", "address", "flush", "dev", "eth0", "scope", "global")
     for other in others:
         until(lambda o=other: others_are(o, [node], "failed"), 30, f"{other.name} considers it failed")
-    until(
-        lambda: any("no longer has the address" in problem for problem in status(node)["problems"]),
-        5,
-        "it reports the reason",
-    )
+    until(lambda: expect(Fault.ADDRESS_LOST) in status(node)["problems"], 5, "it reports the reason")
     node.run("ip", "address", "add", f"{node.address}/24", "dev", "eth0")
     for other in others:
         until(lambda o=other: others_are(o, [node], "alive"), 30, f"{other.name} has it again")
@@ -272,11 +270,7 @@ def test_a_node_with_bind_iface_waits_until_the_interface_has_its_address_again(
     running = join_up(start, nodes, "--bind-iface", "eth0")
     node.run("ip", "address", "del", f"{node.address}/24", "dev", "eth0")
     until(lambda: others_are(other, [node], "failed"), 30, "it is considered failed")
-    until(
-        lambda: any("no longer has the address" in problem for problem in status(node)["problems"]),
-        5,
-        "it reports the reason",
-    )
+    until(lambda: expect(Fault.ADDRESS_LOST) in status(node)["problems"], 5, "it reports the reason")
     node.run("ip", "address", "add", f"{node.address}/24", "dev", "eth0")
     until(lambda: others_are(other, [node], "alive"), 30, "it is back")
     assert running[0].alive()

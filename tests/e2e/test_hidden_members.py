@@ -14,6 +14,8 @@ from tests.e2e.mesh import announced, await_mesh, managed_names, start, status
 from tests.e2e.owned_mesh import OWNED, Begin, approve, start_signed, with_and_without_owner
 from tests.e2e.split import start_agent, start_split
 from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -239,7 +241,7 @@ def test_a_hidden_node_waits_for_the_approval_of_an_owner(make_lab: MakeLab) -> 
     Router(lab, [laptop])
     start_signed([public])
     start(laptop, "--join", public.address, *OWNED)
-    until(lambda: "no owner has approved it" in str(status(laptop)["problems"]), 20, "it waits")
+    until(lambda: expect_cause(Fault.NOT_SIGNED_HERE).is_in(str(status(laptop)["problems"])), 20, "it waits")
     assert laptop.name not in managed_names(public)
     approve(public, laptop)
     await_mesh(lab.nodes)

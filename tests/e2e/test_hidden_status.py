@@ -10,6 +10,8 @@ from tests.e2e.diagnosis import assert_blocked, find, findings
 from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import await_mesh, start, start_mesh, status
 from tests.lab import Kind, Lab, Node, Router, close_firewall, make_public, until
+from tests.lab.faults import Wording, assert_reports, expect, expect_cause, expect_fix
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -47,16 +49,16 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     start(desk, "--join", web.address)
     start(laptop, "--join", web.address)
 
-    expected = f"{laptop.name} and {desk.name} are behind NAT, and no public node is acting as a relay; "
-    until(lambda: [line.startswith(expected) for line in findings(desk)] == [True], 30, "the relay is missing")
+    expected = expect(Fault.NO_RELAY, names=laptop.name, other_name=desk.name)
+    until(lambda: findings(desk) == [expected], 30, "the relay is missing")
     assert findings(web) == []
-    found = find(desk, laptop, "are behind NAT, and no public node is acting as a relay")
-    assert found.remedy == "on a public node that is not a Go node, restart wesher without --no-relay, --bind-addr"
+    found = find(desk, laptop, expect_cause(Fault.NO_RELAY))
+    assert found.remedy == expect_fix(Fault.NO_RELAY)
 
     frugal.kill()
-    begins = ["no public node is responding, ", f"{web.name} failed "]
-    until(lambda: [*map(str.startswith, findings(desk), begins)] == [True, True], 60, "the public member is gone")
-    assert find(desk, laptop, "no public node is responding").remedy.startswith("start a public node")
+    begins = [expect(Fault.NO_PUBLIC_MEMBER), expect_cause(Fault.FAILED, name=web.name)]
+    until(lambda: [*map(Wording.is_start_of, begins, findings(desk))] == [True, True], 60, "the public member is gone")
+    assert find(desk, laptop, expect_cause(Fault.NO_PUBLIC_MEMBER)).remedy == expect_fix(Fault.NO_PUBLIC_MEMBER)
 
     start(web)
     await_mesh(lab.nodes)
@@ -77,12 +79,11 @@ def test_a_public_node_reports_the_closed_port_that_hidden_ones_need(lab: Lab) -
     start(web2, "--join", web1.address, "--no-relay")
     start(desk, "--join", web1.address)
 
-    at_web = f"no packets are arriving through the tunnel from {desk.name}; the cause may be at either end: "
-    at_desk = (
-        f"the tunnel to {web1.name} is down: no packets from {desk.name} are reaching {web1.name} through the tunnel; "
-    )
-    until(lambda: [line.startswith(at_web) for line in findings(web1)] == [True], 30, f"{web1.name} names its port")
-    until(lambda: [line.startswith(at_desk) for line in findings(desk)] == [True], 30, f"{desk.name} names it, too")
+    at_web = expect(Fault.HIDDEN_ALL_SILENT, names=desk.name)
+    blocked = expect(Fault.HIDDEN_BLOCKED, hidden=desk.name, name=web1.name)
+    at_desk = expect_cause(Fault.TUNNEL_DOWN, name=web1.name) + ": " + blocked
+    until(lambda: findings(web1) == [at_web], 30, f"{web1.name} names its port")
+    until(lambda: findings(desk) == [at_desk], 30, f"{desk.name} names it, too")
     assert findings(web2) == []
     assert_blocked(desk, web1)
 
@@ -103,9 +104,8 @@ def test_a_network_that_blocks_udp_is_not_blamed_on_the_servers_ports(lab: Lab) 
         "table ip web { chain pass { type filter hook forward priority filter - 1; meta l4proto udp drop; }; }"
     )
 
-    blocked = f"UDP is not getting through between this host and {web.name}, although it works for {desk.name}; "
     at_laptop, at_web = "\n".join(findings(laptop)), "\n".join(findings(web))
-    assert blocked in at_laptop
+    assert_reports(at_laptop, Fault.UDP_BLOCKED, name=web.name, other=desk.name)
     assert laptop.name in at_web
     assert "open UDP port" not in at_laptop + at_web
 

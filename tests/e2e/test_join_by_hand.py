@@ -14,6 +14,8 @@ from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import USERS, await_mesh, start, status
 from tests.e2e.owned_mesh import approve, start_approved
 from tests.lab import Lab, Node, until, wesher_command
+from tests.lab.faults import expect
+from wesher.faults import Fault
 from wesher.joining.token import decode_token, encode_token
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
@@ -34,7 +36,7 @@ def test_the_printed_command_joins_the_mesh_now_and_after_a_restart(make_lab: Ca
     second.write(SETTINGS, own)
 
     refused = join(second, encode_token(replace(decode_token(token), cluster_key=bytes(32))))
-    assert (refused.returncode, "different cluster key" in refused.stderr) == (1, True), refused
+    assert (refused.returncode, expect(Fault.OLD_TOKEN).is_in(refused.stderr)) == (1, True), refused
     assert (second.read(SETTINGS), second.run("ls", "/var/lib").stdout) == (own, "")
 
     done = join(second, token)

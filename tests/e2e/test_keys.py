@@ -25,7 +25,9 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import expect
 from wesher.control.answers import Keys
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -178,8 +180,8 @@ def test_a_node_drops_the_old_key_when_its_grace_is_over(make_lab: Callable[[int
     assert "was dropped" in running[1].stderr_text()
 
     start(away, "--join", first.address)
-    problem = f"not joined: a host in --join has a different cluster key ({first.address}); if both hosts belong"
-    until(lambda: "".join(status(away)["problems"]).startswith(problem), 15, "it reports the problem")
+    problem = expect(Fault.OTHER_KEY, names=first.address)
+    until(lambda: status(away)["problems"][:1] == [problem], 15, "it reports the problem")
     away.write("/run/new.key", new.encode())
     away.wesher("key", "rotate", "--key-file", "/run/new.key")
     until(lambda: states(away).get(first.name) == "alive", 30, "it is back")

@@ -29,8 +29,10 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import as_user, start_agent, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import expect
 from tests.lab.installation import find_python
 from wesher.control.answers import MemberList
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -97,10 +99,7 @@ def test_the_forget_command_removes_a_failed_member_from_every_node(make_lab: Ca
     assert running[2].wait(10) == 0
     refused = first.wesher("forget", lost.name, check=False)
     assert (refused.returncode, refused.stdout) == (1, "")
-    assert refused.stderr == (
-        f"wesher: error: {lost.name} is alive; run this on that node first: sudo wesher leave; if it was stolen, "
-        f"have the owner run: wesher-owner HOST revoke {lost.name}\n"
-    )
+    assert refused.stderr == "wesher: error: " + expect(Fault.IS_ALIVE, name=lost.name) + "\n"
     assert first.wesher("forget", "nobody", check=False).returncode == 1
     running[3].kill()
     for node in here:

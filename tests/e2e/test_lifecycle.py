@@ -36,7 +36,9 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
 from tests.lab import Daemon, Lab, Node, bound, children, command_line, until, wesher_command
+from tests.lab.faults import assert_reports, expect_cause
 from tests.lab.turns import in_turn
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -130,9 +132,9 @@ def test_a_new_local_network_withdraws_the_peers_whose_addresses_it_covers(pair:
 
     until(lambda: not peer_keys(node) and not overlay_routes(node), 10, "the peer is withdrawn")
     until(lambda: not managed_names(node), 1, "and its hosts line")
-    reason = "overlay address is within one of this host's local networks"
+    reason = expect_cause(Fault.PEER_LOCAL_NETWORK)
     until(lambda: [(r["name"], r["peer_reason"]) for r in status(node)["refused"]] == [(other.name, reason)], 5, "why")
-    until(lambda: reason in running.stderr_text(), 1, "the log names the reason")
+    until(lambda: reason.is_in(running.stderr_text()), 1, "the log names the reason")
     assert states(node) == {other.name: "alive"}
 
     node.run("ip", "route", "del", network, "dev", "eth0")
@@ -159,7 +161,7 @@ def test_a_separate_helper_never_takes_over_an_existing_interface(make_lab: Call
     assert helper.wait(10) == 1
     (line,) = helper.stderr_text().splitlines()
     assert line.startswith("wesher: error: ")
-    assert f"ip link del dev {INTERFACE}" in line
+    assert_reports(line, Fault.INTERFACE_EXISTS, name=INTERFACE)
     assert before == node.run("ip", "-o", "-details", "link").stdout
 
 

@@ -23,6 +23,8 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.lab import Lab, until
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -194,7 +196,7 @@ def test_a_peer_is_refused_if_the_operator_has_a_route_to_its_address(make_lab: 
     until(lambda: status(first)["refused"], 10, "the peer is refused")
 
     refused = {entry["name"]: entry["peer_reason"] for entry in status(first)["refused"]}
-    assert refused == {second.name: "overlay address is within one of this host's local networks"}
+    assert refused == {second.name: expect_cause(Fault.PEER_LOCAL_NETWORK)}
     assert before == first.run("ip", "route").stdout
     assert not managed_names(first)
 
@@ -211,7 +213,7 @@ def test_a_replaced_hosts_file_is_not_changed(make_lab: Callable[[int], Lab]) ->
     before = first.hosts()
 
     start(second, "--join", first.address)
-    until(lambda: "hosts file has been replaced" in daemon.stderr_text(), 10, "the log reports it")
+    until(lambda: expect_cause(Fault.HOSTS_REPLACED).is_in(daemon.stderr_text()), 10, "the log reports it")
 
     until(lambda: len(peer_keys(first)) == 1, 10, "the tunnel does not depend on the file")
     assert before == first.hosts()

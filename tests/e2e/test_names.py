@@ -10,6 +10,8 @@ import pytest
 from tests.e2e.layouts import LAUNCHED, Layout
 from tests.e2e.mesh import await_mesh, peer_keys, pings_by_name, public_key, rename, states, status
 from tests.lab import Lab, until
+from tests.lab.faults import expect
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -29,14 +31,11 @@ def test_the_later_of_two_nodes_with_one_name_reports_the_problem(
     daemon = layout.start(later, "--join", first.address)
 
     announced = status(earlier)["node"]["gossip_addr"].rpartition(":")[0].strip("[]")
-    problem = (
-        f"not joined: the node at {announced} has the same name, {name}; rename this host and restart wesher; if "
-        "that was this node's previous address, wait a minute"
-    )
+    problem = expect(Fault.NAME_TAKEN, address=announced, name=name)
     until(lambda: status(later)["problems"] == [problem], 15, "it reports the problem")
-    until(lambda: daemon.stderr_text().count(problem) == 1, 5, "its log has the problem too")
+    until(lambda: problem.count_in(daemon.stderr_text()) == 1, 5, "its log has the problem too")
     check = later.wesher("status", "--check", check=False)
-    assert (check.returncode, problem in check.stdout) == (4, True)
+    assert (check.returncode, problem.is_in(check.stdout)) == (4, True)
     assert status(earlier)["problems"] == status(first)["problems"] == []
 
     daemon.signal(signal.SIGTERM)
@@ -65,8 +64,8 @@ def test_two_nodes_with_one_name_that_join_only_each_other_both_report_the_probl
     LAUNCHED.start(one, "--join", other.address)
     LAUNCHED.start(other, "--join", one.address)
     for node, namesake in ((one, other), (other, one)):
-        taken = f"not joined: the node at {namesake.address} has the same name, twin; "
-        until(lambda n=node, t=taken: status(n)["problems"][0].startswith(t), 15, "it reports the problem")
+        taken = expect(Fault.NAME_TAKEN, address=namesake.address, name="twin")
+        until(lambda n=node, t=taken: status(n)["problems"][0] == t, 15, "it reports the problem")
         until(lambda n=node: len(status(n)["problems"]) == 1, 15, "it reports nothing else")
 
 

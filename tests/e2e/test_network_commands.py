@@ -14,6 +14,8 @@ from tests.e2e.diagnosis import findings, why
 from tests.e2e.mesh import managed_names, start, status
 from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect, expect_cause, expect_fix
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -60,19 +62,16 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     start(member, "--join", first.address, "--accept-routes", f"{NETWORK},{OFFICE},{cluster}")
     until(lambda: status(member)["peers"], 10, "it has joined")
     assert why(member, "10.42.0.9").link == "gateway"  # even before the agent calls it a problem
-    missing = f"{OFFICE}: no node advertises this subnet; on a node attached to it, restart wesher with --routes NET"
-    until(lambda: [line.startswith(missing) for line in findings(member)] == [True], 30, "one network is missing")
+    missing = expect(Fault.NETWORK_MISSING, address=OFFICE)
+    until(lambda: findings(member) == [missing], 30, "one network is missing")
     office = OFFICE.replace("/16", "/24")
     daemon = start(second, "--join", first.address, "--routes", f"{NETWORK}=172.20.7.2,{office}")
     wrong = [
-        f"{OFFICE}: {second.name} advertises {office} instead; use exactly the same subnet on both nodes",
-        f"no tunnel to {second.name}: overlay address is within a subnet listed in --accept-routes; on that node, "
-        "restart wesher with --accept-routes LIST, using the same LIST as on this node, so that it picks another "
-        "address",
+        expect(Fault.NETWORK_DIFFERS, address=OFFICE, name=second.name, other_address=office),
+        f"no tunnel to {second.name}: " + expect(Fault.IN_ACCEPTED_NETWORK),
     ]
     until(lambda: findings(member) == wrong, 30, "both faults are named")
-    assert f"if you trust {second.name}, " in (remedy := why(first, "10.42.0.9").remedy)
-    assert f"{office} added to --accept-routes" in remedy
+    assert why(first, "10.42.0.9").remedy == expect_fix(Fault.NETWORK_NOT_ACCEPTED, name=second.name, address=office)
 
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(20) == 0
@@ -82,7 +81,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     until(lambda: find_gateways(member) == gateways, 30, "each network has its gateway")
     until(lambda: findings(member) == [], 30, "nothing is wrong")
     assert set(why(member, "172.20.7.1").links.values()) == {"ok"}
-    assert why(member, "172.20.7.1:631").text == "172.20.7.1 is refusing connections to TCP port 631"
+    assert why(member, "172.20.7.1:631").text == expect_cause(Fault.SERVICE_REFUSES, name="172.20.7.1", port=631)
     forward_to_a_host(lab, first, member, f"{NETWORK},{cluster}")
 
     first.inside.ip("address del 172.20.7.1/24 dev lan0")
@@ -104,8 +103,9 @@ def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> Non
     gateway.inside.ip("link set port master lan0 up")
     gateway.run("nft", "flush", "ruleset")
     found = why(member, address)
-    assert (found.link, found.text) == ("connection", f"{address} is not responding through {gateway.name}")
-    assert found.remedy.endswith(f"run this on {gateway.name}: sudo wesher check")
+    assert found.link == "connection"
+    assert found.text == expect_cause(Fault.NETWORK_HOST_SILENT, address=address, name=gateway.name)
+    assert found.remedy == expect_fix(Fault.NETWORK_HOST_SILENT, name=gateway.name)
     lines = gateway.wesher("check", "--routes", routes, check=False).stdout.splitlines()
     (command,) = [line.partition("not forwarded; run: sudo wesher ")[2] for line in lines if "not forwarded" in line]
     gateway.wesher(*command.split())
@@ -124,8 +124,8 @@ def test_a_gateway_that_accept_routes_does_not_name_is_reported(lab: Lab) -> Non
     until(lambda: len(managed_names(third)) == 2, 20, "the third one knows all")
 
     until(lambda: findings(third) == [], 20, "nothing is wrong at the other end")
-    distrust = f"{NETWORK}: the route through {third.name} is not used because --accept-routes lists other gateways"
-    until(lambda: [line.partition(";")[0] for line in findings(first)] == [distrust], 30, "only the gateway is named")
+    distrust = expect(Fault.NETWORK_NOT_TRUSTED, address=NETWORK, names=third.name)
+    until(lambda: findings(first) == [distrust], 30, "only the gateway is named")
 
     daemon.signal(signal.SIGTERM)
     assert daemon.wait(20) == 0

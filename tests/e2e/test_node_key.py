@@ -29,7 +29,9 @@ from tests.e2e.refusals import HELPER, outcome, refusal
 from tests.e2e.refusals import LAUNCHED as ONE_COMMAND
 from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, Pinging, until
+from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -141,7 +143,7 @@ def test_a_node_with_an_owner_reports_a_clock_behind_its_last_run(make_lab: Call
 
     start(nodes[1], *OPEN)
     await_mesh(nodes)
-    assert "the clock is 180 minutes behind the time of wesher's last run" in nodes[1].wesher("status").stdout
+    assert_reports(nodes[1].wesher("status").stdout, Fault.CLOCK_BEHIND, number=180)
 
 
 @pytest.mark.parametrize(

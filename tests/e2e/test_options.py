@@ -30,8 +30,10 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import as_user, helper_socket, start_agent, start_helper, start_wireguard
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.turns import on_ipv4
+from wesher.faults import Fault
 from wesher.mesh.metadata import MetaFormat, NodeMeta, encode
 
 pytestmark = pytest.mark.root
@@ -189,7 +191,7 @@ def test_a_hosts_suffix_limits_the_names_in_the_hosts_file(make_lab: Callable[[i
     until(lambda: len(peer_keys(first)) == 3, 15, "all are peers")
 
     until(lambda: set(managed_names(first)) == {"node2.mesh.example", "db.Mesh.example"}, 10, "the file has two names")
-    assert refusals(first) == {"db.elsewhere.example": ("", "name is outside this node's domain")}
+    assert refusals(first) == {"db.elsewhere.example": ("", expect_cause(Fault.HOSTS_OTHER_DOMAIN))}
     assert first.resolve("node2.mesh.example") == derive(ip_network("10.0.0.0/8"), b"node2", 0).compressed
     until(lambda: {"node1"} == set(managed_names(plain)), 10, "without the option, only names without a domain count")
     outsider = peers(first)["db.elsewhere.example"]["overlay_addr"]
@@ -208,7 +210,7 @@ def test_a_member_beyond_max_peers_is_refused_and_reported(lab: Lab, layout: Lay
     start(third, "--join", first.address)
 
     until(lambda: refusals(first), 10, "one is refused")
-    assert refusals(first) == {third.name: ("more nodes than --max-peers allows", "peer refused")}
+    assert refusals(first) == {third.name: (expect_cause(Fault.PEER_TOO_MANY), expect_cause(Fault.HOSTS_NO_PEER))}
     assert (peer_keys(first), set(managed_names(first))) == ({key}, {second.name})
     assert status(first)["mesh"]["size"] == 3
 
@@ -319,7 +321,8 @@ def test_ip_as_name_makes_the_bind_address_the_name(pair: list[Node]) -> None:
     own = derive(ip_network("10.0.0.0/8"), first.address.encode(), 0)
     assert (status(first)["node"]["name"], overlay_addresses(first)) == (first.address, {str(own)})
     until(lambda: second.ping(str(own)), 5, "and is reached")
-    assert (managed_names(second), refusals(second)) == ({}, {first.address: ("", "name is an address")})
+    assert managed_names(second) == {}
+    assert refusals(second) == {first.address: ("", expect_cause(Fault.HOSTS_ADDRESS_LITERAL))}
     assert set(managed_names(first)) == {second.name}
 
 

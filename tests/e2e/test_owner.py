@@ -15,6 +15,7 @@ from tests.e2e.owned_mesh import (
     OWNER,
     approve,
     certify,
+    is_turned_away,
     key_of,
     knows,
     list_members,
@@ -24,7 +25,9 @@ from tests.e2e.owned_mesh import (
 )
 from tests.e2e.thief import Thief
 from tests.lab import Lab, until
+from tests.lab.faults import expect_cause
 from tests.lab.owner import Owner, as_argument
+from wesher.faults import Fault
 from wesher.wire.knock import DoorAnswer
 
 pytestmark = pytest.mark.root
@@ -51,7 +54,7 @@ def test_a_node_joins_after_its_approval_and_not_before(make_lab: Callable[[int]
     await_mesh([first, second, new])
     assert [problems(node) for node in (first, second, new)] == ["", "", ""]
     log = daemon.stderr_text()
-    assert log.count("no owner has approved it") == 1
+    assert expect_cause(Fault.NOT_SIGNED_HERE).count_in(log) == 1
     assert "could not join" not in log
 
 
@@ -78,7 +81,7 @@ def test_an_owner_approves_and_revokes_with_ipv6_inside_and_outside_the_tunnels(
     publish(second, owner.revoke(key_of(third)))
 
     await_mesh([first, second])
-    until(lambda: "an owner has revoked" in problems(third), 20, "the revoked node knows that it is out")
+    until(lambda: is_turned_away(third), 20, "the revoked node knows that it is out")
 
 
 def test_the_successor_of_an_evicted_node_is_a_member_at_once(make_lab: Callable[[int], Lab]) -> None:
@@ -120,7 +123,7 @@ def test_an_evicted_node_stays_out_after_each_member_was_away_or_restarted(make_
     start(evicted, "--join", first.address, *OWNED)
     start(first, *OWNED)
     start(away, *OWNED)
-    until(lambda: "an owner has revoked" in problems(evicted), 10, "the evicted node knows that it is out")
+    until(lambda: is_turned_away(evicted), 10, "the evicted node knows that it is out")
     await_mesh([first, away])
     for node in (first, away):
         assert not knows(node, key, evicted.name)

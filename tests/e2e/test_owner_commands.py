@@ -15,8 +15,10 @@ from privhelper.addressing import derive
 from tests.e2e.mesh import await_mesh, managed_names, public_key, rename, start, status
 from tests.e2e.owned_mesh import find
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.terminal import SIGN, run_on_terminal
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -73,7 +75,7 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
 
     revoked, keys = public_key(second), read_keys(second)
     code, _, err = sign(first, "approve", "alias", keys)
-    assert (code, f"{second.name} already uses this key" in err) == (1, True)
+    assert (code, expect(Fault.COPIED_KEY, name=second.name).is_in(err)) == (1, True)
 
     second.wesher("leave")
     stolen.wait(10)
@@ -81,7 +83,7 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
     first.run("rm", f"{KEY}.signed")
     assert sign(first, "revoke", second.name) == (0, f"revoked {second.name} (key {revoked})\n", "")
     start(second, "--owner", first.read(f"{KEY}.pub").decode().split()[1], "--join", third.address)
-    find(second, "an owner has revoked this node's key", "status")
+    find(second, expect_cause(Fault.EVICTED_HERE), "status")
     assert set(managed_names(third)) == {first.name}
     code, _, err = sign(first, "approve", second.name, keys)
     assert (code, f"the key of {second.name} was revoked" in err) == (1, True)
@@ -123,7 +125,8 @@ def test_two_owners_approve_one_address_and_another_approval_parts_the_nodes(mak
     start(second, *options, "--join", first.address)
 
     def find_loser() -> list[Node]:
-        return [node for node in nodes if "was approved both" in node.wesher("status", check=False).stdout]
+        conflict = expect_cause(Fault.SIGNED_ADDRESS_TAKEN)
+        return [node for node in nodes if conflict.is_in(node.wesher("status", check=False).stdout)]
 
     until(find_loser, 20, "a node reports the conflict")
     assert sign(find_loser()[0], "approve")[0] == 0

@@ -12,6 +12,8 @@ import pytest
 from tests.e2e.mesh import start, status
 from tests.e2e.owned_mesh import OTHER_OWNER, OWNER, certify, find, publish
 from tests.lab import Lab, until
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="the state file does not depend on the networks")]
 
@@ -22,14 +24,14 @@ def test_a_node_is_still_signed_after_a_kill_and_after_a_run_with_a_wrong_owner(
     """The node is alone, so no member can help it. It also remembers whom the owner has evicted."""
     (node,) = make_lab(1).nodes
     daemon = start(node, "--owner", OWNER.option)
-    find(node, "no owner has approved it")
+    find(node, expect_cause(Fault.NOT_SIGNED_HERE))
     evicted = OWNER.revoke(bytes(range(32)))
     publish(node, certify(node), evicted)
     until(lambda: status(node)["node"]["approved"], 20, "it is signed")
     daemon.kill()
 
     daemon = start(node, "--owner", OTHER_OWNER.option)
-    find(node, "no owner has approved it")
+    find(node, expect_cause(Fault.NOT_SIGNED_HERE))
     daemon.signal(signal.SIGTERM)
     daemon.wait(20)
 

@@ -16,13 +16,17 @@ from tests.e2e.mesh import ask, await_mesh, managed_names, public_key, start, st
 from tests.e2e.owned_mesh import OTHER_OWNER, OWNED, OWNER, certify, find, publish, start_signed
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, Node, until, wesher_command
+from tests.lab.faults import expect, expect_cause
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving
 from wesher.control.answers import MemberList
+from wesher.faults import Fault
 from wesher.messages import CommandError
 from wesher.owner.mesh import parse_node_keys
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="an owner does not depend on the host's networks")]
+
+NOT_APPROVED = expect_cause(Fault.NOT_SIGNED_HERE)  # the fix depends on who has the key, and is tested by running it
 
 
 def approve(at: Node, line: str) -> None:
@@ -75,10 +79,10 @@ def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[
     start(first, *options)
     approve(first, check_key(first))
     start(new, *options, "--address", "10.5.6.7", "--join", first.address)
-    line = find(new, "no owner has approved it", "status")
+    line = find(new, NOT_APPROVED, "status")
     assert line.endswith(f" {get_keys(new)} 10.5.6.7")
     shown = new.wesher("why", first.address, check=False)
-    assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True), shown
+    assert (shown.returncode, NOT_APPROVED.is_in(shown.stdout)) == (4, True), shown
     assert list_members(new) == {first.name: ("absent", True), new.name: ("alive", False)}
 
     approve(first, line)
@@ -94,10 +98,10 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     """Nobody is told to start it or to forget it. Its link may still have the revoked key."""
     first, evicted = make_lab(2).nodes
     start(first, "--owner", OWNER.option)
-    approve(first, find(first, "no owner has approved it"))
+    approve(first, find(first, NOT_APPROVED))
     options = ("--owner", OWNER.option, "--join", first.address)
     running = layout.start(evicted, *options)
-    approve(first, find(evicted, "no owner has approved it"))
+    approve(first, find(evicted, NOT_APPROVED))
     await_mesh((first, evicted))
     former = public_key(evicted)
 
@@ -105,9 +109,9 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
     assert list_members(first)[evicted.name] == ("revoked", False)
     assert reports_nothing(first)
-    assert "an owner has revoked its key" in first.wesher("why", evicted.name, check=False).stdout
+    assert expect_cause(Fault.PEER_REVOKED).is_in(first.wesher("why", evicted.name, check=False).stdout)
     assert f"{evicted.name} revoked" in first.wesher("events", "--no-follow").stdout
-    line = find(evicted, "an owner has revoked this node's key")
+    line = find(evicted, expect_cause(Fault.EVICTED_WITH_KEY))
 
     removal = re.search(r"run `sudo (rm \S+)`, then restart wesher", line)
     assert removal is not None
@@ -115,7 +119,7 @@ def test_an_evicted_node_comes_back_with_a_new_key(make_lab: Callable[[int], Lab
     running.signal(signal.SIGKILL)  # so the link keeps its key, as for the next helper of a service manager
     running.wait(20)
     layout.start(evicted, *options)
-    approve(first, find(evicted, "no owner has approved it"))
+    approve(first, find(evicted, NOT_APPROVED))
     await_mesh((first, evicted))
     assert public_key(evicted) != former
     assert list_members(first)[evicted.name] == ("alive", True)
@@ -126,16 +130,14 @@ def test_a_node_without_an_owner_finds_out(make_lab: Callable[[int], Lab]) -> No
     """Later, its administrator adds a second owner, whose signatures were refused before."""
     first, other = make_lab(2).nodes
     start(first, "--owner", OWNER.option)
-    approve(first, find(first, "no owner has approved it"))
+    approve(first, find(first, NOT_APPROVED))
     machine = Machine(other, "--join", first.address)
-    machine.follow(machine.find("this node has none"), KEY=OWNER.option)
-    approve(first, machine.find("no owner has approved it"))
+    machine.follow(machine.find(expect(Fault.OWNER_MISSING)), KEY=OWNER.option)
+    approve(first, machine.find(NOT_APPROVED))
     await_mesh((first, other))
 
     statement = OTHER_OWNER.approve("later", bytes(range(32)), bytes(range(32)))
-    with pytest.raises(
-        CommandError, match="the signature is not from one of this node's owners; pass the right --owner-key"
-    ):
+    with pytest.raises(CommandError, match=expect(Fault.WRONG_SIGNATURE).pattern):
         publish(other, statement)
     machine.options["--owner"] = f"{OTHER_OWNER.option},{OWNER.option}"
     machine.stop()
@@ -150,12 +152,12 @@ def test_a_node_with_the_wrong_owner_finds_out(make_lab: Callable[[int], Lab]) -
     start_signed([first])
     machine = Machine(other, "--join", first.address, "--owner", OTHER_OWNER.option)
     publish(other, certify(other, OTHER_OWNER))
-    assert "must be the same on both sides" in machine.find(f"this node is ignoring {first.address}")
+    machine.find(expect(Fault.UNSIGNED_IGNORED, names=first.address))
 
     machine.options["--owner"] = OWNER.option
     machine.stop()
     machine.start()
-    approve(first, machine.find("no owner has approved it"))
+    approve(first, machine.find(NOT_APPROVED))
 
     await_mesh((first, other))
     until(lambda: reports_nothing(other), 20, "it reports nothing")
@@ -171,14 +173,14 @@ def test_a_node_that_only_some_members_admit_is_named_by_the_others(lab: Lab) ->
     machine = Machine(unapproved, *OWNED, *exception, "--join", lenient.address)
     publish(lenient, certify(lenient), certify(strict))
 
-    assert "--unsigned" in find(strict, f"this node is ignoring {unapproved.name} because none")
+    find(strict, expect(Fault.UNSIGNED_IGNORED, names=unapproved.name))
     shown = strict.wesher("why", unapproved.name, check=False)
-    assert (shown.returncode, "no owner has approved it" in shown.stdout) == (4, True)
+    assert (shown.returncode, expect_cause(Fault.PEER_NOT_SIGNED).is_in(shown.stdout)) == (4, True)
 
     del machine.options["--unsigned"]
     machine.stop()
     machine.start()
-    approve(lenient, machine.find("no owner has approved it"))
+    approve(lenient, machine.find(NOT_APPROVED))
     await_mesh(lab.nodes)
     until(lambda: reports_nothing(strict), 20, "it reports nothing")
 

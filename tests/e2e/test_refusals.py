@@ -28,6 +28,7 @@ from tests.e2e.mesh import (
 from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, plug_in, refusal
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect
 from tests.lab.installation import is_release
 from wesher.faults import Fault
 
@@ -207,11 +208,7 @@ def test_the_error_for_an_ordinary_user_names_the_missing_privilege(machine: Nod
 
 def test_a_helper_without_its_capability_is_refused(machine: Node) -> None:
     """It could open its socket, but not serve any agent."""
-    assert refusal(machine, *as_user(HELPER_UID), *HELPER) == (
-        1,
-        "wesher-privhelper needs CAP_NET_ADMIN to create a network interface; start it as root, or with setpriv "
-        "--inh-caps +net_admin --ambient-caps +net_admin",
-    )
+    assert refusal(machine, *as_user(HELPER_UID), *HELPER) == (1, expect(Fault.NEEDS_NET_ADMIN))
 
 
 # --- addresses and ports ----------------------------------------------------------------------------------------------
@@ -277,12 +274,12 @@ def test_a_port_below_1024_is_refused_because_the_agent_is_not_root(machine: Nod
 @pytest.mark.parametrize("command", [LAUNCHED, AGENT])
 def test_an_address_or_interface_that_does_not_exist_is_refused(machine: Node, command: tuple[str, ...]) -> None:
     """The start ends before wesher makes a link or a directory."""
-    reason = "Cannot assign requested address; set --bind-addr to an address of this host"
+    reason = "Cannot assign requested address"
     for setting in ("1", "0"):  # with keepalived, a machine can bind addresses that it does not have
         machine.run("sh", "-c", f"for f in /proc/sys/net/ipv[46]/ip_nonlocal_bind; do echo {setting} > $f; done")
         for address in ("192.0.2.77", "2001:db8::77"):
             refused = refusal(machine, *command, "--bind-addr", address)
-            assert refused == (1, f"cannot bind {address} port 7946: {reason}")
+            assert refused == (1, expect(Fault.NOT_OUR_ADDRESS, address=address, port=7946, error=reason))
     assert refusal(machine, *command, "--bind-iface", "nosuch0") == (
         1,
         "interface nosuch0 does not exist or has no address; choose another --bind-iface",
@@ -401,16 +398,9 @@ def needs_ipv6(link: str) -> str:
 @pytest.mark.skipif(is_release(), reason="a release has its own wireguard-go")
 def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None:
     """The kernel has none, wireguard-go is missing, or it has no TUN device. Each error names a solution."""
-    assert refusal(prepared, *LAUNCHED, "--wireguard", "kernel") == (
-        1,
-        "this kernel has no WireGuard; load the module (sudo modprobe wireguard) or pass --wireguard userspace",
-    )
+    assert refusal(prepared, *LAUNCHED, "--wireguard", "kernel") == (1, expect(Fault.NO_KERNEL_WIREGUARD))
     prepared.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go")
-    assert refusal(prepared, *LAUNCHED) == (
-        1,
-        "no WireGuard found: the kernel has none, and wireguard-go is not installed; run `sudo modprobe wireguard`, "
-        "or install wireguard-go",
-    )
+    assert refusal(prepared, *LAUNCHED) == (1, expect(Fault.NO_WIREGUARD_INSTALLED))
     prepared.run("umount", "/usr/bin/wireguard-go")
     prepared.run("mount", "-t", "tmpfs", "tmpfs", "/dev/net")
     assert refusal(prepared, *LAUNCHED) == (
@@ -422,19 +412,12 @@ def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None
 
 def test_a_separate_helper_refuses_to_start_without_wireguard(machine: Node) -> None:
     """It does not start wireguard-go itself, but its error has the command."""
-    assert refusal(machine, *HELPER, "--wireguard", "kernel") == (
-        1,
-        "this kernel has no WireGuard; load the module (sudo modprobe wireguard) or pass --wireguard userspace",
-    )
+    assert refusal(machine, *HELPER, "--wireguard", "kernel") == (1, expect(Fault.NO_KERNEL_WIREGUARD))
     assert refusal(machine, *HELPER, "--wireguard", "userspace") == (
         1,
-        "wireguard-go is not running for interface wgoverlay; run `sudo wesher wireguard-go`",
+        expect(Fault.NO_WIREGUARD_GO, interface=INTERFACE),
     )
-    assert refusal(machine, *HELPER) == (
-        1,
-        "no WireGuard found: this kernel has none, and wireguard-go is not running for interface wgoverlay; run `sudo "
-        "modprobe wireguard` or, if there is no such module, run `sudo wesher wireguard-go`",
-    )
+    assert refusal(machine, *HELPER) == (1, expect(Fault.NO_WIREGUARD, interface=INTERFACE))
 
 
 @pytest.mark.guards("C-76")
@@ -443,10 +426,7 @@ def test_an_existing_interface_is_never_taken_over(prepared: Node, command: tupl
     """The link stays, and the error has the command that removes it."""
     prepared.run("ip", "link", "add", INTERFACE, "type", "bridge")
 
-    assert refusal(prepared, *command) == (
-        1,
-        f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}",
-    )
+    assert refusal(prepared, *command) == (1, expect(Fault.INTERFACE_EXISTS, name=INTERFACE))
 
 
 @pytest.mark.smoke
@@ -464,7 +444,7 @@ def test_a_second_daemon_on_the_same_interface_is_refused(node: Node, layout: La
     )
     assert refusal(node, *LAUNCHED, *another, "--runtime-dir", "/run/other") == (
         1,
-        f"interface {INTERFACE} already exists; if no program needs it, run: sudo ip link del dev {INTERFACE}",
+        expect(Fault.INTERFACE_EXISTS, name=INTERFACE),
     )
     assert running == public_key(node) == status(node)["node"]["public_key"]
 

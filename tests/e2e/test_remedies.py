@@ -15,6 +15,8 @@ from tests.e2e.mesh import INTERFACE, managed_names, move, rename, start
 from tests.e2e.refusals import occupy
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, until
+from tests.lab.faults import expect
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="a remedy does not depend on the host's networks")]
 
@@ -56,18 +58,18 @@ def test_each_restart_that_a_remedy_names_helps(make_lab: Callable[[int], Lab]) 
     nodes = make_lab(3).nodes
     first = Machine(nodes[0], "--max-peers", "1")
     second, third = (Machine(node, "--join", nodes[0].address) for node in nodes[1:])
-    first.follow(first.find("more nodes than --max-peers allows"), NUMBER="5")
+    first.follow(first.find(expect(Fault.PEER_TOO_MANY)), NUMBER="5")
     assert_whole(first, second, third)
 
     first.node.run("sed", "-i", "s/printer/scanner/", "/etc/hosts")
     third.stop()
     rename(third.node, "localhost")
     third.start()
-    first.follow(first.find("the hosts file has been replaced"))
-    line = first.find("name is reserved")
+    first.follow(first.find(expect(Fault.HOSTS_REPLACED)))
+    line = first.find(expect(Fault.HOSTS_RESERVED))
     rename(third.node, "node2")
     third.follow(line)
-    line = third.find("has the same name, node2")
+    line = third.find(expect(Fault.NAME_TAKEN, name="node2"))
     rename(third.node, "later")
     third.follow(line)
     assert_whole(first, second, third)
@@ -76,7 +78,7 @@ def test_each_restart_that_a_remedy_names_helps(make_lab: Callable[[int], Lab]) 
     second.stop()
     second.options["--overlay-net"] = "10.99.0.0/16"
     second.start()
-    line = second.find("overlay address outside the overlay net")
+    line = second.find(expect(Fault.PEER_OUTSIDE_NET))
     for machine in (first, second):
         machine.follow(line, NET="10.98.0.0/16")
     assert_whole(first, second)

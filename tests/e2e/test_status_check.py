@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Callable
 from ipaddress import IPv4Address
@@ -14,7 +13,9 @@ from tests.e2e.firewall import dropping, rules
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import await_mesh, start, start_mesh, states, status
 from tests.lab import Lab, Router, make_public, until
+from tests.lab.faults import expect, expect_fix
 from wesher.diagnosis.health import MIN_MISSED_PINGS
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -32,8 +33,8 @@ def test_a_node_reports_a_missing_hosts_file_and_a_contact_that_is_the_node_itse
     until(lambda: len(findings(node)) == 2, 10, "both are named")
 
     names, contact = findings(node)
-    assert "the hosts file could not be opened" in names
-    assert "--join points to this node itself because this host has the address of 172.17.0.1" in contact
+    assert names == expect(Fault.HOSTS_NOT_OPENED)
+    assert contact == expect(Fault.JOINS_ITSELF, names="172.17.0.1")
 
 
 def test_a_refused_member_is_reported_after_a_restart_too(make_lab: Callable[[int], Lab]) -> None:
@@ -63,19 +64,9 @@ def test_two_members_that_announce_one_private_address_connect_without_this_opti
     start(cloud)
     daemons = [start(home, "--join", cloud.address, "--advertise-addr", home.address) for home in homes]
     for node in lab.nodes:
-        until(
-            lambda n=node: any(
-                "the same address" in line and "without --advertise-addr" in line for line in findings(n)
-            ),
-            60,
-            f"{node.name} names the option",
-        )
+        until(lambda n=node: expect(Fault.SHARED_ADDRESS) in findings(n), 60, f"{node.name} names the option")
     for home in homes:
-        until(
-            lambda n=home: any("other nodes cannot reach this node at " in line for line in findings(n)),
-            60,
-            f"{home.name} knows that it is not reached",
-        )
+        until(lambda n=home: expect(Fault.NOT_REACHED) in findings(n), 60, f"{home.name} knows that it is not reached")
 
     for home, daemon in zip(homes, daemons, strict=True):
         daemon.signal(signal.SIGTERM)
@@ -95,29 +86,24 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         dropping(node, f"ip saddr {other.address} udp dport 7946")
     dropping(third, "udp dport 51820")
 
-    gossip = "node2 is alive but is not responding to this node over UDP "
-    tunnel = "no packets are reaching node3 through the tunnel; open UDP port 51820 on the remote node"
-    until(
-        lambda: [re.split(r"\(|; `", line)[0] for line in findings(first)] == [gossip, tunnel],
-        60,
-        f"{MIN_MISSED_PINGS} pings are missed",
-    )
-    here = "no packets are arriving through the tunnel from node1, node2; .* open UDP port 51820 on this host: .*"
+    gossip = expect(Fault.GOSSIP_SILENT, name="node2", protocol="UDP")
+    tunnel = expect(Fault.NOTHING_ARRIVES_THERE, names="node3", port=51820)
+    until(lambda: findings(first) == [gossip, tunnel], 60, f"{MIN_MISSED_PINGS} pings are missed")
 
     def reports_only_its_port() -> bool:
-        found = "\n".join(findings(third))
-        assert re.fullmatch(here, found), found
+        assert findings(third) == [expect(Fault.NOTHING_ARRIVES_HERE, names="node1, node2", port=51820)]
         return True
 
     until(reports_only_its_port, 30, "the third node reports only its port")
-    assert "open UDP port 51820 on this host: " in why(third, "node1").remedy
+    assert why(third, "node1").remedy == expect_fix(Fault.NOTHING_ARRIVES_HERE, port=51820)
 
     rules(first, "")
     dropping(second, "iifname wgoverlay")  # the tunnel works: WireGuard itself answers
     rules(third, "")
     until(lambda: findings(first) == [], 30, "a ping is answered, and the check is good")
-    advice, _, rule = why(first, "node2").remedy.partition("; for nftables, the rule is: ")
-    assert advice == "on node2, accept packets from wgoverlay in the firewall"
+    fix = why(first, "node2").remedy
+    assert fix == expect_fix(Fault.TUNNELLED_DROPPED, name="node2", interface="wgoverlay")
+    rule = fix.partition("; for nftables, the rule is: ")[2]
     dropping(second, f"{rule}; iifname wgoverlay")
     assert findings(first) == []
     assert why(first, "node2").remedy == ""

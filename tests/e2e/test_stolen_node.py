@@ -18,12 +18,25 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from privhelper.addressing import MAX_ATTEMPT, derive
 from tests.e2e.mesh import ask, await_mesh, managed_names, overlay_addresses, rename, start, states
-from tests.e2e.owned_mesh import OWNED, OWNER, certify, key_of, knows, list_members, problems, publish, start_signed
+from tests.e2e.owned_mesh import (
+    OWNED,
+    OWNER,
+    certify,
+    is_turned_away,
+    key_of,
+    knows,
+    list_members,
+    problems,
+    publish,
+    start_signed,
+)
 from tests.e2e.thief import GOSSIP_PORT, KEYRING, Thief, make_datagram, make_request
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.compression import compress_message
+from tests.lab.faults import expect
 from tests.lab.owner import Owner
 from wesher.control.answers import Keys
+from wesher.faults import Fault
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh import metadata
 from wesher.swim.members import MIN_VALID_TIME_S
@@ -119,7 +132,7 @@ def test_a_node_that_has_had_itself_forgotten_is_still_revoked_by_name(lab: Lab)
     revoke_by_name(db2, stolen.name)
 
     start(stolen, *OWNED, "--join", db1.address)
-    until(lambda: "an owner has revoked" in problems(stolen), 20, "it is turned away")
+    until(lambda: is_turned_away(stolen), 20, "it is turned away")
     await_mesh([db1, db2])
     assert not any(knows(node, key, stolen.name) for node in (db1, db2))
 
@@ -133,7 +146,7 @@ def test_the_cluster_key_never_changes_so_there_is_none_to_plant_or_to_steal(lab
     Thief(stolen, [db1]).tell(db1, UserMessage(encode_extensions([record])), leave := forge_leave(db1.name, 1))
     assert has_refuted(db1, leave)
     refused = db1.wesher("key", "rotate", check=False)
-    assert (refused.returncode, "revoke NAME" in refused.stderr) == (1, True)
+    assert (refused.returncode, expect(Fault.OWNER_REVOKES).is_in(refused.stderr)) == (1, True)
     revoke_by_name(db1, stolen.name)
 
     await_mesh([db1, db2])

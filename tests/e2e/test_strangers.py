@@ -18,6 +18,8 @@ from tests.e2e.mesh import (
     status,
 )
 from tests.lab import Lab, Node, until
+from tests.lab.faults import expect_cause
+from wesher.faults import Fault
 from wesher.joining.token import decode_token
 from wesher.mesh.metadata import AddressClaim
 from wesher.swim.members import MAX_VALID_TIME_S
@@ -73,24 +75,22 @@ def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> Non
 
         until(all_named, 10, f"{node.name} names the seven others")
         expected = {
-            "garbage": "metadata cannot be used (malformed)",
-            "badkey": "metadata cannot be used (bad_key)",
-            "new\n192.0.2.66\tline": "name is not 1 to 64 printable ASCII characters",
-            twin: "overlay address is this node's own"
+            "garbage": expect_cause(Fault.BAD_METADATA, word="malformed"),
+            "badkey": expect_cause(Fault.BAD_METADATA, word="bad_key"),
+            "new\n192.0.2.66\tline": expect_cause(Fault.BAD_NAME),
+            twin: expect_cause(Fault.PEER_OWN_ADDRESS)
             if node is second
-            else f"overlay address belongs to {second.name}",
-            "outside": "overlay address outside the overlay net",
-            "thief": "overlay address is this node's own"
-            if node is third
-            else "overlay address is not derived from the name",
-            "localhost": "name is reserved",
+            else expect_cause(Fault.ADDRESS_CONFLICT, name=second.name),
+            "outside": expect_cause(Fault.PEER_OUTSIDE_NET),
+            "thief": expect_cause(Fault.PEER_OWN_ADDRESS if node is third else Fault.PEER_NOT_DERIVED),
+            "localhost": expect_cause(Fault.HOSTS_RESERVED),
         }
         assert expected == reasons
         assert keys[node.name] <= peer_keys(node)
         assert {"honest"} | {other.name for other in mesh if other is not node} == set(managed_names(node))
         assert b"192.0.2.66" not in node.hosts()
     table = first.wesher("status").stdout
-    assert "no tunnel to 'new\\n192.0.2.66\\tline': name is not" in table
+    assert ("no tunnel to 'new\\n192.0.2.66\\tline': " + expect_cause(Fault.BAD_NAME)).is_in(table)
     for node in mesh:
         for other in mesh:
             until(lambda n=node, o=other: n is o or n.ping(o.name), 5, f"{node.name} pings {other.name}")

@@ -15,7 +15,9 @@ import pytest
 from privhelper.addressing import derive
 from tests.e2e.mesh import USERS, ask, await_mesh, managed_names, peer_keys, rename, start, status
 from tests.lab import Daemon, Lab, Node, until, wesher_command
+from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from wesher.control.answers import MemberList
+from wesher.faults import Fault
 from wesher.joining.token import TokenContact, decode_token, encode_token
 from wesher.owner.tokens import Grant
 
@@ -85,9 +87,9 @@ def read_grant(token: str) -> Grant:
     return grant
 
 
-def assert_refused(done: CompletedProcess[str], reason: str) -> None:
+def assert_refused(done: CompletedProcess[str], reason: str | Wording) -> None:
     assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1), done
-    assert reason in done.stderr
+    assert as_wording(reason).is_in(done.stderr), done
 
 
 def check(node: Node) -> str:
@@ -116,8 +118,8 @@ def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], 
     assert "revoked the token for web-* and its nodes" in mesh.sign("revoke", "web-*").stdout
     until(lambda: not peer_keys(db1) and not managed_names(db1), 10, "db1 has dropped web-a")
     assert (check(db1), list_states(db1)["web-a"]) == ("", "revoked")
-    assert "revoked the token that admitted it" in db1.wesher("why", "web-a", check=False).stdout
-    until(lambda: "revoked the token that admitted this node" in check(web), 30, "web-a knows why")
+    assert expect_cause(Fault.PEER_TOKEN_REVOKED).is_in(db1.wesher("why", "web-a", check=False).stdout)
+    until(lambda: expect(Fault.TOKEN_REVOKED_HERE).is_in(check(web)), 30, "web-a knows why")
     assert_refused(join(web, token), "an owner has revoked this token")
     assert "web-a is in the mesh" in join(web, mesh.invite()).stdout
 
@@ -172,7 +174,7 @@ def test_a_token_without_a_contact_that_answers_is_replaced_by_the_owner(make_la
     mesh = Mesh.found(db1)
     stale = replace(decode_token(mesh.invite()), contacts=(TokenContact("db1", web.address),))
     rename(web, "web-a")
-    assert_refused(join(web, encode_token(stale)), "wesher-owner HOST invite --for 'web-*' --at ADDRESS")
+    assert_refused(join(web, encode_token(stale)), expect(Fault.NO_TOKEN_CONTACT_ANSWERS, prefix="web-"))
     join_by_hand(web, "web-a", mesh.invite("--at", db1.address))
 
 
@@ -184,7 +186,7 @@ def test_a_renamed_node_asks_for_its_token_and_not_for_the_owner(make_lab: Calla
     mesh.admit(web, "web-a", token).kill()
     rename(web, "web-b")
     mesh.start(web)
-    assert check(web).endswith("run `sudo wesher join` with that token\n")
+    assert check(web).splitlines()[-1] == expect(Fault.NEEDS_TOKEN)
     assert "web-b is in the mesh" in join(web, token).stdout
 
 
@@ -245,7 +247,7 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
     replacement.kill()
     until(lambda: list_states(db1)["web-a"] == "failed", 30, "web-a has failed")
     assert (check(db1), status(db1)["peers"]) == ("", [])
-    assert "has been terminated or cut off" in db1.wesher("why", "web-a", check=False).stdout
+    assert expect_cause(Fault.INSTANCE_GONE, name="web-a").is_in(db1.wesher("why", "web-a", check=False).stdout)
     until(lambda: list_states(db1) == {"db1": "alive"}, 120, "db1 has forgotten web-a")
     until(lambda: b"web-a" not in db1.read(STATE), 20, "so has its state file")
     assert (peer_keys(db1), managed_names(db1)) == (set(), {})
@@ -262,7 +264,7 @@ def test_routes_that_do_not_fit_next_to_a_token_are_refused(make_lab: Callable[[
     token, routes = mesh.invite(), ",".join(f"fd00:{number}::/64" for number in range(1, 9))
     rename(web, "web-a")
     daemon = mesh.start(web, "--join", db1.address, "--routes", routes)
-    assert_refused(join(web, token), "--routes does not fit")
+    assert_refused(join(web, token), expect_cause(Fault.TOO_MANY_ROUTES))
     daemon.kill()
     mesh.admit(web, "web-a", token).kill()
 
@@ -270,4 +272,4 @@ def test_routes_that_do_not_fit_next_to_a_token_are_refused(make_lab: Callable[[
     assert_refused(web.wesher("set", *settings, check=False), "keep only the first 4 subnets")
     daemon = start(web, *mesh.options, "--routes", routes)
     assert daemon.wait(10) == 1
-    assert "wesher: error: --routes does not fit" in daemon.stderr_text()
+    assert ("wesher: error: " + expect_cause(Fault.TOO_MANY_ROUTES)).is_in(daemon.stderr_text())

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.lab import bound, until
+from tests.lab.faults import assert_reports
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -73,4 +75,4 @@ def test_a_node_runs_in_an_unprivileged_container_with_its_own_network(
     if network == "own":
         assert (done.returncode, "mesh of 1: 1 alive" in done.stdout) == (0, True), done.stderr
     else:
-        assert "give this container its own network namespace" in done.stderr
+        assert_reports(done.stderr, Fault.INTERFACE_REFUSED)

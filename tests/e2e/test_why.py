@@ -23,7 +23,9 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.owned_mesh import Begin, with_and_without_owner
 from tests.lab import Lab, until
+from tests.lab.faults import assert_reports, expect_cause, expect_fix
 from tests.lab.turns import on_ipv4
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, on_ipv4]
 
@@ -43,10 +45,8 @@ def test_no_link_of_a_healthy_tunnel_is_broken(make_lab: Callable[[int], Lab]) -
     assert why(third, "node1", "node2")[:3] == ("", "", "")
     assert "could not be tested" in third.wesher("why", "node1", "node2").stdout
     unknown = third.wesher("why", "nobody", "node2", check=False)
-    assert (unknown.returncode, "this node does not know nobody; see: sudo wesher members" in unknown.stderr) == (
-        1,
-        True,
-    )
+    assert unknown.returncode == 1
+    assert_reports(unknown.stderr, Fault.NOT_KNOWN, name="nobody")
     through, outside = first.wesher("ping", "node2").stdout.splitlines()
     assert re.fullmatch(r"node2 through the tunnel \(10\.[0-9.]+\): answer in [0-9.]+ ms, direct to \S+", through)
     assert re.fullmatch(r"node2 outside the tunnel \(192\.168\.77\.2\): answer in [0-9.]+ ms", outside)
@@ -65,15 +65,15 @@ def test_the_closed_gossip_port_of_the_other_member_is_named(make_lab: Callable[
     begin(first)
     begin(second, "--join", first.address, "--advertise-addr", second.address)
     await_mesh(nodes)
-    for protocol in ("tcp", "udp"):
+    for protocol, fault in (("tcp", Fault.TCP_CLOSED), ("udp", Fault.UDP_CLOSED)):
         dropping(second, f"{protocol} dport 7946")
         found = why(first, "node2")
-        assert (found.link, found.text.partition(" but not over ")[2]) == ("gossip", protocol.upper())
-        assert f"on node2, open {protocol.upper()} port 7946;" in found.remedy
+        assert (found.link, found.text) == ("gossip", expect_cause(fault))
+        assert found.remedy == expect_fix(fault, name="node2", port=7946)
     dropping(second, "meta l4proto { tcp, udp } th dport 7946")
     found = why(first, "node2")
     assert found.link == "gossip"
-    assert "on node2, open TCP and UDP port 7946 and UDP port 51820;" in found.remedy
+    assert found.remedy == expect_fix(Fault.PORTS_CLOSED, name="node2", port=7946, wireguard_port=51820)
     rules(second, "")
     assert_good(first, second)
 
@@ -109,7 +109,7 @@ def test_the_closed_port_of_wireguard_is_named(make_lab: Callable[[int], Lab], a
         until(lambda n=node: list(states(n).values()) == ["alive"], 20, f"{node.name} has the other")
     found = why(first, "node2")
     assert found.link == "tunnel"
-    assert "51820" in found.remedy or "open this port" in found.remedy
+    assert "51820" in found.remedy or found.remedy == expect_fix(Fault.WIREGUARD_CLOSED)
     for node in nodes:
         rules(node, "")
     assert_good(first, second)
@@ -125,7 +125,7 @@ def test_another_cluster_key_is_named(make_lab: Callable[[int], Lab]) -> None:
         until(lambda n=node: status(n), 10, f"{node.name} is up")
     found = why(first, second.address)
     assert found.link == "member"
-    assert "is using a different cluster key" in found.text
+    assert found.text == expect_cause(Fault.FOREIGN_KEY)
     assert "wesher key rotate --key-file FILE" in found.remedy
     second.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())
     second.wesher("key", "rotate", "--key-file", KEY_FILE)
@@ -139,16 +139,16 @@ def test_a_port_after_the_name_is_tested_through_the_tunnel(make_lab: Callable[[
     first, second, stranger = make_lab(3).nodes
     start_mesh([first, second])
     found = why(first, "node2:5432")
-    assert (found.link, found.text) == ("connection", "node2 is refusing connections to TCP port 5432")
+    assert (found.link, found.text) == ("connection", expect_cause(Fault.SERVICE_REFUSES, name="node2", port=5432))
     for node in (second, stranger):
         node.start_program("python3", "-Im", "http.server", "--directory", "/nowhere", "5432")
     dropping(second, "tcp dport 5432")
-    assert why(first, "node2:5432").remedy == "on node2, allow the port in the firewall"
+    assert why(first, "node2:5432").remedy == expect_fix(Fault.SERVICE_SILENT, name="node2")
     rules(second, "")
     for host in ("node2", "NODE2", managed_names(first)["node2"]):
         until(lambda h=host: why(first, f"{h}:5432").links["connection"] == "ok", 20, f"{host} answers")
     found = why(first, f"{stranger.address}:5432")
-    assert found.text == f"{stranger.address} is not a member, and wesher is not responding on its port 5432"
+    assert found.text == expect_cause(Fault.NO_NODE_AT_PORT, name=stranger.address, port=5432)
 
 
 @pytest.mark.cures("PEER_LOCAL_NETWORK")
@@ -168,8 +168,8 @@ def test_an_overlay_address_in_a_local_network_is_named_from_both_ends(make_lab:
     for node, other in (nodes, nodes[::-1]):
         until(lambda n=node, o=other: why(n, o.name).link == "peers", 20, "the refusal is reported")
         found = why(node, other.name)
-        assert found.text == "node2 has no tunnel to node1: overlay address is within one of this host's local networks"
-        assert found.remedy.endswith("restart wesher with --overlay-net NET on every node")
+        assert found.text == "node2 has no tunnel to node1: " + expect_cause(Fault.PEER_LOCAL_NETWORK)
+        assert expect_fix(Fault.PEER_LOCAL_NETWORK).is_in(found.remedy)
     for daemon in running:
         daemon.kill()
     start(first, "--overlay-net", "10.98.0.0/16")
@@ -195,7 +195,7 @@ def test_a_narrow_path_is_named_with_the_mtu_that_fits(make_lab: Callable[[int],
 def test_a_host_that_never_was_a_member_is_not_told_to_start_wesher(make_lab: Callable[[int], Lab]) -> None:
     node, website = make_lab(2).nodes
     start_mesh([node])
-    assert why(node, website.address).text.startswith(f"{website.address} is not a member, and nothing is listening")
+    assert why(node, website.address).text == expect_cause(Fault.NO_NODE_THERE, name=website.address)
 
 
 @pytest.mark.cures("NOT_RUNNING")
@@ -224,7 +224,7 @@ def test_a_member_whose_clock_is_days_ahead_is_named(make_lab: Callable[[int], L
     until(lambda: status(first), 10, "up")
     running = let_in(stranger, {"future": meta("future", b"\x42" * 32)}, first.address, clock_ahead_s=10 * 86400)
     until(lambda: "clock" in why(first, "future").text, 60, "the clock is named")
-    assert why(first, "future").remedy == "compare `date` on both hosts, and correct whichever clock is wrong"
+    assert why(first, "future").remedy == expect_fix(Fault.CLOCK)
     running.kill()
     let_in(stranger, {"future": meta("future", b"\x42" * 32)}, first.address)
     until(lambda: "future" in managed_names(first), 20, "it is a member")
@@ -240,7 +240,7 @@ def test_a_go_member_that_cannot_read_our_metadata_is_named(make_lab: Callable[[
     let_in(go, {"go": meta("go", b"\x42" * 32)}, first.address)
     until(lambda: states(first).get("go") == "alive", 20, "it is a member")
     found = why(first, "go")
-    assert (found.link, found.text) == ("peers", "node1 has no tunnel to go: it cannot read this node's metadata")
+    assert (found.link, found.text) == ("peers", "node1 has no tunnel to go: " + expect_cause(Fault.METADATA_UNREAD))
     assert found.remedy.startswith("restart wesher without --meta-format")
     running.kill()
     start(first, "--overlay-net", str(NET), "--join", f"{go.address}:17000")

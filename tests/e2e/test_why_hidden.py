@@ -10,6 +10,8 @@ from tests.e2e.diagnosis import assert_blocked, assert_good, find, why
 from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import await_mesh, start, states, status
 from tests.lab import Cloud, Kind, Lab, Node, Router, make_public, until
+from tests.lab.faults import expect_cause, expect_fix
+from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -77,8 +79,9 @@ def test_the_firewall_of_a_hidden_member_that_drops_gossip_from_the_tunnel_is_na
     start(laptop, "--join", server.address)
     await_mesh([server, laptop])
     dropping(laptop, "iifname wgoverlay tcp dport 7946")
-    assert f"on {laptop.name}, open this port" in find(server, laptop, f"port 7946 on {laptop.name}").remedy
-    remedy = find(laptop, server, f"port 7946 on {laptop.name}").remedy
+    found = find(server, laptop, expect_cause(Fault.CLOSED_THERE, port=7946, name=laptop.name))
+    assert found.remedy == expect_fix(Fault.CLOSED_THERE, name=laptop.name)
+    remedy = find(laptop, server, expect_cause(Fault.CLOSED_HERE, port=7946, name=laptop.name)).remedy
     laptop.run("sh", "-ec", remedy.partition("open the ports on this host: ")[2].replace("sudo ", ""))
     assert_good(laptop, server)
 
@@ -95,7 +98,7 @@ def test_the_firewall_of_a_relay_that_drops_packets_from_the_tunnel_is_named(
         start(node, "--join", server.address)
     until(lambda: states(laptop).get(desktop.name), 60, "the laptop knows the desktop")
     found = find(laptop, desktop, f"no response through the relay {server.name}: ")
-    assert found.remedy.startswith(f"on {server.name}, accept packets from wgoverlay in the firewall")
+    assert found.remedy == expect_fix(Fault.TUNNELLED_DROPPED, name=server.name, interface="wgoverlay")
     rules(server, "")
     assert_good(laptop, desktop)
 
@@ -110,9 +113,7 @@ def test_a_member_whose_options_hide_the_router_from_it_is_named_from_both_ends(
     running = start(laptop, "--join", server.address, "--bind-addr", laptop.address)
     until(lambda: status(laptop)["peers"], 30, "the laptop has joined")
     for node, other in ((server, laptop), (laptop, server)):
-        until(
-            lambda n=node, o=other: "without --advertise-addr, --bind-addr" in why(n, o.name).remedy, 60, "it is named"
-        )
+        until(lambda n=node, o=other: why(n, o.name).remedy == expect_fix(Fault.HIDDEN), 60, "it is named")
     running.kill()
     start(laptop, "--join", server.address)
     assert_good(server, laptop)
