@@ -3,6 +3,11 @@
 The agent sends a code and its values, never a sentence, because a compromised agent could otherwise show the operator
 a command to run. `read_fault` accepts only values of the expected form, and none of those contains a space.
 
+You can reword any text, but some codes are part of the wire protocol. A node that has no tunnel to another tells it why
+(`TunnelReport.refusal`), and the two may run different versions. These faults must keep their names and their values,
+and so must the members of the helper's `PeerVerdict`, from which the PEER_ codes are built. They are recorded in
+tests/golden/1.0/faults.txt; if you send another one, add it to `_SENT_FAULTS` in tests/golden/interfaces.py.
+
 Square brackets in a fix mark a step that depends on how wesher runs, by hand or as a systemd service:
 
     [start], [restart]    start or restart wesher

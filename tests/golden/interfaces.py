@@ -1,6 +1,7 @@
 """Record what docs/reference/stability.md promises, in tests/golden/MAJOR.MINOR: `python -m tests.golden.interfaces`.
 
-Commands, JSON fields and metrics are listed one to a line, so a later version is compatible if it has every line.
+Commands, JSON fields, metrics and faults are listed one to a line, so a later version is compatible if it has every
+line.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import click
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
+from privhelper.policy import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.agent.api.metrics import format_metrics
 from wesher.check.start import Finding, Level
@@ -30,8 +32,10 @@ from wesher.cli.main import cli
 from wesher.cli.options import make_click_option
 from wesher.control import answers
 from wesher.diagnosis.steps import Step, StepState
+from wesher.faults import Fault
 from wesher.gateway.guest_link import GuestTunnel
 from wesher.gateway.guests import Guest
+from wesher.mesh.peer_selection import make_refusal
 from wesher.options import HELPER_OPTIONS, LOG_OPTIONS
 from wesher.version import VERSION
 
@@ -50,6 +54,22 @@ _PRINTED_ANSWERS: Final = {
     "key list": answers.Keys,
 }
 """The commands whose --json prints the daemon's answer."""
+
+_SENT_FAULTS: Final = (
+    Fault.ADDRESS_CONFLICT,
+    Fault.BAD_METADATA,
+    Fault.BAD_NAME,
+    Fault.CLOCK,
+    Fault.IN_ACCEPTED_NETWORK,
+    Fault.KEY_CONFLICT,
+    Fault.METADATA_UNREAD,
+    Fault.NAME_CONFLICT,
+    Fault.NO_METADATA,
+    Fault.NO_TUNNEL_YET,
+    Fault.NOT_A_MEMBER,
+    Fault.PEER_TOKEN_REVOKED,
+)
+"""What `TunnelReport.refusal` can carry to another node, apart from the helper's verdicts."""
 
 
 def list_commands(command: click.Command = cli, name: str = "wesher") -> Iterator[str]:
@@ -175,8 +195,16 @@ def list_metrics() -> Iterator[str]:
         yield from (f"{one.name}{{{','.join(sorted(one.labels))}}} {family.type}" for one in family.samples)
 
 
+def list_sent_faults() -> Iterator[str]:
+    """Yield the code of each fault that travels between nodes, followed by the form of each of its values."""
+    verdicts = (Fault[make_refusal("node", verdict).peer_reason] for verdict in PeerVerdict if verdict)
+    for fault in (*_SENT_FAULTS, *verdicts):
+        yield fault.encode(*(field.rpartition("_")[2] for field in fault.fields))
+
+
 LISTS: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "commands.txt": _list_both_programs,
+    "faults.txt": list_sent_faults,
     "json.txt": list_json_fields,
     "metrics.txt": list_metrics,
 }
