@@ -596,6 +596,10 @@ def find_unknown_variables(environment: Mapping[str, str]) -> list[str]:
     return sorted(name for name in environment if name.startswith("WESHER_") and name not in variables)
 
 
+def locate_state_file(state_dir: str, interface: str) -> str:
+    return f"{state_dir}/{interface}.json"
+
+
 def unquote_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the `WESHER_` variables with the quotes around their values removed.
 

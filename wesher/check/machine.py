@@ -13,7 +13,7 @@ from privhelper.policy import HostsVerdict, Pinned, hosts_name, name_verdict
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.check.start import START_FAILURES, CheckOutput, Component, PlannedStart, error, ok, rate_failure, warning
 from wesher.faults import Fault, get_interface_option
-from wesher.host.systemd import Service
+from wesher.host.systemd import Service, describe_misplaced_settings
 from wesher.host.users import has_capability
 from wesher.launcher.directories import (
     HostsFileUnavailable,
@@ -316,7 +316,9 @@ def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection
 
 
 def check_service(service: Service, hosts_file: str) -> CheckOutput:
-    """Warn if a unit needs a daemon-reload, and report a hosts file that systemd couldn't open for the helper."""
+    """Warn if a unit needs a daemon-reload or has a setting that belongs in the file, and report a hosts file that
+    systemd couldn't open for the helper."""
+    yield from map(warning, describe_misplaced_settings(service))
     for settings in filter(None, (service.settings, service.helper)):
         if settings["NeedDaemonReload"]:
             yield warning(

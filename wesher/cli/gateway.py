@@ -11,9 +11,10 @@ from wesher.cli.options import OptionType
 from wesher.gateway import upkeep
 from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
-from wesher.gateway.settings import SETTINGS_FILE, read_forwarding
+from wesher.gateway.settings import read_forwarding
 from wesher.gateway.state import PLAN_FILE
 from wesher.gateway.system import VERSIONS, is_forwarding
+from wesher.host.instance import SETTINGS_FILE
 from wesher.messages import UserError
 from wesher.options import OPTIONS_BY_NAME, Route
 

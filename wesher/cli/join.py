@@ -28,8 +28,8 @@ from wesher.diagnosis.remedies import complete_remedies
 from wesher.faults import Fault, use_interface
 from wesher.host.clock import seconds_since_2020
 from wesher.host.files import read_text
+from wesher.host.instance import read_variables
 from wesher.host.programs import make_start_command
-from wesher.host.systemd import read_variables
 from wesher.joining.containers import write_container_files
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
 from wesher.joining.self_signing import SelfSigning, settle_owners
@@ -115,7 +115,7 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
     use_interface(service.interface)
     name, signing = service.get_option("WESHER_NODE_NAME") or os.uname().nodename, None
     if host:
-        port = int(service.get_value("WESHER_CLUSTER_PORT"))
+        port = service.unit.options.parse("cluster-port")
         contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:

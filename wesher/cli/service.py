@@ -13,10 +13,10 @@ import click
 
 from wesher.host.release import find_release
 from wesher.host.signals import ignore_signals
-from wesher.joining.units import block_known_addresses, refresh_helper
 from wesher.messages import UserError
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
+from wesher.settings.units import block_known_addresses, refresh_helper
 
 
 @click.group(hidden=True)

@@ -18,23 +18,15 @@ from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
 from wesher.host.addresses import find_source_address
 from wesher.host.files import read_text
+from wesher.host.instance import Settings, read_variables
 from wesher.host.signals import ignore_signals
-from wesher.host.systemd import (
-    NoUnit,
-    Service,
-    can_run_services,
-    extract_option,
-    is_installed,
-    read_command,
-    read_service,
-    read_variables,
-)
+from wesher.host.systemd import NoUnit, Service, can_run_services, is_installed, read_service
 from wesher.launcher.start_options import StartOptions
 from wesher.mesh.metadata import check_room_for_token
 from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, UserError, warn
-from wesher.options import GUESTS_FILE, OPTIONS_BY_NAME, describe_value
+from wesher.options import GUESTS_FILE, describe_value
 from wesher.settings.access import describe_forbidden, find_unmatched_rules
 from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
 from wesher.settings.clients import list_clients, list_tracked_clients
@@ -72,7 +64,7 @@ def set(words: Sequence[str], force: bool, unit: str) -> None:
     file = SettingsFile.of_service(unit)
     try:
         if not parse_changes(words):
-            for word in list_settings(_read_settings(_find_service(unit), file)):
+            for word in list_settings(_read_settings(_find_service(unit), file).variables):
                 click.echo(word)
             return
         if os.geteuid() != 0:
@@ -91,12 +83,12 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
     if service is not None:
         _refuse_overridden(service, file, parse_changes(words))
     settings = _read_settings(service, file)
-    changes = parse_changes(words, settings)
-    options = check_settings({**settings, **changes})
+    changes = parse_changes(words, settings.variables)
+    options = check_settings({**settings.variables, **changes})
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
     text = apply_changes(previous, changes)
-    changed = [variable for variable, value in changes.items() if settings.get(variable, "") != value]
+    changed = [variable for variable, value in changes.items() if settings.variables.get(variable, "") != value]
     if not changed:
         click.echo("nothing has changed")
     elif service is None:
@@ -123,21 +115,20 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
             click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
 
 
-def _is_admitted_by_token(settings: Mapping[str, str], options: StartOptions) -> bool:
+def _is_admitted_by_token(settings: Settings, options: StartOptions) -> bool:
     """Ask the state file, because the service may not be running."""
-    directory = settings.get("WESHER_STATE_DIR") or options.state_dir
     try:
-        saved = StateFile(f"{directory}/{settings.get('WESHER_INTERFACE') or options.interface}.json").load()
+        saved = StateFile(settings.state_file).load()
     except StateError:
         return False
     return saved is not None and has_token_certificate(saved.statements, options.overlay_net)
 
 
-def _review_access_rules(rules: Sequence[AccessRule], old: Mapping[str, str], *, force: bool) -> None:
+def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: bool) -> None:
     """Warn about guests, and rules that name no node. Unless forced, raise CommandError if a connection is cut off."""
     if os.path.exists(GUESTS_FILE):
         warn("the rules don't apply to this node's guests; `sudo wesher guest list` shows what they may reach")
-    daemon = Daemon(_get_setting(old, "runtime-dir"), _get_setting(old, "interface"))
+    daemon = Daemon(old.get_text("runtime-dir"), old.get_text("interface"))
     try:
         overlay_addr, members = daemon.get(NodeStatus).node.overlay_addr, daemon.get(MemberList).members
     except UserError as error:
@@ -151,7 +142,7 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Mapping[str, str], *,
     through_tunnels = [
         client
         for client in (*list_clients(), *list_tracked_clients())
-        if str(client.port) != _get_setting(old, "cluster-port") and client.address != overlay_addr
+        if str(client.port) != old.get_text("cluster-port") and client.address != overlay_addr
         if find_source_address(client.address) == overlay_addr
     ]
     forbidden = ", ".join(describe_forbidden(rules, members, through_tunnels))
@@ -159,10 +150,6 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Mapping[str, str], *,
         raise CommandError(f"these rules would cut off open connections: {forbidden}; allow them, or add --force")
     if forbidden:
         warn(f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}")
-
-
-def _get_setting(settings: Mapping[str, str], name: str) -> str:
-    return settings.get(OPTIONS_BY_NAME[name].env_var) or OPTIONS_BY_NAME[name].default
 
 
 def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:
@@ -174,15 +161,15 @@ def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str])
 
 
 def _try(
-    unit: str, file: SettingsFile, text: str, other_units: Sequence[str], old: Mapping[str, str], new: StartOptions
+    unit: str, file: SettingsFile, text: str, other_units: Sequence[str], old: Settings, new: StartOptions
 ) -> None:
-    get_old = partial(_get_setting, old)
-    daemon = Daemon(get_old("runtime-dir"), get_old("interface"))
+    daemon = Daemon(old.get_text("runtime-dir"), old.get_text("interface"))
     use_interface(daemon.interface)
     use_service(unit)
-    clients = [client for client in list_clients() if str(client.port) != get_old("cluster-port")]
+    clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
     before = observe_baseline(daemon, clients)
-    Trial(unit, file, daemon, clients, before).run(text, other_units, 0 if str(new.mtu) == get_old("mtu") else new.mtu)
+    changed_mtu = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
+    Trial(unit, file, daemon, clients, before).run(text, other_units, changed_mtu)
     click.echo("done; other nodes answer" if before.has_tunnel else "done")
 
 
@@ -191,23 +178,13 @@ def _find_service(unit: str) -> Service | None:
     return read_service(unit) if can_run_services() and is_installed(unit) else None
 
 
-def _read_settings(service: Service | None, file: SettingsFile) -> dict[str, str]:
-    """Return the variables that the service would start with, including those that stand for its arguments."""
-    return read_variables(file.read()) if service is None else {**service.variables, **_read_arguments(service)}
-
-
-def _read_arguments(service: Service) -> dict[str, str]:
-    words = [*service.words, *(read_command(service.helper)[0] if service.helper else ())]
-    found = {
-        option.env_var: extract_option(f"--{name}", words)[0] if option.metavar else "1" * (f"--{name}" in words)
-        for name, option in SETTABLE.items()
-    }
-    return {variable: value for variable, value in found.items() if value}
+def _read_settings(service: Service | None, file: SettingsFile) -> Settings:
+    return Settings(read_variables(file.read())) if service is None else service.options
 
 
 def _refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:
     """Raise CommandError unless `file` alone decides the changed settings."""
-    elsewhere = [*_read_arguments(service)]
+    elsewhere = [*service.arguments]
     for unit in filter(None, (service.settings, service.helper)):
         paths = [os.path.realpath(path) for path, _ in unit["EnvironmentFiles"]]
         if file.path not in paths:

@@ -8,24 +8,17 @@ from __future__ import annotations
 
 import glob
 import os
-import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterator, Sequence
 
 from privhelper.addressing import Network
 from wesher.gateway.guests import read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
-from wesher.host.programs import run_program
+from wesher.host.instance import Instance, Settings
 from wesher.host.running_helper import find_helper
-from wesher.host.systemd import has_systemd, read_variables
+from wesher.host.systemd import has_systemd, show_unit
 from wesher.messages import UserError
-from wesher.options import GUESTS_FILE, OPTIONS_BY_NAME, Route, parse_interface
-
-SETTINGS_FILE: Final = "/etc/default/wesher"
-
-_IN_USE: Final = re.compile(r"^(UnitFileState=enabled|ActiveState=(?!inactive|failed)|Job=[1-9])", re.MULTILINE)
-"""How `systemctl show` describes a service that is enabled, is running, or is waiting to start."""
+from wesher.options import GUESTS_FILE, Route, parse_interface
 
 
 def read_forwarding(
@@ -53,51 +46,47 @@ def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
     A file with invalid settings raises UserError, unless `mistakes` is a list to collect the error in. That mesh then
     keeps the subnets it has now, if any.
     """
-    first = _read_overlay(SETTINGS_FILE, {}, mistakes)
+    first = _read_overlay(Instance(), mistakes)
     yield first
-    for path in sorted(glob.glob(f"{SETTINGS_FILE}-*")):
-        name = path.removeprefix(f"{SETTINGS_FILE}-")
-        if name != first.interface and _is_instance(name):
-            yield _read_overlay(path, {"WESHER_INTERFACE": name}, mistakes)  # as the unit of an instance does
+    prefix = f"{Instance().settings_file}-"
+    for path in sorted(glob.glob(f"{prefix}*")):
+        instance = Instance(path.removeprefix(prefix))
+        if instance.name != first.interface and _is_in_use(instance):
+            yield _read_overlay(instance, mistakes)
 
 
-def _read_overlay(path: str, overrides: Mapping[str, str], mistakes: list[UserError] | None) -> Overlay:
-    """Return the mesh in the settings file at `path`. See `read_overlays` for `mistakes`, which only root may use."""
-    variables = {**read_variables(_read_file(path)), **overrides}
-    interface = _parse("interface", {})
+def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overlay:
+    """See `read_overlays` for `mistakes`, which only root may use."""
+    settings, defaults = instance.read_settings(), Settings({})
+    interface = instance.name or defaults.parse("interface")
     try:
-        interface = _parse("interface", variables)
-        return Overlay(interface, _parse("overlay-net", variables), _get_subnets(_parse("routes", variables) or ()))
+        interface = settings.parse("interface")
+        return Overlay(interface, settings.parse("overlay-net"), _get_subnets(settings.parse("routes") or ()))
     except ValueError as error:
-        mistake = UserError(f"the settings in {path} are invalid: {error}")
+        mistake = UserError(f"the settings in {instance.settings_file} are invalid: {error}")
     if mistakes is None or os.geteuid() != 0:
         raise mistake
     mistakes.append(mistake)
     present = (one for one in (read_plan() or Forwarding()).overlays if one.interface == interface)
-    return next(present, Overlay(interface, _parse("overlay-net", {})))
+    return next(present, Overlay(interface, defaults.parse("overlay-net")))
 
 
-def _is_instance(name: str) -> bool:
+def _is_in_use(instance: Instance) -> bool:
     """Return whether a mesh of this name runs or is meant to. Otherwise the file is only a backup, like wesher-old."""
     try:
-        parse_interface(name)
+        parse_interface(instance.name)
     except ValueError:
         return False
-    if find_helper(name) is not None:
+    if find_helper(instance.name) is not None:
         return True
     if not has_systemd():
         return False
-    shown = run_program("systemctl", "show", "--property=UnitFileState,ActiveState,Job", f"wesher@{name}.service")
-    # Without an answer, assume a mesh: the firewall would not restrict the nodes of one that it doesn't know.
-    return shown.returncode != 0 or _IN_USE.search(shown.stdout) is not None
-
-
-def _parse(name: str, variables: Mapping[str, str]) -> Any:
-    """Return the value of the option `name` in `variables`, or else its default, or else None."""
-    option = OPTIONS_BY_NAME[name]
-    parse: Callable[[str], Any] = option.parse
-    text = variables.get(option.env_var) or option.default
-    return parse(text) if text else None
+    try:
+        unit = show_unit(instance.get_unit(), "UnitFileState", "ActiveState", "Job")
+    except UserError:
+        return True  # the firewall would not restrict the nodes of a mesh that it doesn't know
+    is_waiting = unit["Job"] not in ("", "0")
+    return unit["UnitFileState"] == "enabled" or unit["ActiveState"] not in ("inactive", "failed") or is_waiting
 
 
 def _get_subnets(routes: Sequence[Route]) -> list[Network]:

@@ -28,6 +28,7 @@ from typing import Annotated, Any, Final
 from wesher import messages
 from wesher.bounded_json import parse_json
 from wesher.host.files import umask, write_file
+from wesher.host.instance import Settings
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
 
@@ -214,8 +215,7 @@ class ConfiguredSettings:
         """Return an option as text: the helper's value, or else the environment's, or else the default."""
         if (published := self.find(name)) is not None:
             return published
-        option = OPTIONS_BY_NAME[name]
-        return os.environ.get(option.env_var) or option.default
+        return Settings(os.environ).get_text(name)
 
     def get(self, name: str, reported: object) -> Any:
         """Return the parsed option. Raises CommandError if it differs from the value that the agent has `reported`."""

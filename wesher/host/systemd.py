@@ -15,8 +15,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from wesher.host.programs import run_program
+from wesher.host.instance import Instance, Settings, read_variables
+from wesher.host.programs import PROGRAM_TIMEOUT_S, run_program
 from wesher.messages import UserError
+from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, OPTIONS_BY_NAME
 
 MIN_SYSTEMD_VERSION: Final = 247
 """Older versions have no credentials, and before 244 every restart would leave the mesh (RestartKillSignal=)."""
@@ -24,8 +26,14 @@ MIN_SYSTEMD_VERSION: Final = 247
 _CREDENTIAL_DIRECTORIES: Final = ("/etc/credstore", "/run/credstore", "/usr/lib/credstore")
 """Where systemd looks for a credential that is named without a path (systemd.exec(5))."""
 
-_ASSIGNMENT: Final = re.compile(r"""^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t\r]*$""", re.MULTILINE)
-"""A line of an environment file: the name, the quote and the value."""
+_FILE_ONLY_OPTIONS: Final = {
+    "overlay-net": "blocking at boot and forwarding",
+    "interface": "blocking at boot and forwarding",
+    "key-dir": "blocking at boot",
+    "accept-routes": "blocking at boot",
+    "routes": "forwarding",
+}
+"""The options that other units need too, and what for."""
 
 _Settings = Mapping[str, Any]
 
@@ -53,6 +61,16 @@ class Service:
     variables: Mapping[str, str]
     settings: _Settings
     helper: _Settings | None
+    helper_words: Sequence[str] = ()
+
+    @property
+    def arguments(self) -> dict[str, str]:
+        """The variables that the arguments of the agent and the helper stand for."""
+        return _convert_arguments([*self.words, *self.helper_words])
+
+    @property
+    def options(self) -> Settings:
+        return Settings({**self.variables, **self.arguments})
 
 
 def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
@@ -65,12 +83,14 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
         raise UserError(f"{name} would share its user and directories with a helper; choose another name for the mesh")
     settings, helper = _read_properties(name), None
     words, variables = read_command(settings, edit)
+    helper_words: list[str] = []
     users = settings["User"]  # empty for root
     socket = extract_option("--helper-socket", words)[0] or variables.get("WESHER_HELPER_SOCKET")
     if socket:
         base, at, instance = name.partition("@")
         helper = _read_properties(f"{base}-privhelper{at}{instance}")
-        variables = {**read_command(helper, edit)[1], "WESHER_LISTEN": socket, **variables}
+        helper_words, helper_variables = read_command(helper, edit)
+        variables = {**helper_variables, "WESHER_LISTEN": socket, **variables}
         users = f"{users}:{helper['User']}" if users and helper["User"] else ""
     if users:
         variables.setdefault("WESHER_USER", users)
@@ -79,7 +99,38 @@ def read_service(name: str, edit: Callable[[str], str] = str) -> Service:
     if credential is not None and not has_key:
         variables.setdefault("WESHER_CLUSTER_KEY_FILE", credential)
     ours = {name: value for name, value in variables.items() if name.startswith("WESHER_")}
-    return Service([word for word in words if word != "agent"], ours, settings, helper)
+    return Service([word for word in words if word != "agent"], ours, settings, helper, helper_words)
+
+
+def describe_misplaced_settings(service: Service) -> list[str]:
+    """Return a warning for each option that other units need, but that the daemon gets from a drop-in instead of the
+    settings file. Raises NoUnit."""
+    try:
+        instance = Instance.of_unit(service.settings["Id"])
+    except UserError:  # the administrator's own unit, which pulls in no others
+        return []
+    in_file, warnings = instance.read_settings(), {}
+    for unit in filter(None, (service.settings, service.helper)):
+        words, variables = read_command(unit)
+        in_unit = Settings(variables | _convert_arguments(words))
+        for name, purpose in _FILE_ONLY_OPTIONS.items():
+            text = in_unit.get_explicit(name)
+            if text and text != in_file.get_text(name):
+                warnings[name] = (
+                    f"{name} is set in {unit['Id']} or a drop-in, which is ignored for {purpose}; remove it there, "
+                    f"and put {OPTIONS_BY_NAME[name].env_var}={text} in {instance.settings_file}"
+                )
+    return [*warnings.values()]
+
+
+def _convert_arguments(words: Sequence[str]) -> dict[str, str]:
+    variables = {}
+    for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS):
+        flag = f"--{option.name}"
+        value = extract_option(flag, words)[0] if option.metavar else "1" * (flag in words)
+        if value:
+            variables[option.env_var] = value
+    return variables
 
 
 def extract_option(option: str, words: Sequence[str]) -> tuple[str | None, list[str]]:
@@ -129,12 +180,6 @@ def read_command(settings: _Settings, edit: Callable[[str], str] = str) -> tuple
     raise NoUnit(
         f"{settings['Id']} does not start wesher itself, so its options are unknown; pass them to: wesher check"
     )
-
-
-def read_variables(text: str) -> dict[str, str]:
-    """Parse an environment file. A backslash doesn't continue a comment, as in systemd 254 and later."""
-    lines = re.sub(r"(?m)^[ \t]*[#;].*", "", text).replace("\\\n", "")
-    return {name: value for name, _, value in _ASSIGNMENT.findall(lines)}
 
 
 def _read_environment_file(path: str, *, is_optional: bool) -> str:
@@ -191,18 +236,15 @@ def describe_stopped_service(instance: str) -> str:
     """
     if not has_systemd():
         return ""
-    name = f"wesher@{instance}.service" if instance else "wesher.service"
-    command = ["systemctl", "show", "--property=Id,LoadState,ActiveState,SubState,UnitFileState", "--", name]
+    names = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState")
     try:
-        done = run_program(*command, timeout_s=_SHOW_TIMEOUT_S)
-    except OSError:
+        return describe_service(show_unit(Instance(instance).get_unit(), *names, timeout_s=_SHOW_TIMEOUT_S))
+    except UserError:
         return ""
-    return describe_service(done.stdout)
 
 
-def describe_service(properties: str) -> str:
-    """Like `describe_stopped_service`, given the output of `systemctl show`."""
-    service = dict(line.split("=", 1) for line in properties.splitlines())
+def describe_service(service: Mapping[str, str]) -> str:
+    """Like `describe_stopped_service`, given the service's properties."""
     if service.get("LoadState") != "loaded" or service["ActiveState"] == "active":
         return ""
     name, state = service["Id"].removesuffix(".service"), service["ActiveState"]
@@ -215,12 +257,19 @@ def describe_service(properties: str) -> str:
     return f"{name}.service {text}"
 
 
-def systemctl(*arguments: str) -> None:
-    """Run systemctl(1). Raises UserError if it fails."""
+def show_unit(unit: str, *names: str, timeout_s: float = PROGRAM_TIMEOUT_S) -> dict[str, str]:
+    """Return some of a unit's properties as text, without the cost of importing a D-Bus client. Raises UserError."""
+    shown = systemctl("show", f"--property={','.join(names)}", "--", unit, timeout_s=timeout_s)
+    return dict.fromkeys(names, "") | dict(line.split("=", 1) for line in shown.splitlines())
+
+
+def systemctl(*arguments: str, timeout_s: float = PROGRAM_TIMEOUT_S) -> str:
+    """Run systemctl(1), and return its output. Raises UserError if it fails."""
     words = " ".join(arguments)
     try:
-        done = run_program("systemctl", *arguments)
+        done = run_program("systemctl", *arguments, timeout_s=timeout_s)
     except OSError as error:
         raise UserError(f"systemctl {words} failed: {error.strerror}") from None
     if done.returncode != 0:
         raise UserError(f"systemctl {words} failed: {done.stderr.strip()}")
+    return done.stdout

@@ -12,17 +12,16 @@ from typing import Final
 
 from wesher.faults import Fault
 from wesher.host.files import prepare_file, read_text, umask
+from wesher.host.instance import SETTINGS_FILE, read_variables
 from wesher.host.programs import make_start_command, run_program
 from wesher.host.release import ROOT
-from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services, read_variables, systemctl
+from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services, systemctl
 from wesher.installer import layout, selinux, services
 from wesher.installer.accounts import create_users
 from wesher.installer.take_over import run_take_over
 from wesher.launcher.sandbox import landlock
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.messages import UserError, warn
-
-SETTINGS_FILE: Final = "/etc/default/wesher"
 
 _WIREGUARD_GO: Final = "wesher-wireguard-go"
 

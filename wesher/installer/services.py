@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from wesher.host.files import read_text
+from wesher.host.instance import Instance
 from wesher.host.programs import find_program, run_program
 from wesher.host.release import ROOT
-from wesher.host.systemd import NoUnit, has_systemd, read_service, systemctl
+from wesher.host.systemd import NoUnit, has_systemd, read_service, show_unit, systemctl
 from wesher.settings.changes import check_settings
-from wesher.settings.file import SettingsFile
 
 _AGENT: Final = re.compile(r"wesher(@.+)?\.service")
 _HELPERS: Final = ("wesher-privhelper*",)
@@ -57,7 +57,7 @@ def find_mistake_in_settings(units: Iterable[str]) -> str:
         except NoUnit:
             continue
         except ValueError as error:
-            return f"{unit} would not start again ({error}); correct that in {SettingsFile.of_service(unit).path}"
+            return f"{unit} would not start again ({error}); correct that in {Instance.of_unit(unit).settings_file}"
     return ""
 
 
@@ -110,4 +110,4 @@ def _list_active(*patterns: str) -> list[str]:
 
 
 def _show(unit: str, name: str) -> str:
-    return run_program("systemctl", "show", "--value", f"--property={name}", unit).stdout.strip()
+    return show_unit(unit, name)[name]

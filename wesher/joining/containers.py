@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from typing import Final
 
 from wesher.host.files import prepare_file, read_text
-from wesher.host.systemd import read_variables
+from wesher.host.instance import read_variables
 from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings
 from wesher.joining.token import Invitation
 from wesher.messages import CommandError

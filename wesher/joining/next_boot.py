@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from wesher.control.daemon import Daemon
+from wesher.host.instance import Instance, Settings
 from wesher.host.running_helper import find_helper
 from wesher.host.systemd import systemctl
 from wesher.joining.service import InstalledService
 from wesher.launcher.wireguard.blocking import erase_record
 from wesher.messages import CommandError
-from wesher.options import KEY_DIR_OPTION
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +29,8 @@ class NextBoot:
         service, helper = _find_service(daemon), find_helper(daemon.interface)
         if helper is not None and "key-dir" in helper.settings:
             key_dir = helper.settings["key-dir"]
-        elif service is not None:
-            key_dir = service.get_value(KEY_DIR_OPTION.env_var)
         else:
-            key_dir = os.environ.get(KEY_DIR_OPTION.env_var) or KEY_DIR_OPTION.default
+            key_dir = (Settings(os.environ) if service is None else service.unit.options).get_text("key-dir")
         return cls(daemon.interface, key_dir, service)
 
     def disable_service(self) -> bool:
@@ -77,7 +75,7 @@ def _was_enabled_when_read(service: InstalledService) -> bool:
 def _find_service(daemon: Daemon) -> InstalledService | None:
     """Return the installed service that uses this daemon's control socket, or None."""
     instance = replace(daemon, runtime_dir=f"{daemon.runtime_dir}-{daemon.interface}")
-    for name in ("wesher", f"wesher@{daemon.interface}"):
+    for name in (Instance().get_unit(), Instance(daemon.interface).get_unit()):
         with suppress(CommandError):
             service = InstalledService.read(name)
             if service.unit.helper and service.daemon in (daemon, instance):

@@ -15,18 +15,16 @@ from wesher.agent.state import EMPTY_STATE, StateFile
 from wesher.control.answers import NodeStatus
 from wesher.control.client import ControlSocketError, DaemonNotRunning, get
 from wesher.control.daemon import Daemon
-from wesher.gateway.settings import SETTINGS_FILE
 from wesher.host.files import prepare_file, read_text
+from wesher.host.instance import SETTINGS_FILE, read_variables
 from wesher.host.programs import run_program
 from wesher.host.systemd import (
     NoUnit,
     Service,
     can_run_services,
-    extract_option,
     has_systemd,
     is_installed,
     read_service,
-    read_variables,
     systemctl,
 )
 from wesher.host.users import BadUsers, Credentials, act_as, resolve_agent_user
@@ -34,11 +32,9 @@ from wesher.joining.settings import strip_join_settings
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedNode, SavedState, StateError
 from wesher.messages import CommandError
-from wesher.options import DAEMON_OPTIONS, DEFAULT_USERS
+from wesher.options import DEFAULT_USERS
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-_DEFAULTS: Final = {option.env_var: option.default for option in DAEMON_OPTIONS}
 
 
 class Finding(NamedTuple):
@@ -73,11 +69,7 @@ class InstalledService:
 
     def get_option(self, variable: str) -> str:
         """Return what the administrator has set an option to, on the command line or as `variable`, or else ""."""
-        return extract_option(_get_option_name(variable), self.unit.words)[0] or self.unit.variables.get(variable, "")
-
-    def get_value(self, variable: str) -> str:
-        """Like `get_option`, but fall back to the option's default."""
-        return self.get_option(variable) or _DEFAULTS[variable]
+        return self.unit.options.variables.get(variable, "")
 
     def find_setting(self, variable: str, settings: str) -> str:
         """Return `variable` from `settings`, the text of an environment file, or else as `get_option` does."""
@@ -85,15 +77,15 @@ class InstalledService:
 
     @property
     def daemon(self) -> Daemon:
-        return Daemon(self.get_value("WESHER_RUNTIME_DIR"), self.interface)
+        return Daemon(self.unit.options.get_text("runtime-dir"), self.interface)
 
     @property
     def interface(self) -> str:
-        return self.get_value("WESHER_INTERFACE")
+        return self.unit.options.get_text("interface")
 
     @property
     def state_file(self) -> StateFile:
-        return StateFile(f"{self.get_value('WESHER_STATE_DIR')}/{self.interface}.json")
+        return StateFile(self.unit.options.state_file)
 
     def read_status(self) -> NodeStatus | None:
         """Return the daemon's status, or None if it doesn't answer."""

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from wesher.host.systemd import read_variables
+from wesher.host.instance import SETTINGS_FILE, read_variables
 from wesher.joining.token import Invitation
 from wesher.messages import CommandError
 from wesher.options import DAEMON_OPTIONS, OPTIONS_BY_NAME, describe_value
@@ -102,7 +102,7 @@ def check_owner(place: str, text: str, invited: str) -> None:
 
 def _suggest_setting(path: str, name: str, value: str) -> str:
     """`path` may also be a container's file, which `wesher set` doesn't know."""
-    if path.startswith("/etc/default/wesher"):
+    if path.startswith(SETTINGS_FILE):
         return f"run `sudo wesher set {name}={value}`"
     return f"add {OPTIONS_BY_NAME[name].env_var}={value} to {path}"
 

@@ -44,6 +44,7 @@ from wesher.options import (
     check_subnets,
     describe_value,
     find_unknown_variables,
+    locate_state_file,
 )
 
 _HELPER_ONLY_OPTIONS: Final = ("address", "hosts-file", "allow", KEY_DIR_OPTION.name, WIREGUARD_OPTION.name)
@@ -119,7 +120,7 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         retain_failed=options.retain_failed,
         forget_after=options.forget_after,
         interface=options.interface,
-        state_file=f"{options.state_dir}/{options.interface}.json",
+        state_file=locate_state_file(options.state_dir, options.interface),
         runtime_dir=options.runtime_dir,
         log_level=options.log_level,
         log_format=options.log_format,

@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import fcntl
 import os
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
 from wesher.host.files import prepare_file, read_text, sync_directory, umask
-from wesher.messages import CommandError
+from wesher.host.instance import Instance
 
 JOIN_MARK: Final = "# Written by wesher join: "
 """Starts the comment that precedes, and repeats, each line of `wesher join`."""
@@ -34,10 +33,8 @@ class SettingsFile:
     @classmethod
     def of_service(cls, unit: str) -> SettingsFile:
         """Return the file of `wesher` or `wesher@NAME`. Raises CommandError for any other service."""
-        if not re.fullmatch(r"wesher(@[^/]+)?", name := unit.removesuffix(".service")):
-            raise CommandError(f"{unit} is not one of wesher's services; use wesher or wesher@NAME")
-        name = name.replace("@", "-", 1)
-        return cls(os.path.realpath(f"/etc/default/{name}"), f"/run/{name}.lock")
+        instance = Instance.of_unit(unit)
+        return cls(os.path.realpath(instance.settings_file), instance.lock_file)
 
     @property
     def _previous(self) -> str:

@@ -12,8 +12,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from wesher.host.instance import Instance
 from wesher.host.programs import run_program
-from wesher.host.systemd import systemctl
+from wesher.host.systemd import show_unit, systemctl
 from wesher.messages import CommandError
 from wesher.settings.file import SettingsFile
 from wesher.text import replace_unprintable
@@ -30,7 +31,7 @@ _GOOD_RESULTS: Final = ("success", "exec-condition")  # the gateway's unit is sk
 
 def list_units(unit: str) -> list[str]:
     """Return the helper's and the agent's units. Restarting both applies any setting, and keeps the tunnels."""
-    return [f"{name}.service" for name in (unit.replace("wesher", "wesher-privhelper", 1), unit)]
+    return [f"{Instance.of_unit(unit).get_unit(part)}.service" for part in ("privhelper", "")]
 
 
 def restart(unit: str, others: Sequence[str] = ()) -> str:
@@ -52,10 +53,7 @@ def restart(unit: str, others: Sequence[str] = ()) -> str:
 
 
 def _show(unit: str) -> dict[str, str]:
-    done = run_program("systemctl", "show", "--property=InvocationID,ActiveState,Result", unit)
-    if done.returncode != 0:
-        raise CommandError(f"systemctl show {unit} failed: {done.stderr.strip()}")
-    return dict(line.split("=", 1) for line in done.stdout.splitlines())
+    return show_unit(unit, "InvocationID", "ActiveState", "Result")
 
 
 def _read_error(unit: str, since: float) -> str:
@@ -84,9 +82,7 @@ def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], 
     restart, or the next `wesher set` would take the broken node as its baseline."""
     if file.is_on_trial:
         _restore(file, report)
-        run_program(
-            "systemctl", "try-restart", *list_units(unit)
-        )  # if that fails, there is nothing better to go back to
+        run_program("systemctl", "try-restart", *list_units(unit))  # if that fails, there is nothing better
         file.end_trial()
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from wesher.check.machine import check_service
 from wesher.check.start import Level
-from wesher.host import dbus
+from wesher.host import dbus, instance
 from wesher.host import systemd as unit
 from wesher.host.systemd import NoUnit, Service, read_service
 
@@ -197,3 +197,29 @@ def test_a_service_that_has_changed_since_systemd_loaded_it_is_a_warning(
     ((level, text),) = findings(read_service("wesher@lab"), tmp_path / "hosts")
     assert level == Level.WARNING
     assert text.startswith(f"{name}.service has changed since systemd loaded it, ")
+
+
+@pytest.mark.parametrize(
+    ("name", "setting", "is_misplaced"),
+    [
+        ("wesher-privhelper@lab", "WESHER_OVERLAY_NET=100.64.0.0/16", True),
+        ("wesher-privhelper@lab", "--accept-routes=192.168.7.0/24", True),
+        ("wesher@lab", "WESHER_ROUTES=192.168.8.0/24", True),
+        ("wesher@lab", "WESHER_ROUTES=192.168.9.0/24", False),
+        ("wesher-privhelper@lab", "WESHER_KEY_DIR=/var/lib/wesher-priv-lab", False),
+        ("wesher@lab", "WESHER_INTERFACE=lab", False),
+        ("wesher@lab", "WESHER_MTU=1300", False),
+    ],
+)
+def test_a_setting_that_blocking_or_forwarding_would_miss_is_a_warning(
+    systemd: Systemd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, setting: str, is_misplaced: bool
+) -> None:
+    monkeypatch.setattr(instance, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    (tmp_path / "wesher-lab").write_text("WESHER_ROUTES=192.168.9.0/24\n")
+    if setting.startswith("--"):
+        systemd.services[name] = settings_of(name, "/usr/bin/wesher-privhelper", setting)
+    else:
+        systemd.services[name]["Environment"] = [setting]
+    found = findings(read_service("wesher@lab"), tmp_path / "hosts")
+    fix = f"{setting.partition('=')[2]} in {tmp_path}/wesher-lab"
+    assert [(level, text.endswith(fix)) for level, text in found] == [(Level.WARNING, True)] * is_misplaced

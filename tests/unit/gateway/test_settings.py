@@ -10,13 +10,14 @@ import pytest
 
 from wesher.gateway import settings
 from wesher.gateway.rules import Overlay
+from wesher.host import instance, systemd
 
 
 def test_each_service_has_its_own_networks_and_a_copy_of_the_settings_none(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """An administrator may keep a copy next to the file."""
-    monkeypatch.setattr(settings, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(instance, "SETTINGS_FILE", str(tmp_path / "wesher"))
     monkeypatch.setattr(settings, "has_systemd", lambda: False)
     monkeypatch.setattr(settings, "find_helper", {"lab": object(), "wgoverlay": object()}.get)
     for backup in ("old", "wgoverlay"):
@@ -46,8 +47,8 @@ def test_each_service_has_its_own_networks_and_a_copy_of_the_settings_none(
 def test_a_mesh_counts_before_its_helper_runs_if_systemd_will_start_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, status: int, shown: str, counts: bool
 ) -> None:
-    monkeypatch.setattr(settings, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(instance, "SETTINGS_FILE", str(tmp_path / "wesher"))
     monkeypatch.setattr(settings, "has_systemd", lambda: True)
-    monkeypatch.setattr(settings, "run_program", lambda *command: CompletedProcess(command, status, shown, ""))
+    monkeypatch.setattr(systemd, "run_program", lambda *command, **_: CompletedProcess(command, status, shown, ""))
     (tmp_path / "wesher-lab").write_text("")
     assert ("lab" in [overlay.interface for overlay in settings.read_overlays()]) is counts

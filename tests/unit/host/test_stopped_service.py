@@ -6,10 +6,11 @@ import pytest
 
 from wesher.host.systemd import describe_service
 
+Unit = dict[str, str]
 
-def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_state: str = "loaded") -> str:
-    """Return the properties of a service, as `systemctl show` prints them."""
-    return f"Id={name}.service\nLoadState={load_state}\nActiveState={state}\nUnitFileState={file_state}\n"
+
+def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_state: str = "loaded") -> Unit:
+    return {"Id": f"{name}.service", "LoadState": load_state, "ActiveState": state, "UnitFileState": file_state}
 
 
 @pytest.mark.parametrize(
@@ -28,7 +29,7 @@ def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_
             "wesher.service is activating; try again in a few seconds, or see: sudo journalctl -u wesher",
         ),
         (
-            unit("wesher", "activating", "enabled") + "SubState=auto-restart\n",
+            unit("wesher", "activating", "enabled") | {"SubState": "auto-restart"},
             "wesher.service has failed, and systemd is about to start it again; see why: sudo journalctl -u wesher",
         ),
         (
@@ -39,10 +40,10 @@ def unit(name: str, state: str = "inactive", file_state: str = "disabled", load_
         (unit("wesher", "active", "enabled"), ""),
         (unit("wesher", load_state="not-found", file_state=""), ""),
         (unit("wesher", load_state="masked"), ""),
-        ("", ""),
+        ({}, ""),
     ],
 )
-def test_a_stopped_service_is_named_with_its_state_and_a_remedy(properties: str, text: str) -> None:
+def test_a_stopped_service_is_named_with_its_state_and_a_remedy(properties: Unit, text: str) -> None:
     """If the service runs, its daemon is for another interface."""
     assert describe_service(properties) == text
 

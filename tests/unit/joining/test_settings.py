@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from wesher.host.systemd import read_variables
+from wesher.host.instance import read_variables
 from wesher.joining.settings import merge_settings, strip_join_settings
 from wesher.messages import CommandError
 

@@ -6,7 +6,7 @@ import shlex
 
 import pytest
 
-from wesher.host.systemd import read_variables
+from wesher.host.instance import read_variables
 from wesher.joining.settings import merge_settings, strip_join_settings
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
 from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes

@@ -7,19 +7,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
 from privhelper.policy import Pinned
 from wesher import messages
+from wesher.host.instance import Settings
 from wesher.host.running_helper import find_helper, find_helper_of_service
-from wesher.host.systemd import NoUnit, Service, extract_option, read_command, read_service, systemctl
+from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
+from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
 from wesher.launcher.wireguard.unblocking import unblock_as_root
 from wesher.options import OPTIONS_BY_NAME
-
-_BLOCK_OPTIONS: Final = ("overlay-net", "key-dir", "interface")
 
 _IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
 """A refresh runs within the agent's start job, which an ordinary job for the helper would cancel through PartOf=."""
@@ -28,16 +29,19 @@ _IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
 def block_known_addresses() -> None:
     """Block the addresses of known nodes and the accepted subnets, using the settings in the environment."""
     # A mistake in the settings keeps wesher from starting, which is all the more reason to block whatever we can parse.
-    net, key_dir, interface = (_read_option(name) or _read_option(name, "") for name in _BLOCK_OPTIONS)
-    texts = os.environ.get(OPTIONS_BY_NAME["accept-routes"].env_var, "").split(",")
-    routes = [route for text in texts for route in _read_option("accept-routes", text) or ()]
+    settings, defaults = Settings(os.environ), StartOptions.from_values({})
+    net = _parse_if_valid("overlay-net", settings.get_explicit("overlay-net"))
+    key_dir = _parse_if_valid("key-dir", settings.get_text("key-dir")) or defaults.key_dir
+    interface = _parse_if_valid("interface", settings.get_text("interface")) or defaults.interface
+    texts = settings.get_text("accept-routes").split(",")
+    routes = [route for text in texts for route in _parse_if_valid("accept-routes", text) or ()]
     pinned = replace(
-        parse_arguments(["--node-name=unused"], {}).pinned,
-        overlay_net=net,
+        build_pinned("", defaults),
+        overlay_net=net or defaults.overlay_net,
         interface=find_former_interface(key_dir, interface) or interface,
-        accept_routes=tuple(route for route in routes if not route.network.overlaps(net)),
+        accept_routes=tuple(route for route in routes if not route.network.overlaps(net or defaults.overlay_net)),
     )
-    _block_addresses(pinned, key_dir, is_net_known=_read_option("overlay-net") is not None)
+    _block_addresses(pinned, key_dir, is_net_known=net is not None)
 
 
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
@@ -46,6 +50,8 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     helper is running. Raises UserError."""
     try:
         found = read_service(unit)
+        for warning in describe_misplaced_settings(found):
+            messages.warn(warning)
         if found.helper is None:
             return
         words, variables = read_command(found.helper)
@@ -86,14 +92,11 @@ def _retry_helper(unit: str) -> None:
         raise messages.UserError(f"{unit}.service cannot start; see: sudo journalctl -u {unit}") from None
 
 
-def _read_option(name: str, text: str | None = None) -> Any:
-    """Parse `text`, or else the option's variable. Empty text means the default, and invalid text gives None."""
-    option = OPTIONS_BY_NAME[name]
-    text = (os.environ.get(option.env_var, "") if text is None else text) or option.default
-    try:
-        return option.parse(text) if text else None
-    except ValueError:
-        return None
+def _parse_if_valid(name: str, text: str) -> Any:
+    """Return the value of the option `name`, or None if `text` is empty or invalid."""
+    with suppress(ValueError):
+        return OPTIONS_BY_NAME[name].parse(text) if text else None
+    return None
 
 
 def _block_addresses(pinned: Pinned, key_dir: str, *, is_net_known: bool = True) -> None:
@@ -110,9 +113,8 @@ def _migrate_interface_state(
     state, the node would found a new mesh."""
     interface = wanted.pinned.interface
     report(f"interface {former} is now called {interface}")
-    state_dir = extract_option("--state-dir", agent.words)[0] or agent.variables.get("WESHER_STATE_DIR")
     # The record comes last, because after a power cut it is what shows that the rename is unfinished.
-    files = [(state_dir or OPTIONS_BY_NAME["state-dir"].default, suffix) for suffix in ("json", "json.relay")]
+    files = [(agent.options.get_text("state-dir"), suffix) for suffix in ("json", "json.relay")]
     files += [(wanted.key_dir, suffix) for suffix in ("key", "revoked", "blocked")]
     for directory, suffix in files:
         old, new = f"{directory}/{former}.{suffix}", f"{directory}/{interface}.{suffix}"
