@@ -20,6 +20,8 @@ DIRECT_WITHIN_S: Final = 10
 SWITCH_S: Final = 0.5
 FALLBACK_S: Final = 5
 
+DIRECT: Final = [("direct", "punched")] * 2
+
 
 @dataclass
 class Homes:
@@ -57,6 +59,7 @@ class Homes:
         pinging = self.ping(0.2)
         self.await_direct(lambda: pinging.exchanges)
         pinging.losses()
+        until(lambda: self.list_paths() == DIRECT, 5, "both ends have settled on the direct path")
 
     def assert_relay_is_unused(self, pinging: Pinging) -> None:
         before = count_relayed(self.relay)

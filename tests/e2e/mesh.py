@@ -60,6 +60,18 @@ def await_mesh(nodes: Sequence[Node]) -> None:
                 until(lambda n=node, o=other: pings_by_name(n, o), 5, f"{node.name} pings {other.name}")
 
 
+def await_direct_paths(nodes: Sequence[Node]) -> None:
+    """Wait until none of these nodes needs a relay to reach another, so that cutting a link affects only its ends."""
+    names = {node.name for node in nodes}
+
+    def list_paths(node: Node) -> dict[str, str]:
+        return {peer["name"]: peer["path"] for peer in status(node)["peers"] if peer["name"] in names}
+
+    for node in nodes:
+        direct = dict.fromkeys(names - {node.name}, "direct")
+        until(lambda n=node, d=direct: list_paths(n) == d, 10, f"the tunnels of {node.name} are direct")
+
+
 def pings_by_name(node: Node, other: Node) -> bool:
     """Return whether the name of `other` resolves to its overlay address on `node`, and this address answers."""
     return node.resolve(other.name) == managed_names(node)[other.name] and node.ping(other.name)

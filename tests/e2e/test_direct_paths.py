@@ -17,7 +17,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from tests.e2e.homes import FALLBACK_S, SWITCH_S, Homes, assert_pauses_below, build_homes, keep_pinging
+from tests.e2e.homes import DIRECT, FALLBACK_S, SWITCH_S, Homes, assert_pauses_below, build_homes, keep_pinging
 from tests.e2e.mesh import count_relayed, latest_handshake, public_key, start, states
 from tests.e2e.owned_mesh import Begin, start_approved
 from tests.e2e.split import start_agent, start_split
@@ -28,8 +28,6 @@ from wesher.mesh.traversal.attempts import RETRY_DELAY_S
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 nightly = pytest.mark.nightly
-
-DIRECT = [("direct", "punched")] * 2
 
 ROUTERS = {
     "home-home": (Kind.KEEP, Kind.KEEP),

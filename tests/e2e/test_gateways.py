@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from tests.e2e.mesh import ask, managed_names, start, status
+from tests.e2e.mesh import ask, await_direct_paths, managed_names, start, status
 from tests.e2e.split import Split, start_agent, start_split
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.faults import expect
@@ -72,6 +72,7 @@ def test_another_gateway_is_used_within_seconds_and_nothing_leaves_in_clear(lab:
     until(lambda: member.ping(office.host), 2, "a silent gateway is used if there is no other")
 
     (used,) = [node for node in (first, second) if node.name == find_gateway(member, office)]
+    await_direct_paths([first, second, member])
     used.link_down()
     until(lambda: member.ping(office.host), 6, "a gateway without power is replaced")
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.e2e.layouts import Layout
-from tests.e2e.mesh import await_mesh, join_up, pings_by_name, start, start_mesh, states
+from tests.e2e.mesh import await_direct_paths, await_mesh, join_up, pings_by_name, start, start_mesh, states
 from tests.lab import Lab, Node, until
 from tests.lab.turns import on_ipv4
 
@@ -70,6 +70,7 @@ def test_the_graph_of_a_cut_mesh_shows_which_members_do_not_see_each_other(make_
     lab = make_lab(3)
     one, two, three = lab.nodes
     start_mesh(lab.nodes)
+    await_direct_paths(lab.nodes)
     lab.partition([one, two], [three])
     until(lambda: states(one)["node3"] == "failed", 30, "failed to one side")
     until(lambda: set(states(three).values()) == {"failed"}, 60, "failed to the other")

@@ -145,6 +145,7 @@ def test_another_relay_takes_over_when_one_dies(make_lab: MakeLab) -> None:
         Router(lab, [node], Kind.RANDOM)
     start_around(first, [second, laptop, desk])
     relays = {relay.name: relay for relay in (first, second)}
+    until(lambda: way(laptop, desk) == way(desk, laptop) in relays, 10, "both ends use the same relay")
     relays.pop(way(laptop, desk)).link_down()
     (left,) = relays
     until(lambda: way(laptop, desk) == way(desk, laptop) == left, 30, "the other relay is used")

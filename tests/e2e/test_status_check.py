@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.diagnosis import findings, why
 from tests.e2e.firewall import dropping, rules
 from tests.e2e.layouts import Layout
-from tests.e2e.mesh import await_mesh, start, start_mesh, states, status
+from tests.e2e.mesh import await_direct_paths, await_mesh, start, start_mesh, states, status
 from tests.lab import Lab, Router, make_public, until
 from tests.lab.faults import expect, expect_fix
 from wesher.diagnosis.health import MIN_MISSED_PINGS
@@ -82,6 +82,7 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
     tunnels. No member is suspected, because relays and TCP still work."""
     first, second, third = lab.nodes
     start_mesh(lab.nodes)
+    await_direct_paths(lab.nodes)
     for node, other in ((first, second), (second, first)):
         dropping(node, f"ip saddr {other.address} udp dport 7946")
     dropping(third, "udp dport 51820")
