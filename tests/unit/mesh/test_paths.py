@@ -10,84 +10,34 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.protocol import LEARNED
+from tests.unit.mesh.path_model import (
+    ANSWERING,
+    HIDDEN,
+    HIGHER,
+    LOCAL,
+    LOWER,
+    NAT,
+    NAT_PORT,
+    OTHER,
+    PEER,
+    PUBLIC,
+    R1,
+    R2,
+    UNUSED,
+    VIA_R1,
+    VIA_R2,
+    Node,
+)
 from wesher.mesh.paths import (
     FIRST_RETRY_DELAY_S,
     HIGHER_KEY_DELAY_S,
     OPENING_DELAY_S,
     REST_S,
     Path,
-    Paths,
     Reach,
-    RelayPeer,
 )
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, KEEPALIVE_PATIENCE_S, PATIENCE_S
-
-LOWER, HIGHER = b"\x01" * 32, b"\xff" * 32
-PUBLIC, LOCAL, OTHER = map(ip_address, ("44.0.0.2", "192.168.1.20", "44.0.9.9"))
-PEER = Peer(b"\x80" * 32, PUBLIC, ip_address("10.59.0.2"), "peer")
-R1, R2 = (Peer(bytes([n]) * 32, ip_address(f"44.0.{n}.1"), ip_address(f"10.59.{n}.1"), f"r{n}") for n in (3, 4))
-VIA_R1, VIA_R2 = (Path(relay.overlay_addr, 7946) for relay in (R1, R2))
-
-UNUSED = PeerStatus(PEER.public_key, None, 0, 0, 0)
-
-ANSWERING = Reach([PUBLIC], PUBLIC, PUBLIC, {4}, is_live=True)
-HIDDEN = Reach([LOCAL], None, None, {4}, is_live=True)
-
-
-class Node:
-    """A node with the tunnel to PEER and to two relays. Packets pass on the paths in `working`."""
-
-    def __init__(self, reach: Reach, *, key: bytes = LOWER, is_hidden: bool = False) -> None:
-        self.paths, self.is_hidden, self.now = Paths(key), is_hidden, 0.0
-        self.peers = [PEER, R1, R2]
-        self.reach = {"peer": reach} | {
-            r.name: Reach([r.endpoint], r.endpoint, r.endpoint, {4}, True) for r in (R1, R2)
-        }
-        self.relays = [RelayPeer(R1.public_key, VIA_R1, {4}), RelayPeer(R2.public_key, VIA_R2, {4, 6})]
-        self.working = {PUBLIC, LOCAL, R1.endpoint, R2.endpoint, R1.overlay_addr, R2.overlay_addr}
-        self.device: dict[str, PeerStatus] = {}
-        self.chosen: dict[str, Path] = {}
-        self.resets: list[Path] = []
-        self.choose()
-
-    @property
-    def path(self) -> Path | None:
-        return self.chosen.get("peer")
-
-    def choose(self) -> None:
-        for peer in self.paths.choose(self.peers, self.reach, self.relays, self.now, is_hidden=self.is_hidden):
-            path = Path(peer.endpoint, peer.relay_port)
-            if peer.is_reset or peer.name not in self.device:
-                self.device[peer.name] = PeerStatus(peer.public_key, None, 0, 0, 0)
-            if path.endpoint != LEARNED and (peer.is_reset or path != self.chosen.get(peer.name)):
-                self.roam(path.endpoint, peer.name)
-            self.resets += [path] * (peer.is_reset and peer.name == "peer")
-            self.chosen[peer.name] = path
-        self.paths.on_applied(self.now)
-
-    def roam(self, endpoint: Address, name: str = "peer") -> None:
-        self.device[name] = replace(self.device[name], endpoint=endpoint)
-
-    def hear(self, **changes: object) -> None:
-        self.reach["peer"] = self.reach["peer"]._replace(**changes)
-        self.choose()
-
-    def run(self, seconds: float, sent_bytes: int = 100) -> None:
-        """Send through all tunnels twice a second."""
-        end = self.now + seconds
-        unroutable = {None, *(relay.overlay_addr for relay in (R1, R2) if relay not in self.peers)}
-        while self.now < end:
-            self.now += 0.5
-            for name, old in self.device.items():
-                sent, received = (
-                    sent_bytes * (old.endpoint not in unroutable),
-                    sent_bytes * (old.endpoint in self.working),
-                )
-                self.device[name] = replace(old, rx_bytes=old.rx_bytes + received, tx_bytes=old.tx_bytes + sent)
-            if self.paths.observe(self.device.values(), self.now)[0]:
-                self.choose()
 
 
 def test_a_path_that_works_is_left_alone() -> None:
@@ -387,7 +337,22 @@ EVENTS: dict[str, Callable[[Node], object]] = {
     "the peer moves to a relay": lambda node: node.path and node.roam(R1.overlay_addr),
     "the peer roams": lambda node: node.path and node.roam(OTHER),
     "the endpoint is dropped": lambda node: node.path and node.device.update(peer=UNUSED),
+    "a hole is punched": Node.punch,
+    "the attempt is given up": lambda node: node.end_punch(keeps_session=True),
+    "the punched path is given up": lambda node: node.end_punch(keeps_session=False),
+    "the routers forget the hole": lambda node: node.working.discard(NAT),
+    "the peer's probes get through": lambda node: node.path and node.roam(NAT, port=NAT_PORT),
+    "the agent restarts": Node.restart_agent,
 }
+
+
+def run_with_watchdog(node: Node, seconds: float) -> None:
+    """Give up a punched path that is dead, as the hole puncher of a hidden node does for its hidden peers."""
+    for _ in range(round(seconds)):
+        node.run(1)
+        is_watched = node.is_hidden and node.reach["peer"].needs_traversal and node.paths.is_punched(PEER.public_key)
+        if is_watched and node.device["peer"].endpoint not in {*node.working, R1.overlay_addr, R2.overlay_addr}:
+            node.end_punch(keeps_session=False)
 
 
 @settings(deadline=None)
@@ -407,8 +372,8 @@ def test_no_history_leaves_a_tunnel_stuck(reach: Reach, key: bytes, is_hidden: b
     node.relays = relays
     for _ in range(2):  # the second call opens a tunnel that had to wait
         node.choose()
-        node.run(REST_S)
+        run_with_watchdog(node, REST_S)
     for _ in range(10):  # it may be retrying a better path just now
         if node.device["peer"].endpoint not in node.working:
-            node.run(1)
+            run_with_watchdog(node, 1)
     assert node.device["peer"].endpoint in node.working
