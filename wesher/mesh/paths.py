@@ -114,6 +114,7 @@ class _Tunnel:
     endpoint: Address | None = None
     port: int = 0
     session_relay: Address | None = None
+    left_path: Path | None = None  # while it tries a better one
     is_punch_over: bool = False
     failed: set[Path] = field(default_factory=set)
     retry_at: float = -inf
@@ -140,7 +141,7 @@ class _Tunnel:
     def on_working(self) -> None:
         """Forget the failed paths, and reset the retry backoff if this is the best path."""
         self.failed.clear()
-        self.rests_until = -inf
+        self.rests_until, self.left_path = -inf, None
         if self.reach.working is not None and not self.has_better_path:
             self.retry_at, self.retry_delay_s = -inf, FIRST_RETRY_DELAY_S
 
@@ -455,6 +456,7 @@ def _move_to_better_path(tunnel: _Tunnel, now: float) -> None:
     is_relayed, path = bool(tunnel.path.relay_port), Path(tunnel.reach.working)
     works = tunnel.silence.verdict is Verdict.WORKS
     tunnel.postpone_retry(now)
+    tunnel.left_path = tunnel.path
     if is_relayed:
         tunnel.failed.add(path)  # until it has proven otherwise
     tunnel.move(path, is_reset=is_relayed or not works, patience_s=BRIEF_PATIENCE_S if works else PATIENCE_S)
@@ -463,7 +465,8 @@ def _move_to_better_path(tunnel: _Tunnel, now: float) -> None:
 
 def _try_next_path(tunnel: _Tunnel, silent: Path, relays: Sequence[RelayPeer], now: float) -> None:
     """Move a tunnel off the `silent` path. When all have failed, wait on the first one before starting over."""
-    paths = _list_paths(tunnel.reach, relays)
+    # After a vain retry, a nearer relay that has already failed this peer would only prolong the interruption.
+    paths = _list_paths(tunnel.reach, sorted(relays, key=lambda relay: relay.path != tunnel.left_path))
     if tunnel.reach.is_go_node and tunnel.endpoint != tunnel.path.endpoint:
         paths = []  # it is behind NAT, and the endpoint that WireGuard has learned is the only one there is
     if tunnel.path.is_direct and not tunnel.failed:

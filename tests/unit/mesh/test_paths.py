@@ -111,6 +111,14 @@ def test_a_relay_that_falls_silent_is_replaced_while_the_direct_path_is_not_due(
     assert node.path == VIA_R2
 
 
+def test_after_a_vain_retry_the_tunnel_returns_to_the_relay_that_worked() -> None:
+    """The nearest relay can't reach the peer, and trying it again would prolong every interruption."""
+    node = Node(ANSWERING)
+    node.working -= {PUBLIC, R1.overlay_addr}
+    node.run(60)
+    assert node.resets == [VIA_R1, VIA_R2, Path(PUBLIC), VIA_R2, Path(PUBLIC), VIA_R2]
+
+
 def test_the_tunnel_of_a_failed_member_keeps_its_path() -> None:
     node = Node(ANSWERING)
     node.working.remove(PUBLIC)
