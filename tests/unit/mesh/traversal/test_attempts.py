@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from wesher.control.answers import PathReason
 from wesher.mesh.traversal.attempts import (
+    DRAIN_S,
+    HEAD_START_S,
     MAX_PAUSE_S,
     MIN_INTERVAL_S,
     PROBING_S,
@@ -104,6 +106,29 @@ def test_a_path_that_keeps_dying_young_is_given_a_rest(lasted_s: float, last_wai
     assert ends.schedules[0].retry_at == ends.now + last_wait_s
 
 
+def test_a_path_that_lasts_clears_the_record_of_early_deaths() -> None:
+    schedule, waits = Schedule(is_lower_key=True), []
+    for lasted_s in (1, 1, STABLE_S, 1, 1, 1):
+        schedule.on_lost(lasted_s, 0.0)
+        waits.append(schedule.retry_at)
+    assert waits == [*[RETRY_DELAY_S] * 5, REST_S]
+
+
+@pytest.mark.parametrize(("asked_s", "wait_s"), [(30, 30), (0xFFFF, REST_S)])
+def test_an_end_waits_as_long_as_the_offers_ask_but_no_longer_than_a_rest(asked_s: int, wait_s: float) -> None:
+    schedule = Schedule(is_lower_key=True)
+    assert schedule.plan(replace(LOWER, wait_s=asked_s), replace(HIGHER, wait_s=asked_s), 100.0) is None
+    assert schedule.retry_at == 100 + wait_s
+
+
+def test_the_count_of_failures_always_fits_into_an_offer() -> None:
+    schedule = Schedule(is_lower_key=True)
+    schedule.complete(LOWER, 0.0)
+    for _ in range(300):
+        schedule.on_failed(0.0)
+    assert schedule.complete(LOWER, 0.0).failures == 0xFF
+
+
 def test_a_lost_path_over_ipv6_is_tried_again_before_ipv4() -> None:
     ends = Ends(replace(LOWER, ipv6=IPV6), replace(HIGHER, ipv6=IPV6))
     ends.plan()
@@ -124,6 +149,16 @@ def test_a_host_that_keeps_stalling_gets_only_three_attempts_in_a_row_for_free()
 def test_the_end_that_is_nearer_to_the_relay_waits_until_the_other_has_the_signal() -> None:
     near, far = Ends(replace(LOWER, round_trip_ms=20), replace(HIGHER, round_trip_ms=220)).plan()
     assert near.delay_s - far.delay_s == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize(("sends_first", "head_start_s"), [(False, 0.0), (True, HEAD_START_S + 2 * 0.01)])
+def test_the_pause_allows_for_the_round_trips_and_twice_for_the_slower_helper(
+    sends_first: bool, head_start_s: float
+) -> None:
+    quick = replace(LOWER, round_trip_ms=50, setup_ms=10, sends_first=sends_first)
+    first, second = Ends(quick, replace(HIGHER, round_trip_ms=50, setup_ms=30)).plan()
+    assert (first.delay_s, second.delay_s) == pytest.approx((DRAIN_S, DRAIN_S + head_start_s))
+    assert first.pause_s == pytest.approx(DRAIN_S + head_start_s + PROBING_S + 2 * 0.05 + 2 * 0.03)
 
 
 u16 = st.integers(0, 0xFFFF)

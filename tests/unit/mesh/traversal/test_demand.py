@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from wesher.mesh.traversal.demand import Demand
+from wesher.mesh.traversal.demand import BUSY_BYTES, LEAK_BYTES_PER_S, STREAM_TAIL_S, Demand
 
 PING_BYTES = 128
 
@@ -44,3 +44,21 @@ def test_a_reading_that_includes_a_stream_or_a_handshake_does_not_count() -> Non
     assert not demand.observe(10_000, 1, 2.0)
     assert not demand.observe(15_000, 2, 4.0)
     assert demand.observe(20_000, 2, 6.0)
+
+
+@pytest.mark.parametrize("idle", [[], [0] * 10], ids=["new", "after a long silence"])
+@pytest.mark.parametrize(("level", "is_busy"), [(BUSY_BYTES - 1, False), (BUSY_BYTES, True)])
+def test_the_bucket_starts_empty_and_never_drains_below_that(idle: list[int], level: int, is_busy: bool) -> None:
+    assert observe(Demand(), [*idle, level + LEAK_BYTES_PER_S], interval_s=1.0)[-1] is is_busy
+
+
+def test_demand_outlasts_a_burst_by_ten_seconds() -> None:
+    assert all(observe(Demand(), [10**9] + [0] * 5))
+
+
+@pytest.mark.parametrize(("after_s", "counts"), [(STREAM_TAIL_S, False), (STREAM_TAIL_S + 0.1, True)])
+def test_the_last_packets_of_a_closed_stream_do_not_count(after_s: float, counts: bool) -> None:
+    demand = Demand()
+    demand.on_own_stream(1.0)
+    demand.observe(0, 1, 1.0 + after_s)
+    assert demand.observe(5000, 1, 3.0) is counts
