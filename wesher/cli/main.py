@@ -32,29 +32,46 @@ class _Entry(NamedTuple):
     summary: str  # the command's line in `wesher --help`, and the first line of its own help; empty if it is hidden
 
 
+_SECTIONS: Final = {
+    "Set up the mesh": {
+        "invite": _Entry("invite", "Print a token that lets another node join the mesh."),
+        "join": _Entry("join", "Join a mesh and start the installed service."),
+        "set": _Entry("set", "Show or change the settings of this node."),
+        "guest": _Entry("guest", "Connect phones and laptops that run the WireGuard app."),
+        "key": _Entry("key", "Show or rotate the cluster key."),
+        "approve": _Entry("owner", "Admit a node to a mesh that has an owner."),
+    },
+    "Inspect and troubleshoot": {
+        "status": _Entry("status", "Show this node, its tunnels and any problems."),
+        "members": _Entry("status", "List all nodes, including those that failed or left."),
+        "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
+        "why": _Entry("why", "Explain why this node cannot reach another."),
+        "graph": _Entry("graph.command", "Show which nodes can see each other."),
+        "events": _Entry("status", "Follow what happens in the mesh."),
+        "check": _Entry("check", "Check whether the daemon can start on this host."),
+    },
+    "Remove a node": {
+        "leave": _Entry("status", "Leave the mesh and stop the daemon."),
+        "forget": _Entry("status", "Remove a failed node from the whole mesh."),
+        "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
+        "uninstall": _Entry("service", "Leave the mesh and remove wesher from this host."),
+    },
+    "Normally run for you by systemd or a container": {
+        "agent": _Entry("run", "Start the daemon. This is the default command."),
+        "gateway": _Entry("gateway", "Forward traffic to the subnets that this node advertises."),
+        "wireguard-go": _Entry("run", "Run userspace WireGuard for a separate helper."),
+    },
+    "About wesher": {
+        "help": _Entry("about", "Show the help for wesher, or for one of its commands."),
+        "version": _Entry("about", "Show the version."),
+    },
+}
+"""The commands under their headings in `wesher --help`."""
+
 _COMMANDS: Final = {
-    "agent": _Entry("run", "Start the daemon. This is the default command."),
-    "approve": _Entry("owner", "Admit a node to a mesh that has an owner."),
-    "check": _Entry("check", "Check whether the daemon can start on this host."),
-    "events": _Entry("status", "Follow what happens in the mesh."),
-    "forget": _Entry("status", "Remove a failed node from the whole mesh."),
-    "gateway": _Entry("gateway", "Forward traffic to the subnets that this node advertises."),
-    "graph": _Entry("graph.command", "Show which nodes can see each other."),
-    "guest": _Entry("guest", "Connect phones and laptops that run the WireGuard app."),
-    "invite": _Entry("invite", "Print a token that lets another node join the mesh."),
-    "join": _Entry("join", "Join a mesh and start the installed service."),
-    "key": _Entry("key", "Show or rotate the cluster key."),
-    "leave": _Entry("status", "Leave the mesh and stop the daemon."),
-    "members": _Entry("status", "List all nodes, including those that failed or left."),
-    "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
-    "revoke": _Entry("owner", "Permanently revoke a node, such as a stolen one."),
+    **{name: entry for section in _SECTIONS.values() for name, entry in section.items()},
     "roster": _Entry("owner", ""),
     "service": _Entry("service", ""),
-    "set": _Entry("set", "Show or change the settings of this node."),
-    "status": _Entry("status", "Show this node, its tunnels and any problems."),
-    "uninstall": _Entry("service", "Leave the mesh and remove wesher from this host."),
-    "why": _Entry("why", "Explain why this node cannot reach another."),
-    "wireguard-go": _Entry("run", "Run userspace WireGuard for a separate helper."),
 }
 
 
@@ -92,8 +109,10 @@ class DefaultAgentGroup(click.Group):
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands from the table, without importing any of them."""
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, entry.summary) for name, entry in _COMMANDS.items() if entry.summary])
+        width = max(map(len, _COMMANDS))
+        for heading, section in _SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in section.items()])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the first word, which may be a command or one of the daemon's options."""
@@ -120,7 +139,7 @@ def _count_log_level_words(args: Sequence[str]) -> int:
 def cli() -> None:
     """Connect Linux servers in an encrypted WireGuard mesh.
 
-    Without a command, wesher starts the daemon; `wesher agent --help` lists its options. Run `wesher COMMAND --help`
+    Without a command, wesher starts the daemon; `wesher agent --help` lists its options. Run `wesher help COMMAND`
     for help with any other command.
     """
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
+from tests.unit.command_line import Run
 from wesher.cli.main import cli
 from wesher.launcher.helper_arguments import parse_arguments
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, OptionGroup
@@ -101,3 +103,30 @@ def test_the_list_of_commands_imports_none_of_them() -> None:
 def test_the_help_of_a_command_begins_with_its_line_in_the_list() -> None:
     summary = format_help("wesher leave").splitlines()[2].strip()
     assert ["leave", *summary.split()] in map(str.split, format_help("wesher").splitlines())
+
+
+@pytest.mark.parametrize("path", COMMANDS)
+def test_the_help_command_prints_the_same_as_the_option(ask_daemon: Run, path: str) -> None:
+    words = path.split()[1:]
+    expected = ask_daemon(*words, "--help")
+    assert expected[0] == 0
+    assert ask_daemon("help", *words) == expected
+
+
+def test_the_help_command_ignores_the_arguments_of_its_subject(ask_daemon: Run) -> None:
+    assert ask_daemon("help", "set", "mtu") == ask_daemon("set", "--help")
+
+
+@pytest.mark.parametrize("words", [["nonsense"], ["key", "nonsense"]])
+def test_help_for_an_unknown_command_fails_like_that_command(ask_daemon: Run, words: list[str]) -> None:
+    assert ask_daemon("help", *words) == ask_daemon(*words)
+
+
+def test_the_version_command_prints_the_same_as_the_option(ask_daemon: Run) -> None:
+    assert ask_daemon("version") == ask_daemon("--version")
+
+
+def test_the_commands_of_the_services_are_listed_apart_from_the_everyday_ones() -> None:
+    sections = [set(re.findall(r"(?m)^  ([a-z-]+)  ", text)) for text in format_help("wesher").split("\n\n")]
+    assert {"agent", "gateway", "wireguard-go"} in sections
+    assert {name for name, command in cli.commands.items() if not command.hidden} <= set().union(*sections)
