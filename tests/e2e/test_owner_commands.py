@@ -77,9 +77,11 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
     code, _, err = sign(first, "approve", "alias", keys)
     assert (code, expect(Fault.COPIED_KEY, name=second.name).is_in(err)) == (1, True)
 
-    second.wesher("leave")
+    reminder = f"wesher-owner HOST revoke {second.name}\n"
+    assert reminder in second.wesher("leave").stdout
     stolen.wait(10)
-    until(lambda: first.wesher("forget", second.name, check=False).returncode == 0, 10, "it is forgotten")
+    until(lambda: reminder in first.wesher("forget", second.name, check=False).stdout, 10, "it is forgotten")
+    assert reminder in first.wesher("forget", second.name).stdout
     first.run("rm", f"{KEY}.signed")
     assert sign(first, "revoke", second.name) == (0, f"revoked {second.name} (key {revoked})\n", "")
     start(second, "--owner", first.read(f"{KEY}.pub").decode().split()[1], "--join", third.address)

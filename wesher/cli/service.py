@@ -65,9 +65,13 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
 def remove() -> None:
     """Stop everything, because dpkg or rpm is about to delete the files."""
     from wesher.installer.uninstall import shut_down  # noqa: PLC0415
+    from wesher.owner.reminders import remind_of_installed_approvals  # noqa: PLC0415
 
     ignore_signals()
+    reminders = remind_of_installed_approvals()
     shut_down(_get_release())
+    for line in reminders:
+        _echo_if_possible(line)
 
 
 @click.command()
@@ -77,14 +81,17 @@ def uninstall(purge: bool) -> None:
     wesher again. If wesher has replaced a Go wesher, that is restored. Needs root.
     """
     from wesher.installer.uninstall import uninstall  # noqa: PLC0415
+    from wesher.owner.reminders import remind_of_installed_approvals  # noqa: PLC0415
 
-    release = _get_release()
+    release, reminders = _get_release(), remind_of_installed_approvals()
     click.echo("Removing wesher. If you are logged in through the mesh, you will be cut off, but the removal finishes.")
     ignore_signals()
     uninstall(release, purge=purge)
     click.echo(
         "wesher is removed." if purge else "wesher has been removed. Its state, keys, settings and users were kept."
     )
+    for line in reminders:
+        click.echo(line)
 
 
 def _echo_if_possible(line: str) -> None:

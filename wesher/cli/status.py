@@ -267,8 +267,10 @@ def leave(daemon: Daemon) -> None:
     """
     from wesher.joining.next_boot import NextBoot  # noqa: PLC0415 - would slow down `wesher status`
     from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root  # noqa: PLC0415
+    from wesher.owner.reminders import remind_of_own_approval  # noqa: PLC0415
 
     next_boot = NextBoot.read(daemon)
+    reminders = remind_of_own_approval(daemon, next_boot.key_dir)
     failure = None
     try:
         daemon.post(Left, {})
@@ -285,7 +287,7 @@ def leave(daemon: Daemon) -> None:
     next_boot.forget_addresses()
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
-    click.echo("\n".join([done, *next_boot.describe(), *describe_blocked(daemon.interface)]))
+    click.echo("\n".join([done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)]))
     if _read_guests_file():
         click.echo("this host still serves its guests; see: sudo wesher guest list")
 
@@ -296,10 +298,20 @@ def leave(daemon: Daemon) -> None:
 def forget(name: str, daemon: Daemon) -> None:
     """NAME must have failed or left. Every node removes its tunnel to it and stops trying to reconnect.
 
+    This doesn't keep the node from coming back. For that, the owner has to revoke it or, in a mesh without an owner,
+    you have to replace the cluster key.
+
     Needs root or the agent's group.
     """
-    daemon.post(Forgotten, {"name": name})
-    click.echo(f"this node has forgotten {escape_name(name)}; the other nodes will do the same")
+    from wesher.owner.reminders import find_member, remind_of_approval  # noqa: PLC0415 - would slow down `status`
+
+    member = find_member(daemon, name)
+    if member is not None and member.state == "absent":
+        done = f"nothing is left of {escape_name(name)} except its certificate"
+    else:
+        daemon.post(Forgotten, {"name": name})
+        done = f"this node has forgotten {escape_name(name)}; the other nodes will do the same"
+    click.echo("\n".join([done, *remind_of_approval(member)]))
 
 
 def format_status(status: NodeStatus, max_width: int | None = None, *, access_rules: str = "") -> Iterator[Line]:

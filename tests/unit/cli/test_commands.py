@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -437,6 +438,26 @@ def test_forget_accepts_a_name_with_any_bytes(run, tmp_path):
         assert run("forget", "node-b") == (1, "", f"wesher: error: {Fault.IS_ALIVE(name='node-b')}\n")
     assert names == ["x\x1b\udcff", "node-b"]
     assert run("forget")[0] == 2
+
+
+@pytest.mark.parametrize(
+    ("member", "revoked"),
+    [
+        ({"approved": True}, ["node-b"]),
+        ({"approved": True, "state": "absent"}, ["node-b"]),
+        ({"approved": True, "token": "node-*"}, ["node-*"]),
+        ({"approved": True, "state": "revoked"}, []),
+        ({"approved": False}, []),
+        ({"approved": None}, []),
+    ],
+)
+@pytest.mark.parametrize("command", [["forget", "node-b"], ["leave"]])
+def test_removing_a_node_says_what_is_left_to_revoke(run, tmp_path, command, member, revoked):
+    status = GOOD | {"node": GOOD["node"] | {"name": "node-b", "approved": member["approved"]}}
+    answers = {"/status": status, "/members": {"members": [status_answers.member(**member)]}}
+    with serving(tmp_path, answers, {"/forget": lambda _: "", "/leave": lambda _: ""}):
+        code, out, _ = run(*command)
+    assert (code, shlex.split(out.partition("wesher-owner HOST revoke ")[2])) == (0, revoked)
 
 
 def test_a_command_that_the_daemon_does_not_know_is_an_error(run, daemon_answers):
