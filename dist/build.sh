@@ -71,7 +71,7 @@ check_host() {
     fail "building requires Debian or Ubuntu; to build in a container, see docs/reference/installation.md"
   ! wants rpm || needed+=(rpm)
   missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
-  [[ -z $missing ]] || fail "some packages are missing; run: sudo apt-get install $missing"
+  [[ -z $missing ]] || fail "some packages are missing; as root, run: apt-get install $missing"
   host_architecture=$(dpkg --print-architecture)
   [[ ${machines[$host_architecture]-} ]] || fail "building requires an amd64 or arm64 host"
 }
@@ -108,7 +108,7 @@ apt_for() {
         printf 'deb %s main\n' "$mirror $name" "${mirror%/}-security $name-security"
       else
         debian_sources "$name" ||
-          fail "no Debian mirror found in apt's sources; run sudo apt-get update, or on Ubuntu pass --mirror URL"
+          fail "no Debian mirror found in apt's sources; run apt-get update as root, or on Ubuntu pass --mirror URL"
       fi
     done | sort -k3 | sed "s|^deb |&[signed-by=$keyring] |; p; s/^deb /deb-src /" >"$state.list"
     apt-get "${options[@]}" --error-on=any update

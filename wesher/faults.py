@@ -18,7 +18,7 @@ Square brackets in a fix mark a step that depends on how wesher runs, by hand or
     [unit]                the --unit option of `wesher check`, if there is a service
 
 In a second mesh, each `sudo wesher COMMAND` also gets the option that selects that mesh, because the bare command would
-act on the first one.
+act on the first one. For root on a host without sudo, the commands are printed without it.
 """
 
 from __future__ import annotations
@@ -481,7 +481,7 @@ class Explanation(Diagnosis):
 
 _DEFAULT_INTERFACE: Final = "wgoverlay"
 
-_HOST: Final = {"service": "", "interface": _DEFAULT_INTERFACE}
+_HOST: Final = {"service": "", "interface": _DEFAULT_INTERFACE, "sudo": "sudo "}
 
 _STEP: Final = re.compile(r"\[(start|restart|wireguard-go|unit|(?:without )?--[^\]]+)\]")
 
@@ -492,6 +492,14 @@ _UNQUALIFIED_COMMAND: Final = re.compile(
     r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|revoke|set|status"
     r"|why|wireguard-go)\b(?! --interface| --unit)"
 )
+
+
+_LOCAL_SUDO: Final = re.compile(r"(?<![\w.-])(?<!ssh HOST )sudo ")
+
+
+def use_sudo(is_needed: bool) -> None:
+    """Choose whether the commands that this process suggests start with sudo, as they do by default."""
+    _HOST["sudo"] = "sudo " if is_needed else ""
 
 
 def use_interface(name: str) -> None:
@@ -505,6 +513,11 @@ def get_interface_option() -> str:
 
 
 def qualify_commands(text: str) -> str:
+    """Return `text` with its commands ready to be pasted on this host: see `use_interface` and `use_sudo`."""
+    return _LOCAL_SUDO.sub(_HOST["sudo"], _select_mesh(text))
+
+
+def _select_mesh(text: str) -> str:
     """Return `text` with the option that selects this mesh added to each `sudo wesher COMMAND` that lacks it."""
     option, unit = get_interface_option(), _expand_step("unit")
     instance = unit or f" --unit wesher@{_HOST['interface']}"

@@ -86,7 +86,7 @@ def list_mapped_files(pid: int) -> set[str]:
 
 def test_an_invited_host_joins_runs_only_the_releases_code_and_is_purged(hosts: list[Host], invited: Host) -> None:
     first, before = hosts[0], invited.snapshot()
-    _sudo, *command = shlex.split(invited.run_ok("cat /tmp/installer | sh").splitlines()[-1])
+    command = shlex.split(invited.run_ok("cat /tmp/installer | sh").splitlines()[-1])
     daemon = invited.start(*command)
     until(lambda: first.can_ping(invited) and invited.can_ping(first), 30, "they ping each other by name")
     until(lambda: invited.run("wesher status --check").status == 0, 30, "it has no complaints")

@@ -111,3 +111,21 @@ def test_an_installer_that_nobody_reads_adds_no_error_of_its_own(machines: list[
     done = first.run("script", "--quiet", "--return", "--command", "wesher invite --installer", "/dev/null")
     assert (done.status, len(done.out.splitlines())) == (2, 1)
     assert "| ssh HOST sudo sh" in done.out
+
+
+def test_root_needs_no_sudo_for_the_quick_start_or_for_the_printed_commands(machines: list[Machine]) -> None:
+    first, second, _ = machines
+    for machine in (first, second):
+        machine.run_ok("rm", "/usr/bin/sudo")
+    second.run_ok("install", "-D", "/home/admin/.ssh/authorized_keys", "/root/.ssh/authorized_keys")
+    install, _, add = (block.replace("sudo ", "") for block in read_quick_start())
+
+    next_steps = run(first, install)
+    first.run_ok("sh", "-ec", next_steps.partition("To start a new one:")[2])
+    assert "web1 is in the mesh" in first.run_ok("sh", "-ec", add.replace("web1", "root@web1"))
+
+    second.run_ok("sh", "-ec", second.run_ok("wesher", "leave").partition("to rejoin, run: ")[2])
+    until(partial(pings, first, "web1"), 30, "web1 is back")
+    second.run_ok("systemctl", "stop", "wesher")
+    second.run_ok("sh", "-ec", second.run("wesher", "status").err.partition("start it with: ")[2])
+    second.run_ok("wesher", "status")

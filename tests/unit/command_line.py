@@ -19,7 +19,7 @@ import pytest
 from wesher.agent.address import advertised
 from wesher.check import start
 from wesher.cli import main as cli
-from wesher.faults import use_interface, use_service
+from wesher.faults import use_interface, use_service, use_sudo
 from wesher.host.addresses import InterfaceAddress
 from wesher.launcher import plan
 
@@ -32,6 +32,7 @@ def by_hand() -> Iterator[None]:
     """The next test expects the remedies for a wesher that is no service."""
     yield
     use_service("")
+    use_sudo(True)
     use_interface("wgoverlay")
 
 

@@ -10,7 +10,16 @@ from tests.lab.faults import assert_reports, expect, expect_cause, expect_fix
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.status_answers import peer, status
 from wesher.cli.main import CommandTable
-from wesher.faults import Fault, encode_names, read_fault, read_reason, use_interface, use_service
+from wesher.faults import (
+    Fault,
+    encode_names,
+    qualify_commands,
+    read_fault,
+    read_reason,
+    use_interface,
+    use_service,
+    use_sudo,
+)
 from wesher.settings.changes import parse_changes
 from wesher.text import Name
 
@@ -149,3 +158,18 @@ def test_an_expected_fault_fits_no_other_code_or_value() -> None:
             assert_reports(printed, fault, name=name)
     with pytest.raises(TypeError, match="no field host"):
         expect(Fault.TCP_CLOSED, host="db1")
+
+
+@pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.name)
+def test_without_sudo_a_fix_loses_only_that_word(fault: Fault) -> None:
+    use_interface("lab")
+    diagnosis = fault(**dict.fromkeys(fault.fields, Name("web1")))
+    usual = str(diagnosis)
+    use_sudo(False)
+    assert str(diagnosis) == usual.replace("sudo ", "")
+
+
+@pytest.mark.parametrize("text", ["add: | ssh HOST sudo sh", "no-sudo is alive"])
+def test_names_and_logins_to_other_hosts_keep_their_sudo(text: str) -> None:
+    use_sudo(False)
+    assert qualify_commands(text) == text

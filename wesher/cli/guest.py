@@ -22,6 +22,7 @@ from privhelper.addressing import Network
 from wesher import messages
 from wesher.cli.options import complete_guest, pass_daemon
 from wesher.control.daemon import Daemon
+from wesher.faults import qualify_commands
 from wesher.gateway import guest_link
 from wesher.gateway.exits import read_exits
 from wesher.gateway.guests import (
@@ -248,7 +249,7 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
         yield f"The guest knows each node as NAME.{DOMAIN}, and asks this node for all other names too."
     if not has_systemd():
         yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
-    yield f"To remove this guest: sudo wesher guest remove {new.name}"
+    yield qualify_commands(f"To remove this guest: sudo wesher guest remove {new.name}")
 
 
 @guest.command("list")

@@ -25,7 +25,7 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.proof import prove_tunnels
 from wesher.diagnosis.remedies import complete_remedies
-from wesher.faults import Fault, use_interface
+from wesher.faults import Fault, qualify_commands, use_interface
 from wesher.host.clock import seconds_since_2020
 from wesher.host.files import read_text
 from wesher.host.instance import read_variables
@@ -165,9 +165,10 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
+        command = qualify_commands(make_start_command(service.settings_file))
         click.echo(
             f"{name} has the mesh's settings and key, but has not joined yet, because systemd cannot run wesher "
-            f"here. Run this, or have your init system run it{then}:\n    {make_start_command(service.settings_file)}"
+            f"here. Run this, or have your init system run it{then}:\n    {command}"
         )
     else:
         if signing is not None:

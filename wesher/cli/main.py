@@ -19,6 +19,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from wesher import messages
+from wesher.faults import use_sudo
 from wesher.messages import UserError, fill_standard_descriptors
 from wesher.options import parse_cluster_key, unquote_variables
 from wesher.version import VERSION
@@ -148,6 +149,7 @@ def main() -> NoReturn:
     """Run the command and exit, printing an error as one line. A cluster key first causes `restart_without_key`."""
     fill_standard_descriptors()  # before anything opens a file
     _reopen_closed_streams()
+    use_sudo(os.geteuid() != 0 or _is_sudo_installed())
     try:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
@@ -235,6 +237,10 @@ def _handle_system_error(error: OSError) -> str:
 def _get_command_name(words: Sequence[str]) -> str:
     """Return the first word if it is a command, or an option such as --help. Otherwise return `agent`."""
     return words[0] if words and words[0] in (*_COMMANDS, *_GROUP_OPTIONS) else "agent"
+
+
+def _is_sudo_installed() -> bool:
+    return any(os.path.exists(f"{directory}/sudo") for directory in ("/usr/bin", *os.get_exec_path()))
 
 
 def _reopen_closed_streams() -> None:

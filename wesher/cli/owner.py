@@ -234,7 +234,7 @@ def _suggest(mesh: OwnedMesh, candidate: Candidate) -> str:
         candidate.name, candidate.keys, describe_given_address(mesh.net, candidate.name, candidate.address)
     )
     if isinstance(mesh.key, RemoteKey):
-        return f"wesher-owner {Name(mesh.own_name)}{command.removeprefix('sudo wesher')}"
+        return f"wesher-owner {Name(mesh.own_name)}{command.partition('wesher')[2]}"
     return command
 
 

@@ -35,7 +35,7 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
-from wesher.faults import Fault, use_service
+from wesher.faults import Fault, qualify_commands, use_service
 from wesher.messages import UserError
 from wesher.options import GUESTS_FILE
 from wesher.text import (
@@ -157,7 +157,8 @@ def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, acc
         except (UserError, ValueError) as error:
             problem = str(error)
         if problem:
-            yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
+            words = _split_words(f"problem: {qualify_commands(problem)}")
+            yield from colour_lines(fold(words, max_width), Colour.WRONG)
 
 
 def _read_status(daemon: Daemon) -> NodeStatus:
@@ -184,7 +185,7 @@ def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> N
     if text := _read_guests_file():
         from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
 
-        findings += find_problems(text)
+        findings += map(qualify_commands, find_problems(text))
     findings += map(str, find_saved_access_rules(daemon.interface))
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
@@ -287,9 +288,10 @@ def leave(daemon: Daemon) -> None:
     next_boot.forget_addresses()
     if failure is not None and not (isinstance(failure, DaemonNotRunning) and (was_enabled or was_blocked)):
         raise failure
-    click.echo("\n".join([done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)]))
+    for line in (done, *reminders, *next_boot.describe(), *describe_blocked(daemon.interface)):
+        click.echo(qualify_commands(line))
     if _read_guests_file():
-        click.echo("this host still serves its guests; see: sudo wesher guest list")
+        click.echo(qualify_commands("this host still serves its guests; see: sudo wesher guest list"))
 
 
 @click.command()

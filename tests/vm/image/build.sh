@@ -24,6 +24,7 @@ packages=(
   udev                                             # needed by systemd-networkd
   dbus                                             # connects `wesher check --unit` to systemd
   iproute2 iputils-ping procps wireguard-tools     # used by tests
+  sudo                                             # without it, wesher words its fixes differently
   nftables                                         # makes routers
   wireguard-go python3 python3-prctl               # needed by wesher
   libseccomp2                                      # loaded by pyseccomp
