@@ -28,10 +28,12 @@ KEYS: Final = [Random(seed).randbytes(32) for seed in range(4)]
 DB1: Final = certificate_statement("db1", KEYS[0], KEYS[1], ip_address("10.0.0.1"))
 INVITE: Final = "db1 invite --for web-*"
 
+PASSWORDLESS_SUDO, SUDO_WITH_PASSWORD = "12", "13"  # exit statuses of the probe in `log_in`
+
 SSH: Final = """#!/bin/sh
 cd "${0%/*}"
 case $* in
-  *'-O exit'*) exit ;;
+  -G* | *'-O exit'*) exit ;;
   *'id -u'*) exit "$(cat login)" ;;
 esac
 echo "$*" >>commands
@@ -65,7 +67,7 @@ class Server:
 @pytest.fixture(params=["dash", "bash --posix"])
 def server(tmp_path: Path, request: pytest.FixtureRequest) -> Server:
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True, timeout=60)
-    (tmp_path / "login").write_text("0")
+    (tmp_path / "login").write_text(PASSWORDLESS_SUDO)
     (tmp_path / "ssh").write_text(SSH)
     (tmp_path / "ssh").chmod(0o755)
     return Server(tmp_path, request.param)
@@ -175,9 +177,9 @@ def test_a_command_that_needs_no_signature_gets_none(server: Server) -> None:
 
 
 def test_each_host_gets_only_the_password_that_was_typed_for_it(server: Server) -> None:
-    (server.directory / "login").write_text("1")
+    (server.directory / "login").write_text(SUDO_WITH_PASSWORD)
     session = server.run("", {"on db1: ": "first", r"on web1 \(.*\): ": "second"}, "add db1 web1")
-    assert server.read("heard").split() == ["first", "second", "first"]
+    assert server.read("heard").split() == ["first", "second", "first", "first"]
     assert not re.search("first|second", session.screen + server.read("commands"))
 
 
@@ -206,13 +208,13 @@ def test_what_was_typed_before_a_question_does_not_answer_it(server: Server) -> 
     (server.directory / "ssh").write_text(SSH.replace("'id -u'*)", trap))
     session = server.run(ask(DB1), {r"fake\? ": "\ny", SIGN: "n"})
     assert (session.status, server.signatures) == (1, [])
-    (server.directory / "login").write_text("1")
+    (server.directory / "login").write_text(SUDO_WITH_PASSWORD)
     server.run("", {r"fake\? ": "\npassphrase", "on db1: ": "password"}, "db1 status")
     assert server.read("heard").split() == ["password", "password"]
 
 
 def test_two_names_for_one_address_share_no_connection(server: Server) -> None:
-    (server.directory / "login").write_text("1")
+    (server.directory / "login").write_text(SUDO_WITH_PASSWORD)
     server.run("", {"sudo password .*: ": "secret"}, "add db1 web1")
     sockets = set(re.findall(r"ControlPath=(\S+) .* -- (\w+)", server.read("commands")))
     assert len(sockets) == len(dict(sockets)) == 2

@@ -21,7 +21,7 @@ from wesher.owner.record import parse_record
 
 SSH: Final = """#!/bin/sh
 cd "${0%/*}"
-case $* in *'-O exit'*) exit ;; *'id -u'*) exit 10 ;; esac
+case $* in -G* | *'-O exit'*) exit ;; *'id -u'*) exit 10 ;; esac
 while [ "$1" != -- ]; do shift; done
 host=$2
 eval "set -- $3"
@@ -240,6 +240,13 @@ def test_add_acts_on_the_reason_why_a_join_has_failed(
     session = owned.run("add db1 web1")
     assert (session.status, "--at" in session.screen) == (status, suggests_an_address)
     assert ("web1 wesher approve" in owned.read("commands")) == (status == 0)
+
+
+def test_a_greeting_from_the_members_profile_does_not_spoil_the_token(owned: Mesh) -> None:
+    owned.write("db1.quirk", "echo Welcome; [ $2 != invite ] || echo wesher1_token")
+    owned.write("web1.quirk", "[ $2 != join ] || { cat >token; exit 1; }")
+    owned.run("add db1 web1")
+    assert owned.read("token") == "wesher1_token\n"
 
 
 def test_a_missing_or_misplaced_host_gets_a_hint(owned: Mesh) -> None:

@@ -1,0 +1,135 @@
+"""wesher-owner logs in wherever ssh can run a command as root, and otherwise gives the real reason. One machine logs in
+to its own sshd, with a user for each kind of account."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.deploy.machine import Machine, MachineFactory
+from tests.deploy.releases import RUN, Layers, Way
+from tests.lab.terminal import Session, run_on_terminal
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+PASSWORD_PROMPT: Final = r"sudo password on .*: "
+
+SETUP: Final = r"""
+mkdir -p ~/.ssh
+ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519
+ssh-keygen -qt ed25519 -N '' -f ~/.ssh/wesher
+install -m 644 ~/.ssh/id_ed25519.pub /etc/ssh/everyone
+for user in admin asked stranger tty forced silent sftp nologin keyless twofactor; do
+  useradd --create-home $user
+  echo $user:secret | chpasswd
+done
+usermod --shell /usr/sbin/nologin nologin
+printf '%s\n' 'admin,tty ALL=NOPASSWD: ALL' 'asked ALL=ALL' 'Defaults:tty requiretty' >/etc/sudoers.d/users
+cat >/etc/ssh/sshd_config <<END
+UsePAM yes
+PasswordAuthentication no
+KbdInteractiveAuthentication no
+AuthorizedKeysFile /etc/ssh/everyone
+Match User forced
+  ForceCommand echo 'Please log in as admin.'; exit 142
+Match User silent
+  ForceCommand true
+Match User sftp
+  ForceCommand internal-sftp
+Match User keyless
+  AuthorizedKeysFile none
+Match User twofactor
+  KbdInteractiveAuthentication yes
+  AuthenticationMethods publickey,keyboard-interactive
+END
+systemctl start ssh
+ssh-keyscan localhost >~/.ssh/known_hosts
+echo "other $(cat ~/.ssh/wesher.pub)" >>~/.ssh/known_hosts
+nft 'table inet silence { chain input { type filter hook input priority 0; tcp dport 23 drop; }; }'
+"""
+
+
+@pytest.fixture(scope="module")
+def server(factory: MachineFactory, releases: Path, layers: Callable[[Way], Layers]) -> Iterator[Machine]:
+    with factory.machine(releases, layers(RUN)) as machine:
+        machine.run_ok("sh", "-ec", SETUP)
+        yield machine
+
+
+def run_script(server: Machine, settings: str, words: str = "db1 version") -> Session:
+    """`settings` are the lines of ssh's configuration for db1, separated by semicolons."""
+    server.write("/root/.ssh/config", "\n".join(["Host db1", *settings.split("; "), "Hostname localhost\n"]))
+    return run_on_terminal(server.command("sh", "-c", f"wesher-owner {words}"), {PASSWORD_PROMPT: "secret"})
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "User admin",
+        "User asked",
+        "RemoteCommand tmux new -A; RequestTTY force",
+        "SessionType none",
+        "User asked; StdinNull yes; ForkAfterAuthentication yes",
+        "PermitLocalCommand yes; LocalCommand echo hello",
+        "LogLevel DEBUG",
+        "ProxyJump localhost",
+    ],
+)
+def test_the_command_runs_whatever_the_ssh_configuration_says(server: Machine, settings: str) -> None:
+    session = run_script(server, settings)
+    output = session.screen.removeprefix("".join(f"{prompt}\n" for prompt in session.asked))
+    assert (session.status, output) == (0, server.run_ok("wesher", "version"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "cause"),
+    [
+        ("Port 24", "Connection refused"),
+        ("Port 24; LogLevel QUIET", "Connection refused"),
+        ("Port 24; ProxyJump localhost", "Connection refused"),
+        ("Port 23", "Connection timed out"),
+        ("Hostname 192.0.2.1", "Network is unreachable"),
+        ("Hostname nowhere.invalid", "Could not resolve hostname"),
+        ("HostKeyAlias other", "REMOTE HOST IDENTIFICATION HAS CHANGED"),
+        ("HostKeyAlias new; StrictHostKeyChecking yes", "Host key verification failed"),
+        ("Nonsense yes", "Bad configuration option"),
+        ("User keyless", "Permission denied (publickey)"),
+        ("User forced", "Please log in as admin"),
+        ("User silent", "ForceCommand"),
+        ("User sftp", "sftp connections only"),
+        ("User nologin", "account is currently not available"),
+        ("User tty", "requiretty"),
+    ],
+)
+def test_a_failed_login_shows_its_cause_and_asks_for_no_password(server: Machine, settings: str, cause: str) -> None:
+    session = run_script(server, settings)
+    assert (session.status, session.asked, cause in session.screen) == (1, [], True)
+    assert "two-factor" not in session.screen
+    assert "PROMPTS" not in session.screen
+
+
+def test_a_user_who_may_not_use_sudo_is_not_told_that_the_password_was_wrong(server: Machine) -> None:
+    last_line = run_script(server, "User stranger").screen.splitlines()[-1]
+    assert ("root@db1" in last_line, "password" in last_line) == (True, False)
+
+
+def test_the_fix_for_a_second_factor_works(server: Machine) -> None:
+    variable = run_script(server, "User twofactor").screen.split()[-1]
+    server.write("/etc/sudoers.d/twofactor", "twofactor ALL=NOPASSWD: ALL\n")
+    command = server.command("env", variable, "wesher-owner", "db1", "version")
+    assert run_on_terminal(command, {"Password: ": "secret"}).status == 0
+
+
+@pytest.mark.parametrize("words", ["db1 status", "init db1", "init db1 localhost", "add db1 localhost"])
+@pytest.mark.parametrize("settings", ["User root", "User admin"])
+def test_a_host_without_wesher_is_named_as_such(server: Machine, settings: str, words: str) -> None:
+    server.run_ok("mv", "/usr/bin/wesher", "/usr/bin/hidden")
+    try:
+        session = run_script(server, settings, words)
+    finally:
+        server.run_ok("mv", "/usr/bin/hidden", "/usr/bin/wesher")
+    (line,) = session.screen.splitlines()
+    assert (session.status, "not installed on db1" in line) == (1, True)
