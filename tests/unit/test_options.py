@@ -293,3 +293,11 @@ def test_names_that_are_signed_can_choose_peers_and_gateways() -> None:
 def test_every_option_has_a_field_in_the_typed_record() -> None:
     names = {one.name for one in fields(StartOptions)} - {"explicit_names", "command_line_names"}
     assert names == {option.field_name for option in (*DAEMON_OPTIONS, *HELPER_OPTIONS)}
+
+
+def test_a_chosen_name_cannot_be_a_list_but_a_host_name_is_taken_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The Go wesher accepts any host name."""
+    monkeypatch.setattr(socket, "gethostname", lambda: "a,b")
+    assert parse_arguments([], {}).pinned.node_name == "a,b"
+    with pytest.raises(SystemExit, match="2"):
+        parse_arguments(["--node-name=a,b"], {})

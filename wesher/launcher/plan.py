@@ -158,6 +158,8 @@ def check_option_conflicts(options: StartOptions) -> None:
         raise OptionConflict("setting both bind address and bind interface is not supported; set only one of them")
     if options.cluster_key is not None and options.cluster_key_file is not None:
         raise OptionConflict("--cluster-key and --cluster-key-file are mutually exclusive; set only one of them")
+    if options.cluster_port == options.wireguard_port and not options.has_separate_helper:
+        raise OptionConflict(f"--cluster-port and --wireguard-port are both {options.cluster_port}; change one of them")
     if options.metrics is not None and options.metrics.port == options.cluster_port:
         raise OptionConflict(
             f"--metrics and gossip both use port {options.cluster_port}; choose another port for --metrics"

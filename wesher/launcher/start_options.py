@@ -97,6 +97,8 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     net, mtu = options.overlay_net, options.mtu
     if net.version == 6 and mtu < MIN_MTU_IPV6:
         raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
+    if set(options.node_name or "") & set(",*+="):  # the options that list nodes could never name it
+        raise ValueError(f"--node-name '{options.node_name}' is not a valid name; use a single name without , * + or =")
     _check_static_address(options.address, net, is_static=options.static_addresses)
     accepted = options.accept_routes
     check_subnets("accept-routes", [one.network for one in accepted], net)
