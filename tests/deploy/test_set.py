@@ -28,7 +28,7 @@ from tests.lab.datagrams import stream_datagrams
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 SETTINGS: Final = "/etc/default/wesher"
-DONE: Final = "done; other nodes answer\n"
+DONE: Final = ", and other nodes still answer\n"
 BACK: Final = "The previous ones are back, and work."
 
 SERVER_ADDRESS: Final = "45.33.9.12"
@@ -80,10 +80,10 @@ def machines(factory: MachineFactory, releases: Path, layers: Callable[[Way], La
         laptop.run_ok("sh", "-ec", "for key in wesher id_ed25519; do ssh-keygen -qt ed25519 -N '' -f ~/.ssh/$key; done")
         owner = laptop.run_ok("cat", "/root/.ssh/wesher.pub").split()[1]
         for machine in made:
-            assert machine.run_ok("wesher", "set", f"owner={owner}", "unsigned=all") == DONE
+            assert machine.run_ok("wesher", "set", f"owner={owner}", "unsigned=all").endswith(DONE)
         laptop.run_ok("wesher", "approve", "--all", "--yes")
         for machine in made:
-            assert machine.run_ok("wesher", "set", "unsigned=") == DONE
+            assert machine.run_ok("wesher", "set", "unsigned=").endswith(DONE)
 
         server.write("/root/.ssh/authorized_keys", laptop.run_ok("cat", "/root/.ssh/id_ed25519.pub"), "600")
         server.run_ok("sh", "-ec", "ssh-keygen -A; systemctl start ssh")
@@ -125,6 +125,10 @@ def await_wireguard_port(machine: Machine, port: int) -> None:
     until(lambda: machine.run("wg", "show", "wgoverlay", "listen-port").out == f"{port}\n", 60, f"the port is {port}")
 
 
+def assert_applied(done: Result) -> None:
+    assert (done.status, done.out.endswith(DONE), done.err) == (0, True, ""), done
+
+
 def await_end_of_trial(machine: Machine) -> None:
     until(lambda: machine.run("test", "-e", f"{SETTINGS}.before-set").status != 0, 120, "the trial is over")
 
@@ -132,14 +136,15 @@ def await_end_of_trial(machine: Machine) -> None:
 def test_a_good_change_loses_no_packet_and_can_be_read_back(mesh: Mesh) -> None:
     mesh.laptop.run_ok("systemd-run", "--unit=ping", "-p", "StandardOutput=file:/run/ping", "ping", "-i0.1", "server")
 
-    assert set_over_ssh(mesh, "mtu=1300", "no-relay=1", "routes=") == Result(0, DONE, "")
+    changes = "no-relay: 0 (default) -> 1\nmtu: 1420 (default) -> 1300\nrestarted wesher.service"
+    assert set_over_ssh(mesh, "mtu=1300", "no-relay=1", "routes=") == Result(0, changes + DONE, "")
     assert mesh.server.run_ok("cat", "/sys/class/net/wgoverlay/mtu") == "1300\n"
     words = mesh.server.run_ok("wesher", "set").split()
     assert words[:3] == ["mtu=1300", "no-relay=1", "overlay-net=10.70.0.0/16"]
     agent = main_pid(mesh.server, AGENT)
     assert mesh.server.run_ok("wesher", "set", *words) == "nothing has changed\n"
     assert main_pid(mesh.server, AGENT) == agent
-    assert set_over_ssh(mesh, "mtu=", "no-relay=") == Result(0, DONE, "")
+    assert_applied(set_over_ssh(mesh, "mtu=", "no-relay="))
 
     mesh.laptop.run_ok("systemctl", "stop", "ping")
     assert count_lost_packets(mesh.laptop.run_ok("cat", "/run/ping")) == 0
@@ -185,15 +190,15 @@ def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mes
         assert "would cut off open connections: laptop to port 22;" in refused.err
         assert "warning: the rule wbe* matches no node" in refused.err
 
-        assert mesh.server.run_ok("wesher", "set", "--force", "allow=other") == "done\n"
+        assert mesh.server.run_ok("wesher", "set", "--force", "allow=other").endswith(".service\n")
         until(partial(is_healthy, mesh.server), 30, "the mesh is healthy")
         assert "other applies to other" in mesh.server.run_ok("wesher", "check", "--unit", "wesher")
         explained = mesh.laptop.run("wesher", "why", "server:22").out
         assert "the access rules of server do not allow laptop to reach port 22" in explained
         (fix,) = re.findall(r"`sudo (wesher set allow\+=laptop:22)`", explained)
-        assert mesh.server.run_ok(*fix.split()) == DONE
+        assert mesh.server.run_ok(*fix.split()).endswith(DONE)
         assert "allow=other,laptop:22" in mesh.server.run_ok("wesher", "set").split()
-    assert set_over_ssh(mesh, "allow=") == Result(0, DONE, "")
+    assert_applied(set_over_ssh(mesh, "allow="))
     assert "wesher" not in mesh.server.run_ok("nft", "list", "tables")
     assert mesh.server.run_ok("systemctl", "show", "--value", "-p", "NFileDescriptorStore", HELPER) == "0\n"
 
@@ -201,7 +206,7 @@ def test_access_rules_spare_the_login_of_someone_else_unless_they_are_forced(mes
 def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an_upgrade(mesh: Mesh) -> None:
     """All the while, a saved ruleset is reloaded, which flushes any table that has lost its owner."""
     server = mesh.server
-    assert server.run_ok("wesher", "set", "allow=laptop:5432") == DONE
+    assert server.run_ok("wesher", "set", "allow=laptop:5432").endswith(DONE)
     server.run_ok("sh", "-c", "(echo flush ruleset; nft list ruleset) >/run/saved.nft")
     server.run_ok("systemd-run", "--unit=reload", "sh", "-ec", "while sleep 0.1; do nft -f /run/saved.nft; done")
     address = status(server)["node"]["overlay_addr"]
@@ -220,7 +225,7 @@ def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an
             until(partial(is_healthy_after, server, previous), 30, command)
     server.run_ok("sh", "-ec", "systemctl is-active reload; systemctl stop reload")
     assert tally.arrived == {5432: tally.sent}
-    assert server.run_ok("wesher", "set", "allow=") == DONE
+    assert server.run_ok("wesher", "set", "allow=").endswith(DONE)
 
 
 def test_an_mtu_that_the_network_cannot_carry_is_taken_back(mesh: Mesh) -> None:
@@ -236,8 +241,9 @@ def test_an_mtu_that_the_network_cannot_carry_is_taken_back(mesh: Mesh) -> None:
 
 
 def test_routes_need_no_other_step_and_are_not_withdrawn_from_under_a_login(mesh: Mesh) -> None:
-    assert mesh.server.run_ok("wesher", "set", f"routes={OFFICE}") == f"{DONE}nodes on wgoverlay may reach {OFFICE}\n"
-    assert mesh.laptop.run_ok("wesher", "set", f"accept-routes={OFFICE}") == DONE
+    advertised = mesh.server.run_ok("wesher", "set", f"routes={OFFICE}")
+    assert advertised.endswith(f"{DONE}nodes on wgoverlay may reach {OFFICE}\n")
+    assert mesh.laptop.run_ok("wesher", "set", f"accept-routes={OFFICE}").endswith(DONE)
 
     assert "to port 22 is cut off" in set_over_ssh(mesh, "routes=", host=OFFICE_ADDRESS).err
     assert OFFICE in mesh.server.run_ok("nft", "list", "ruleset")
@@ -249,9 +255,9 @@ def test_routes_need_no_other_step_and_are_not_withdrawn_from_under_a_login(mesh
 
 def test_a_new_advertised_address_gets_the_time_that_the_others_need(mesh: Mesh) -> None:
     mesh.server.run_ok("ip", "address", "add", "45.33.9.22/24", "dev", "host0")
-    assert set_over_ssh(mesh, "advertise-addr=45.33.9.22") == Result(0, DONE, "")
+    assert_applied(set_over_ssh(mesh, "advertise-addr=45.33.9.22"))
     assert "45.33.9.22:7946" in [peer["gossip_addr"] for peer in status(mesh.laptop)["peers"]]
-    assert set_over_ssh(mesh, "advertise-addr=") == Result(0, DONE, "")
+    assert_applied(set_over_ssh(mesh, "advertise-addr="))
     assert status(mesh.server)["node"]["gossip_addr"] == f"{SERVER_ADDRESS}:7946"
     mesh.server.run_ok("ip", "address", "del", "45.33.9.22/24", "dev", "host0")
 
@@ -286,7 +292,8 @@ def test_a_second_command_waits_for_the_first_and_loses_no_change(mesh: Mesh) ->
     with running(mesh.server, "wesher", "set", "mtu=1380") as first:
         until(lambda: mesh.server.run("test", "-e", f"{SETTINGS}.before-set").status == 0, 30, "the first has begun")
         second = mesh.server.run("wesher", "set", "keepalive=25")
-        assert (first.communicate()[0], second.out) == (DONE, DONE)
+        assert first.communicate()[0].endswith(DONE)
+        assert second.out.endswith(DONE)
     assert {"keepalive=25", "mtu=1380"} < {*mesh.server.run_ok("wesher", "set").split()}
     mesh.server.run_ok("wesher", "set", "keepalive=", "mtu=")
 
@@ -331,7 +338,7 @@ def test_a_second_mesh_has_its_own_settings(machine: Machine) -> None:
     machine.run_ok(*lab, "cluster-port=7947", "wireguard-port=51821", "overlay-net=172.29.0.0/16")
     machine.run_ok("systemctl", "start", "wesher-wireguard-go@lab", "wesher@lab")
 
-    assert machine.run_ok(*lab, "mtu=1300") == "done\n"
+    assert machine.run_ok(*lab, "mtu=1300").endswith(".service\n")
     assert BACK in machine.run(*lab, "cluster-port=").err  # the first mesh has that port
     assert machine.run_ok("cat", "/sys/class/net/lab/mtu", "/sys/class/net/wgoverlay/mtu") == "1300\n1420\n"
     assert (machine.run_ok("wesher", "set"), main_pid(machine, AGENT)) == ("", agent)
@@ -356,5 +363,5 @@ def test_a_refusal_or_a_full_disk_changes_nothing_and_a_broken_file_can_be_repai
 
     machine.write(SETTINGS, "WESHER_CLUSTER_PORT=many\n")
     assert machine.run("systemctl", "restart", "wesher").status != 0
-    assert machine.run_ok("wesher", "set", "cluster-port=") == "done\n"
+    assert machine.run_ok("wesher", "set", "cluster-port=").endswith(".service\n")
     assert machine.run_ok("systemctl", "is-active", AGENT, HELPER) == "active\nactive\n"

@@ -28,7 +28,14 @@ from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, UserError, warn
 from wesher.options import GUESTS_FILE, describe_value
 from wesher.settings.access import describe_forbidden, find_unmatched_rules
-from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
+from wesher.settings.changes import (
+    SETTABLE,
+    apply_changes,
+    check_changes,
+    describe_changes,
+    list_settings,
+    parse_changes,
+)
 from wesher.settings.clients import list_clients, list_tracked_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import GATEWAY_UNIT, list_units, read_messages, restart, undo_abandoned_trial
@@ -84,21 +91,23 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
         _refuse_overridden(service, file, parse_changes(words))
     settings = _read_settings(service, file)
     changes = parse_changes(words, settings.variables)
-    options = check_settings({**settings.variables, **changes})
+    options = check_changes(settings.variables, changes)
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
     text = apply_changes(previous, changes)
     changed = [variable for variable, value in changes.items() if settings.variables.get(variable, "") != value]
+
+    def report(outcome: str) -> None:
+        click.echo("\n".join([*describe_changes(settings.variables, changes), outcome]))
+
     if not changed:
         click.echo("nothing has changed")
     elif service is None:
         file.write(text)
-        click.echo(
-            f"saved in {file.path}; systemd doesn't run wesher here, so restart it yourself with these variables"
-        )
+        report(f"saved in {file.path}; systemd doesn't run wesher here, so restart it yourself with these variables")
     elif service.settings["ActiveState"] in ("inactive", "failed"):
         file.write(text)
-        click.echo(f"saved; {unit}.service is not running, and will use the settings when it starts")
+        report(f"saved; {unit}.service is not running, and will use the settings when it starts")
     else:
         has_new_routes, began = "WESHER_ROUTES" in changed, time.time()
         other_units = [GATEWAY_UNIT] if has_new_routes else []
@@ -106,8 +115,10 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
             _review_access_rules(options.allow, settings, force=force)
         if force:
             _force(unit, file, text, other_units)
+            is_tested = False
         else:
-            _try(unit, file, text, other_units, settings, options)
+            is_tested = _try(unit, file, text, other_units, settings, options)
+        report(f"restarted {unit}.service" + (", and other nodes still answer" if is_tested else ""))
         for name in list_units(unit):  # a service carries on without its metrics, for example
             for warning in read_messages(name, "warning", began):
                 warn(f"{name} logs: {warning}")
@@ -157,12 +168,12 @@ def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str])
     file.write(text)
     if fault := restart(unit, other_units):
         raise CommandError(f"the settings are saved, but {fault}")
-    click.echo("done")
 
 
 def _try(
     unit: str, file: SettingsFile, text: str, other_units: Sequence[str], old: Settings, new: StartOptions
-) -> None:
+) -> bool:
+    """Return whether there were other nodes to test the new settings with."""
     daemon = Daemon(old.get_text("runtime-dir"), old.get_text("interface"))
     use_interface(daemon.interface)
     use_service(unit)
@@ -170,7 +181,7 @@ def _try(
     before = observe_baseline(daemon, clients)
     changed_mtu = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
     Trial(unit, file, daemon, clients, before).run(text, other_units, changed_mtu)
-    click.echo("done; other nodes answer" if before.has_tunnel else "done")
+    return before.has_tunnel
 
 
 def _find_service(unit: str) -> Service | None:

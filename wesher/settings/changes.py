@@ -16,6 +16,7 @@ from wesher.launcher.plan import OptionConflict, check_option_conflicts
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, Option, check_subnets
 from wesher.settings.file import JOIN_MARK
+from wesher.settings.mistakes import refuse_mistakes
 
 _NEEDS_DROP_IN: Final = "it needs a drop-in for the service; see docs/reference/services.md"
 _BELONGS_TO_UNITS: Final = "the units decide that; see docs/reference/services.md"
@@ -80,6 +81,29 @@ def check_settings(settings: Mapping[str, str]) -> StartOptions:
     check_subnets("routes", [route.network for route in options.routes], options.overlay_net)
     build_pinned("unused", options)
     return options
+
+
+def check_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> StartOptions:
+    """Like `check_settings` for the result of `changes`, but stricter with the values that are new."""
+    options = check_settings({**settings, **changes})
+    refuse_mistakes(options, [option.name for option in _list_changed(settings, changes) if changes[option.env_var]])
+    return options
+
+
+def describe_changes(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[str]:
+    """Return a line such as `mtu: 1420 (default) -> 1380` for each setting that changes."""
+
+    def describe(option: Option, values: Mapping[str, str]) -> str:
+        default = option.default if option.metavar else "0"
+        return values.get(option.env_var) or f"{default} (default)".lstrip()
+
+    changed = _list_changed(settings, changes)
+    return [f"{option.name}: {describe(option, settings)} -> {describe(option, changes)}" for option in changed]
+
+
+def _list_changed(settings: Mapping[str, str], changes: Mapping[str, str]) -> list[Option]:
+    options = (option for option in SETTABLE.values() if option.env_var in changes)
+    return [option for option in options if changes[option.env_var] != settings.get(option.env_var, "")]
 
 
 def _parse(option: Option, text: str) -> Any:

@@ -9,7 +9,14 @@ import pytest
 from wesher.host.instance import read_variables
 from wesher.joining.settings import merge_settings, strip_join_settings
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS
-from wesher.settings.changes import SETTABLE, apply_changes, check_settings, list_settings, parse_changes
+from wesher.settings.changes import (
+    SETTABLE,
+    apply_changes,
+    check_changes,
+    describe_changes,
+    list_settings,
+    parse_changes,
+)
 
 
 @pytest.mark.parametrize(
@@ -34,7 +41,53 @@ from wesher.settings.changes import SETTABLE, apply_changes, check_settings, lis
 )
 def test_a_mistake_is_named(words: list[str], error: str) -> None:
     with pytest.raises(ValueError, match=error):
-        check_settings(parse_changes(words))
+        check_changes({}, parse_changes(words))
+
+
+OWNED = {"WESHER_OWNER": "AAAAC3NzaC1lZDI1NTE5AAAAI" + "A" * 43}
+
+
+@pytest.mark.parametrize(
+    "word",
+    [
+        *(f"node-name={name}" for name in ("a,b", "web*", "a/b", "a@b", "a:b", "-a", "a..b", "localhost", "1234")),
+        *(f"join={host}" for host in (",", "a..b", "root@db1", "10.0.0.256", "10.0.0.0/24", "0.0.0.0", "db1,ff02::1")),
+        *("hosts-suffix=localhost", "bind-addr=224.0.0.1", "bind-iface=eth0,eth1", "metrics=255.255.255.255:80"),
+        *("unsigned=go*", "unsigned=all,go1", "allow=10.0.0.0/8", "allow=web1=80"),
+        *("cluster-port=51820", "wireguard-port=7946"),
+    ],
+)
+def test_a_value_that_cannot_work_is_refused(word: str) -> None:
+    with pytest.raises(ValueError, match=word.partition("=")[0]):
+        check_changes(OWNED, parse_changes([word]))
+
+
+@pytest.mark.parametrize(
+    "word",
+    [
+        *("node-name=", "node-name=Web_1.example.org", "node-name=192.0.2.1", "hosts-suffix=home.arpa", "join="),
+        *("join=db1,db2.example.org.:7000,localhost:7947,[fe80::1%eth0]:7946,192.0.2.1", "bind-addr=0.0.0.0"),
+        *("bind-iface=eth0.7", "metrics=overlay:17946", "unsigned=all", "unsigned=go1,go2", "allow=*:22,web-*.dc1"),
+    ],
+)
+def test_an_unusual_value_that_works_is_accepted(word: str) -> None:
+    check_changes(OWNED, parse_changes([word]))
+
+
+def test_an_odd_value_that_a_node_already_has_blocks_no_other_change() -> None:
+    odd = {"WESHER_NODE_NAME": "a/b", "WESHER_JOIN": "a..b"}
+    assert check_changes(odd, odd | {"WESHER_MTU": "1300"}).mtu == 1300
+
+
+def test_a_change_is_described_with_its_old_and_new_value() -> None:
+    settings = {"WESHER_JOIN": "db1", "WESHER_NO_RELAY": "1", "WESHER_KEEPALIVE": "25"}
+    changes = parse_changes(["join+=db2", "no-relay=", "mtu=1380", "keepalive=25", "node-name=web1"], settings)
+    assert describe_changes(settings, changes) == [
+        "join: db1 -> db1,db2",
+        "no-relay: 1 -> 0 (default)",
+        "mtu: 1420 (default) -> 1380",
+        "node-name: (default) -> web1",
+    ]
 
 
 def test_keys_users_sockets_and_files_are_refused_without_repeating_the_value() -> None:
