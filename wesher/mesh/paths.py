@@ -18,7 +18,7 @@ A new path starts with a reset, which makes WireGuard drop its session. The hand
 once, whatever the peer's firewall does inside the tunnel, and a relay can only carry sessions whose handshake it saw.
 
 If both ends start a handshake at the same time, each answers the other's and drops its own, and WireGuard only retries
-after 5 s. So the end with the lower public key always acts first.
+after 5 s. So the end with the lower public key always acts first, also to recover if that has happened anyway.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class _Tunnel:
     """`endpoint` and `port` are what WireGuard uses, as far as is known. `failed` has the paths tried since the last
     packet arrived. `leaves_at` is when it gives up a path that can no longer be used. `session_relay` is the relay that
     a punched path can return to without a new session. `has_moved_in_test` means that a test was still unanswered when
-    the peer last changed the endpoint."""
+    the peer last changed the endpoint. `is_repeating_handshake` marks a reset that follows crossed handshakes."""
 
     path: Path
     silence: Silence
@@ -123,6 +123,7 @@ class _Tunnel:
     leaves_at: float = inf
     is_reset: bool = False
     has_moved_in_test: bool = False
+    is_repeating_handshake: bool = False
 
     @property
     def has_better_path(self) -> bool:
@@ -137,6 +138,15 @@ class _Tunnel:
     def is_in_doubt(self) -> bool:
         """Whether the tunnel is silent, or a path has failed since the last packet arrived."""
         return bool(self.failed) or self.silence.verdict is Verdict.SILENT
+
+    @property
+    def can_be_reset(self) -> bool:
+        """Whether WireGuard uses the chosen endpoint. A reset would lose one that it has learned."""
+        return self.endpoint == self.path.endpoint != LEARNED
+
+    @property
+    def needs_another_handshake(self) -> bool:
+        return self.silence.has_crossed_handshakes and self.can_be_reset
 
     def on_working(self) -> None:
         """Forget the failed paths, and reset the retry backoff if this is the best path."""
@@ -158,6 +168,11 @@ class _Tunnel:
             self.endpoint, self.is_reset = path.endpoint, is_reset
         if self.is_reset:
             self.silence.restart(patience_s)
+
+    def repeat_handshake(self) -> None:
+        """Reset the session, without giving the path more time."""
+        self.is_reset = self.is_repeating_handshake = True
+        self.silence.on_reset()
 
     def postpone_retry(self, now: float) -> None:
         self.retry_at = now + self.retry_delay_s
@@ -197,10 +212,10 @@ class Paths:
                 self._tunnels[status.public_key] = _Tunnel(Path(status.endpoint), silence, Reach(), status.endpoint)
 
     def doubt(self, public_key: bytes) -> None:
-        """Have `observe` test a tunnel, because gossip hints that it is broken. Go nodes are exempt, and so is an
-        endpoint that WireGuard has learned, because a reset would lose it."""
+        """Have `observe` test a tunnel, because gossip hints that it is broken. Go nodes are exempt, and so is a
+        tunnel that couldn't be reset if it failed the test."""
         tunnel = self._tunnels.get(public_key)
-        if tunnel is not None and tunnel.endpoint == tunnel.path.endpoint != LEARNED and not tunnel.reach.is_go_node:
+        if tunnel is not None and tunnel.can_be_reset and not tunnel.reach.is_go_node:
             tunnel.silence.doubt()
 
     def reset(self, public_key: bytes) -> None:
@@ -249,6 +264,7 @@ class Paths:
                 tunnel.endpoint != status.endpoint
                 or tunnel.is_in_doubt != was_in_doubt  # it may be a relay
                 or tunnel.silence.verdict is Verdict.TEST_FAILED
+                or tunnel.needs_another_handshake
                 or now >= tunnel.leaves_at
                 or tunnel.needs_next_path(now)
                 or tunnel.needs_better_path(now)
@@ -295,11 +311,14 @@ class Paths:
         tunnels = ((peer, self._tunnels.get(peer.public_key)) for peer in peers)
         return [peer for peer, tunnel in tunnels if tunnel is None or tunnel.endpoint not in overlay]
 
-    def on_applied(self, now: float) -> None:
-        """Mark pending resets as done, and start the clock for the paths that the helper has just set."""
+    def on_applied(self, now: float) -> set[bytes]:
+        """Mark pending resets as done, and start the clock for the paths that the helper has just set. Return the
+        public keys of the peers that must be sent a packet at once, to repeat a handshake."""
+        repeating = {key for key, tunnel in self._tunnels.items() if tunnel.is_repeating_handshake}
         for tunnel in self._tunnels.values():
-            tunnel.is_reset = False
+            tunnel.is_reset = tunnel.is_repeating_handshake = False
             tunnel.silence.start(now)
+        return repeating
 
     def _has_tunnel(self, peer: Peer) -> bool:
         return peer.public_key in self._tunnels
@@ -392,6 +411,8 @@ class Paths:
             is_likely = tunnel.path.relay_port or tunnel.path.endpoint == reach.working
             tunnel.silence.stop()
             tunnel.move(tunnel.path, is_reset=True, patience_s=PATIENCE_S if is_likely else BRIEF_PATIENCE_S)
+        elif tunnel.needs_another_handshake:
+            tunnel.repeat_handshake()
 
 
 def _list_paths(reach: Reach, relays: Sequence[RelayPeer]) -> list[Path]:

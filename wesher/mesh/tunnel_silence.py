@@ -11,6 +11,11 @@ tunnel may drop it, though. A failed test therefore only justifies a handshake.
 
 The peer's own handshake initiations don't count as a reply. If both ends keep sending, initiations that have crossed
 once cross again every 5 s, and the tunnel carries nothing although its counters grow.
+
+Two handshakes *cross* if both ends start one within the time that a packet takes between them. Each end then answers
+the other's initiation and forgets its own, and WireGuard only retries after 5 s. Any program can start a handshake, so
+this can't be avoided, but it shows at once: an initiation has been answered, and no session follows. The counters are
+therefore read often while a first handshake is due, and a tunnel in that state starts another one.
 """
 
 from __future__ import annotations
@@ -25,6 +30,14 @@ KEEPALIVE_PATIENCE_S: Final = 11.0  # WireGuard answers data after 10 s at the l
 
 MIN_TEST_INTERVAL_S: Final = 10.0
 
+HANDSHAKE_CHECK_INTERVAL_S: Final = 0.25
+
+CONFIRMATION_S: Final = 0.5
+"""How long the session may take once an initiation has been answered: one round trip, even between continents."""
+
+SECOND_CONFIRMATION_S: Final = 1.2
+"""The same at the end that acts second. By then it has received the new initiation, unless the peer can't send one."""
+
 _KEEPALIVE_BYTES: Final = 32  # a keepalive gets no answer
 _INITIATIONS_BYTES: Final = (148, 2 * 148, 3 * 148)
 """Data is padded to 16 bytes, so it only adds up to one of these together with a response, which ends a handshake."""
@@ -38,7 +51,8 @@ class Verdict(Enum):
 
 
 class Silence:
-    """Watches one tunnel. Each verdict takes `delay_s` longer. All times are on the node's monotonic clock."""
+    """Watches one tunnel. With a `delay_s`, this end lets the peer act first, and each verdict takes that much longer.
+    All times are on the node's monotonic clock."""
 
     def __init__(self, delay_s: float = 0.0) -> None:
         self.verdict = Verdict.UNKNOWN
@@ -50,11 +64,24 @@ class Silence:
         self._verdict_at_deadline = Verdict.SILENT
         self._is_doubted = False
         self._tested_at = -inf
+        self._observed_at = -inf
+        self._confirmation_due_at = inf
 
     @property
     def check_at(self) -> float:
         """The time at which `observe` must be called next, or infinity."""
-        return min(self._deadline, self._tested_at + MIN_TEST_INTERVAL_S if self._is_doubted else inf)
+        test_at = self._tested_at + MIN_TEST_INTERVAL_S if self._is_doubted else inf
+        reading_at = self._observed_at + HANDSHAKE_CHECK_INTERVAL_S if self._is_awaiting_handshake else inf
+        return min(self._deadline, test_at, reading_at)
+
+    @property
+    def has_crossed_handshakes(self) -> bool:
+        """Whether the last reading showed that the first handshake is stuck, and only a reset will start another."""
+        return self._is_awaiting_handshake and self._observed_at >= self._confirmation_due_at
+
+    @property
+    def _is_awaiting_handshake(self) -> bool:
+        return self.verdict is Verdict.UNKNOWN and self._deadline < inf and not self._last_handshake
 
     @property
     def is_testing(self) -> bool:
@@ -62,14 +89,20 @@ class Silence:
         return self._deadline < inf and self._verdict_at_deadline is Verdict.TEST_FAILED
 
     def restart(self, patience_s: float) -> None:
-        """Expect a handshake within `patience_s` of `start`. WireGuard's counters begin at zero again."""
-        self.verdict, self._counters, self._patience_s, self._deadline = Verdict.UNKNOWN, (0, 0), patience_s, inf
+        """Expect a handshake within `patience_s` of `start`, on a tunnel that is new or has been reset."""
+        self.verdict, self._patience_s, self._deadline = Verdict.UNKNOWN, patience_s, inf
+        self.on_reset()
+
+    def on_reset(self) -> None:
+        """Note that WireGuard's counters begin at zero again. The deadline stays, so a path that only lets the peer's
+        initiations through is still given up in time."""
+        self._counters, self._last_handshake, self._confirmation_due_at = (0, 0), 0, inf
 
     def start(self, now: float) -> None:
         """Start the countdown that `restart` has prepared, if there is one."""
         if self._patience_s is not None:
             self._expect(now + self._patience_s, Verdict.SILENT)
-            self._patience_s = None
+            self._patience_s, self._observed_at = None, now
 
     def stop(self) -> None:
         """Reset the verdict to UNKNOWN, and expect nothing until the tunnel sends again."""
@@ -94,7 +127,9 @@ class Silence:
         """Update the verdict. Return whether the caller must send a test packet."""
         received_bytes, sent_bytes = rx_bytes - self._counters[0], tx_bytes - self._counters[1]
         has_shaken_hands = last_handshake not in (0, self._last_handshake)
-        self._counters, self._last_handshake = (rx_bytes, tx_bytes), last_handshake
+        self._counters, self._last_handshake, self._observed_at = (rx_bytes, tx_bytes), last_handshake, now
+        if received_bytes:
+            self._confirmation_due_at = now + (SECOND_CONFIRMATION_S if self._delay_s else CONFIRMATION_S)
         if rx_bytes and received_bytes and (has_shaken_hands or received_bytes not in _INITIATIONS_BYTES):
             self.verdict, self._deadline = Verdict.WORKS, inf
         elif now >= self._deadline:

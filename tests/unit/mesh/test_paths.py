@@ -243,7 +243,7 @@ def test_handshakes_that_keep_crossing_do_not_pass_for_a_working_tunnel() -> Non
     while node.now < PATIENCE_S:
         node.device["peer"] = replace(node.device["peer"], rx_bytes=148 * (1 + int(node.now // 5)))
         node.run(0.5)
-    assert node.resets == [VIA_R1]
+    assert node.path == VIA_R1
 
 
 def test_a_tunnel_works_if_its_response_and_data_happen_to_be_as_long_as_three_initiations() -> None:

@@ -5,7 +5,8 @@ node's key yet won't respond, and neither end knows when the other is ready. Eac
 as soon as it is ready itself, and the later one gets a response. If the tunnel is already up, the datagram is harmless.
 
 The two handshakes must not cross, or each end would answer the other's and abandon its own. So both ends pause to let
-the other's handshake arrive, and the one with the higher public key pauses longer."""
+the other's handshake arrive, and the one with the higher public key pauses longer. A program can still start a
+handshake at the wrong moment, which mesh/tunnel_silence.py detects."""
 
 from __future__ import annotations
 

@@ -133,7 +133,7 @@ class PathMonitor:
         packets for an overlay address, which a member can choose, could reach a host on the local network."""
         _log_paths(self._peers, active_peers)
         self._peers = active_peers
-        self._paths.on_applied(monotonic())
+        self._send_into_tunnels(self._paths.on_applied(monotonic()))
         self._gossip.set_tunnels(
             {peer.overlay_addr for peer in active_peers.values()}, self._local_node.session.address
         )
@@ -262,14 +262,17 @@ class PathMonitor:
         to change."""
         self._checked_at = monotonic()
         is_due, tested = self._paths.observe(statuses, self._checked_at)
-        for peer in self._peers.values():
-            if peer.public_key in tested:
-                send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
+        self._send_into_tunnels(tested)
         if is_due:
             self._request_sync()
         self._statuses, self._reading_wanted_at = {status.public_key: status for status in statuses}, inf
         self._has_read.set()
         self._has_read.clear()
+
+    def _send_into_tunnels(self, public_keys: Collection[bytes]) -> None:
+        for peer in self._peers.values():
+            if peer.public_key in public_keys:
+                send_into_tunnel(peer.overlay_addr, self._local_node.session.address)
 
     def _send_keepalives(self) -> None:
         """Send an empty datagram through each direct tunnel. It comes from the gossip port, so that a stateful firewall
