@@ -140,6 +140,7 @@ class Peer:
     is_reset: bool = field(default=False, compare=False)
     """Makes WireGuard drop the session and any endpoint it has learned. This is a one-off command, not state."""
     nat_port: int = 0  # if not 0, the endpoint is the public address of the peer's NAT, which has mapped this port
+    is_name_deferred: bool = False  # the peer gets its tunnel, but no hosts line yet
 
     @property
     def port(self) -> int:
@@ -199,6 +200,7 @@ STATUS: Final = struct.Struct("!32s B16s H 5s Q Q Q")
 
 _RESET: Final = 1  # the flags of a peer
 _BEHIND_NAT: Final = 2  # the port is that of a NAT, not of a relay
+_NAME_DEFERRED: Final = 4
 
 MAX_MESSAGE: Final = HEADER.size + MAX_PART * PEER.size
 """Bytes in the longest valid message. The receive buffer is one byte larger, so a message that fills it is too long."""
@@ -328,7 +330,7 @@ def pack_peer(peer: Peer) -> bytes:
         *pack_text(peer.name),
         peer.port,
         peer.subnets,
-        (_RESET if peer.is_reset else 0) | (_BEHIND_NAT if peer.nat_port else 0),
+        _RESET * peer.is_reset | _BEHIND_NAT * bool(peer.nat_port) | _NAME_DEFERRED * peer.is_name_deferred,
         b"",
     )
     return record + peer.certificate
@@ -351,7 +353,7 @@ def unpack_peer(record: tuple[Any, ...]) -> Peer:
         certificate,
     ) = record
     is_behind_nat = bool(flags & _BEHIND_NAT)
-    if flags & ~(_RESET | _BEHIND_NAT) or (is_behind_nat and not port):
+    if flags & ~(_RESET | _BEHIND_NAT | _NAME_DEFERRED) or (is_behind_nat and not port):
         raise Violation(ViolationCode.PADDING)
     return Peer(
         public_key=public_key,
@@ -363,6 +365,7 @@ def unpack_peer(record: tuple[Any, ...]) -> Peer:
         subnets=subnets,
         is_reset=bool(flags & _RESET),
         nat_port=port if is_behind_nat else 0,
+        is_name_deferred=bool(flags & _NAME_DEFERRED),
     )
 
 

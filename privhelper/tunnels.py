@@ -384,6 +384,8 @@ class Tunnels:
         before = set(self._lines)
         lines = []
         for peer, (_, verdict) in judged:
+            if peer.is_name_deferred:
+                continue
             line = (peer.overlay_addr, policy.hosts_name(peer.name, self.pinned) or peer.name)
             if verdict is HostsVerdict.ACCEPTED or (verdict is HostsVerdict.UNREADABLE and line in before):
                 lines.append(line)

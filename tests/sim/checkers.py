@@ -225,7 +225,7 @@ def _problems(
             yield f"has old news of {other.name}"
     if len({other.keys.primary.key for other in machines if other.keys is not None}) > 1:
         yield "does not seal with the same key as all others"
-    in_force = {peer.name: replace(peer, subnets=0) for peer in helper.tunnels.active_peers}
+    in_force = {peer.name: replace(peer, subnets=0, is_name_deferred=False) for peer in helper.tunnels.active_peers}
     for name, peer in wanted.items():
         if name != machine.name and (peer is None or in_force.get(name) != peer):
             yield f"does not have {name} in force as it is"
@@ -271,4 +271,4 @@ def _expected_peer(machine: Machine) -> Peer | None:
 
 def _has_line(peer: Peer, machine: Machine) -> bool:
     is_valid = name_verdict(peer.name, machine.name, frozenset()) is HostsVerdict.ACCEPTED
-    return is_valid and "." not in peer.name  # no machine here has a domain
+    return is_valid and not peer.is_name_deferred and "." not in peer.name  # no machine here has a domain

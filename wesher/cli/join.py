@@ -237,7 +237,8 @@ def _test_tunnels_and_report_success(service: InstalledService) -> bool:
     except UserError:  # the daemon has just stopped, or is restarting
         return False
     answering = [name for name, proof in proofs.items() if proof.works]
-    if status is None or not answering:
+    # The new status only comes once the names of the working tunnels resolve, which the next command may rely on.
+    if not answering or (status := service.read_status()) is None:
         return False
     click.echo(f"{status.node.name} is in the mesh: {status.node.overlay_addr}, {status.mesh.size} nodes")
     if status.node.hidden:

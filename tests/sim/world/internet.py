@@ -231,6 +231,7 @@ class Internet:
         self.rng = Random(f"Internet of {clock.seed}")
         self.is_cut: Callable[[Host, Host, Packet], bool] = lambda *_: False
         self.loss = 0.0  # the share of the packets between sites that is lost
+        self.latency_s: tuple[float, float] = _WAN_LATENCY_S  # the least and the most between sites, one way
         self.on_wire: Callable[[Host, Packet], None] = lambda *_: None
         """Called for each packet that leaves a host or arrives there."""
         self.dns: dict[str, list[str]] = {}
@@ -251,7 +252,7 @@ class Internet:
     def send(self, sender: Host, packet: Packet) -> None:
         site = self._sites.get(_get_prefix(packet.to.ip))
         if site is not None and not (self.loss and self.rng.random() < self.loss):
-            self.clock.after(self.rng.uniform(*_WAN_LATENCY_S), partial(site.receive, sender, packet))
+            self.clock.after(self.rng.uniform(*self.latency_s), partial(site.receive, sender, packet))
 
     def deliver(self, sender: Host, receiver: Host | None, packet: Packet) -> None:
         if receiver is not None and not self.is_cut(sender, receiver, packet):

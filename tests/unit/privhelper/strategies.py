@@ -43,7 +43,7 @@ def networks(draw: st.DrawFn) -> Network:
 
 
 peers = st.builds(Peer, keys, addresses | st.just(LEARNED), addresses, printable(64), relay_port=u16, subnets=u16)
-peers |= st.builds(Peer, keys, addresses, addresses, printable(64), nat_port=u16)
+peers |= st.builds(Peer, keys, addresses, addresses, printable(64), nat_port=u16, is_name_deferred=st.booleans())
 
 
 def tuples_of(elements: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[tuple[Any, ...]]:

@@ -384,7 +384,7 @@ def test_a_status_without_an_endpoint_has_zeros_in_its_place() -> None:
     assert not any(protocol.pack_status(PeerStatus(bytes(32), None, 0, 0, 0)))
 
 
-@pytest.mark.parametrize(("port", "flags"), [(0, 2), (0, 3), (0, 4), (5000, 4), (5000, 0x82)])
+@pytest.mark.parametrize(("port", "flags"), [(0, 2), (0, 3), (0, 8), (5000, 8), (5000, 0x82)])
 def test_a_peer_has_no_unknown_flag_and_no_nat_without_a_port(port: int, flags: int) -> None:
     fields = (KEY, 4, bytes(16), 4, bytes(16), 1, b"a")
     assert protocol.unpack_peer((*fields, 5000, 0, 2, b"")).nat_port == 5000

@@ -108,6 +108,7 @@ class ControlApi:
         return await self._build_status(time.time())
 
     async def _build_status(self, unix_time: float) -> dict[str, Any]:
+        tunnels = await self._tunnels.peer_sync.read_status()
         return build_status(
             session=self._local_node.session,
             gossip_key=self._local_node.ownership.gossip_key,
@@ -116,7 +117,7 @@ class ControlApi:
             health_score=self._node.health_score,
             members=self._list_members(),
             refused=self._tunnels.peer_sync.refused,
-            tunnels=await self._helper.read_status(),
+            tunnels=tunnels,
             round_trips=self._node.round_trips,
             missed_pings=self._node.missed_pings,
             failed_dials=self._core.gossip.failed_dials,

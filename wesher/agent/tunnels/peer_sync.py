@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import Final
 
 from privhelper.policy import HostsVerdict, PeerVerdict, covers
-from privhelper.protocol import HostsResult, Op, Peer
+from privhelper.protocol import HostsResult, Op, Peer, PeerStatus
 from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -27,6 +27,7 @@ from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
 from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_revoked, is_transient
+from wesher.mesh.new_names import NewNames
 from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
@@ -40,6 +41,9 @@ HANDSHAKE_CHECK_INTERVAL_S: Final = 10.0
 
 CAPACITY_CHECK_INTERVAL_S: Final = 5.0
 """How often peers are reselected while members exceed `--max-peers`, as probes reveal which of them respond."""
+
+MAX_NAME_WAIT_S: Final = 1.0
+"""How long `read_status` waits for the helper to write a name."""
 
 log = logging.getLogger("agent")
 
@@ -76,6 +80,12 @@ class PeerSync:
         self._local_node = local_node
         self._known_nodes = known_nodes
         self._retention = retention
+        # `wesher join` saves its contacts without metadata. This host has never had a tunnel to those.
+        saved_names = (one.name for one in known_nodes.nodes if one.meta is not None)
+        written_names = (peer.name for peer in self.active_peers.values() if not peer.is_name_deferred)
+        self._new_names = NewNames((*saved_names, *written_names))
+        self._names_written = asyncio.Event()
+        self._names_written.set()
         self._retained_peers: tuple[Peer, ...] = ()
         self._last_applied: tuple[Peer, ...] | None = None
         self._resend_count = 0
@@ -131,10 +141,31 @@ class PeerSync:
             self._changed.clear()
             async with self.paths.lock:
                 await self._sync()
+            if not self._changed.is_set():
+                self._names_written.set()
+
+    async def watch_first_handshakes(self) -> None:
+        """Have each deferred name written as soon as its tunnel works, until cancelled."""
+        while True:
+            self._release_names(await self.paths.read_counters(within_s=inf))
+
+    async def read_status(self) -> list[PeerStatus]:
+        """Return what WireGuard reports about each peer, once the names of those with a handshake are written. Whoever
+        has seen in `wesher status` that a tunnel works can then use its name. Raises HelperGone."""
+        statuses = await self._helper.read_status()
+        self._release_names({status.public_key: status for status in statuses})
+        await wait_for_event(self._names_written, MAX_NAME_WAIT_S)
+        return statuses
+
+    def _release_names(self, statuses: Mapping[bytes, PeerStatus]) -> None:
+        if self._new_names.observe(statuses):
+            self._names_written.clear()
+            self.request_sync()
 
     def _compute_timeout(self) -> float | None:
         """Return the seconds until the selection may change by itself, or None if it won't."""
-        times = [at for at in (self._retention.next_change(), self.gateways.next_change()) if at is not None]
+        changes = self._retention.next_change(), self.gateways.next_change(), self._new_names.next_change()
+        times = [at for at in changes if at is not None]
         if self._is_contested:
             times.append(self._handshakes_read_at + HANDSHAKE_CHECK_INTERVAL_S)
         if self._is_over_capacity:
@@ -147,6 +178,8 @@ class PeerSync:
         selection = await self._select_with_handshakes()
         peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
+        if self._local_node.session.pinned.etc_hosts:
+            peers = self._new_names.defer(peers, self._known_nodes.get, monotonic())
         if peers != self._last_applied or any(peer.is_reset for peer in peers):
             self._last_applied, resend_count = None, self._resend_count
             await self._apply(peers)
@@ -221,7 +254,7 @@ class PeerSync:
         self.failures = tuple(failures)
         for failure in failures:
             log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
-        if verdicts is not None:  # only now, so that whoever sees a peer in `active_peers` can resolve its name
+        if verdicts is not None:  # only now, so that `active_peers` never runs ahead of the hosts file
             self._process_verdicts(peers, verdicts)
 
     async def _write_hosts(self) -> None:

@@ -89,6 +89,7 @@ class Tunnels:
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
         return [
             self.peer_sync.run(),
+            self.peer_sync.watch_first_handshakes(),
             self.peer_sync.paths.run(),
             self.puncher.run(),
             *([self._rendezvous.run()] if self._rendezvous else []),

@@ -1,0 +1,55 @@
+"""Only the name of a node that this host has never known waits for a handshake."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from ipaddress import ip_address
+
+from privhelper.protocol import HostsResult, Peer, PeerStatus
+from tests.lab.helper_protocol import SetPeers
+from tests.unit.privhelper import helper_with_fakes as fakes
+from wesher.mesh.new_names import MAX_DEFERRAL_S, NewNames
+
+A, B = (Peer(name.encode() * 32, ip_address("44.0.0.1"), ip_address("10.0.0.1"), name) for name in "ab")
+
+
+def list_deferred(names: NewNames, *peers: Peer, now: float = 0.0, remembered: Collection[str] = ()) -> list[str]:
+    return [peer.name for peer in names.defer(peers, remembered.__contains__, now) if peer.is_name_deferred]
+
+
+def make_reading(peer: Peer, last_handshake: int) -> dict[bytes, PeerStatus]:
+    return {peer.public_key: PeerStatus(peer.public_key, None, last_handshake, 148, 92)}
+
+
+def test_each_new_name_waits_for_its_own_handshake() -> None:
+    names = NewNames([])
+    assert list_deferred(names, A, B) == ["a", "b"]
+    assert not names.observe(make_reading(A, 0))
+    assert names.observe(make_reading(A, 1))
+    assert list_deferred(names, replace(A, is_name_deferred=True), B) == ["b"]
+
+
+def test_a_name_without_a_handshake_is_written_at_its_deadline() -> None:
+    names = NewNames([])
+    list_deferred(names, A)
+    assert list_deferred(names, A, B, now=MAX_DEFERRAL_S - 1) == ["a", "b"]
+    assert names.next_change() == MAX_DEFERRAL_S
+    assert list_deferred(names, A, B, now=MAX_DEFERRAL_S) == ["b"]
+
+
+def test_a_name_stays_known_without_a_peer_until_its_node_is_forgotten() -> None:
+    names = NewNames(["a", "b"])
+    list_deferred(names, remembered=["a"])
+    assert list_deferred(names, replace(A, public_key=bytes(32)), B) == ["b"]
+
+
+def test_the_helper_writes_a_deferred_name_only_later_and_leaves_the_tunnel_alone() -> None:
+    helper = fakes.Helper().configured(replace(fakes.A, is_name_deferred=True), fakes.B)
+    assert helper.tunnels.write_hosts() is HostsResult.WRITTEN
+    assert [name for _, name in helper.hosts.lines] == [fakes.B.name]
+    helper.pop_steps()
+    helper.send(SetPeers((fakes.A, fakes.B)))
+    assert [step for step in helper.pop_steps() if step[0] in ("set", "remove")] == []
+    helper.tunnels.write_hosts()
+    assert [name for _, name in helper.hosts.lines] == [fakes.A.name, fakes.B.name]

@@ -1,0 +1,61 @@
+"""When a node's name goes into the hosts file. A program that can resolve it should also be able to connect.
+
+A tunnel that has only just been set up isn't ready for that. If the peer is hidden, it has no endpoint yet, and the
+kernel's WireGuard fails a `connect` with "No route to host". Otherwise, the program's handshake can cross the peer's.
+The name of a new node is therefore *deferred* until the tunnel has had a handshake.
+
+A name that this host has known before is never deferred. Programs may be using it already, and without a line in the
+hosts file they would get another address from the DNS, and talk to it unencrypted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from math import ceil
+from typing import Final
+
+from privhelper.protocol import Peer, PeerStatus
+
+MAX_DEFERRAL_S: Final = 8.0
+"""A name is written after this long even if its tunnel doesn't work. It is enough to repeat a lost handshake, or to
+give up a direct path for a relay."""
+
+
+class NewNames:
+    """Defers the names that aren't among the `known` ones. All times are on the node's monotonic clock."""
+
+    def __init__(self, known: Iterable[str]) -> None:
+        self._known = set(known)
+        self._deferred: dict[str, tuple[bytes, float]] = {}  # each name's public key and deadline
+
+    def next_change(self) -> float | None:
+        """Return when `defer` will stop waiting for a handshake, or None if no name is deferred."""
+        return min((deadline for _, deadline in self._deferred.values()), default=None)
+
+    def defer(self, peers: Sequence[Peer], is_remembered: Callable[[str], object], now: float) -> tuple[Peer, ...]:
+        """Return `peers` with `is_name_deferred` up to date. A name without a peer stays known for as long as it
+        `is_remembered`."""
+        self._known |= {name for name, (_, deadline) in self._deferred.items() if now >= deadline}
+        names = {peer.name for peer in peers}
+        self._known -= {name for name in self._known - names if not is_remembered(name)}
+        before, self._deferred = self._deferred, {}
+        for peer in peers:
+            if peer.name not in self._known:
+                # Rounded, so that many nodes that have appeared together cost the helper only one more set.
+                _, deadline = before.get(peer.name, (b"", ceil(now + MAX_DEFERRAL_S)))
+                self._deferred[peer.name] = peer.public_key, deadline
+        return tuple(map(self._mark, peers))
+
+    def observe(self, statuses: Mapping[bytes, PeerStatus]) -> bool:
+        """Stop deferring the names whose tunnels have had a handshake, and return whether there were any. `statuses` is
+        keyed by public key."""
+        ready = {name for name, (key, _) in self._deferred.items() if key in statuses and statuses[key].last_handshake}
+        self._known |= ready
+        for name in ready:
+            del self._deferred[name]
+        return bool(ready)
+
+    def _mark(self, peer: Peer) -> Peer:
+        is_deferred = peer.name in self._deferred
+        return peer if peer.is_name_deferred == is_deferred else replace(peer, is_name_deferred=is_deferred)
