@@ -37,8 +37,9 @@ ReportRequest = HandshakeRequest | TunnelRequest | AddressRequest
 
 HANDSHAKE_REQUEST: Final = HandshakeRequest()
 
-CALLBACK_TIMEOUT_S: Final = 2.0
-"""How long to wait for an AddressRequest's answer. A member needs up to 1.2 s to give up on calling back."""
+CALLBACK_TIMEOUT_S: Final = 2.4
+"""How long to wait for an AddressRequest's answer. A member needs up to 1.2 s to give up on calling back, and
+connecting and asking take two round trips, which may be 0.6 s each."""
 
 REPORT_TIMEOUT_S: Final = {HandshakeRequest: 1.0, TunnelRequest: 2.5, AddressRequest: 1.5}
 """How long an answer waits for its report, in seconds. The helper needs a few hundredths of a second, but for a tunnel
