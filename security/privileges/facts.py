@@ -28,6 +28,7 @@ from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, KEY_FILE, US
 from tests.e2e.processes import descriptors, proc_status
 from tests.e2e.split import as_user, start_split
 from tests.lab import Lab, Node, children, until
+from tests.lab.backends import USERSPACE
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
 from wesher.host.users import is_mdwe_supported
@@ -101,7 +102,7 @@ def _merged(launched: dict[str, str | None], split: dict[str, str | None]) -> di
 def _places(options: Sequence[str]) -> Iterator[tuple[Place, Place]]:
     """Start both layouts. The launcher gets a terminal, so that the tables show which process keeps it."""
     with ExitStack() as stack:
-        first, second = (stack.enter_context(Lab(1)).nodes[0] for _ in range(2))
+        first, second = (stack.enter_context(Lab(1, backend=USERSPACE)).nodes[0] for _ in range(2))
         first.write(KEY_FILE, CLUSTER_KEY_TEXT.encode() + b"\n")
         command = f"{wesher_command()} --user {USERS} --cluster-key-file {KEY_FILE} {shlex.join(options)}"
         terminal = first.start_program("script", "--quiet", "--return", "--command", command, "/dev/null")
@@ -254,7 +255,7 @@ def _given(pid: int) -> str:
 def _environment(pid: int) -> str:
     entries = Path(f"/proc/{pid}/environ").read_bytes().decode().split("\0")
     names = {entry.partition("=")[0] for entry in entries if entry}
-    return "as started" if names == set(ENV) else " ".join(sorted(names))
+    return "as started" if names >= set(ENV) else " ".join(sorted(names))
 
 
 # --- asked -------------------------------------------------------------------------------------------------------

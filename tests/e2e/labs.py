@@ -23,10 +23,11 @@ def make_lab(request: pytest.FixtureRequest) -> Iterator[Callable[[int], Lab]]:
     # Tests in other directories use this fixture too, with plain machines. Go peers, for example, listen only on the
     # address by which machines join them.
     host = host_of(request.node) if request.path.parent == HERE else PLAIN
+    backend = mark.args[0] if (mark := request.node.get_closest_marker("backend")) else None
     with ExitStack() as stack:
 
         def make(size: int) -> Lab:
-            made = stack.enter_context(Lab(size, host))
+            made = stack.enter_context(Lab(size, host, backend))
             labs.append(made)
             return made
 

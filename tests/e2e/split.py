@@ -16,6 +16,7 @@ from pathlib import Path
 from privhelper.host_networks import ALIAS
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, KEY_FILE
 from tests.lab import Daemon, Node, until
+from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_wireguard_go
 from tests.lab.lab import wesher_command
 from wesher.options import HELPER_OPTIONS
@@ -116,7 +117,8 @@ def start_split(node: Node, *arguments: str) -> Split:
 
 
 def start_wireguard(node: Node, interface: str = INTERFACE) -> Daemon:
-    """Start wireguard-go with the uid of the helper."""
+    """Start wireguard-go with the uid of the helper, and make it the node's backend."""
+    node.backend = USERSPACE
     node.run("sh", "-c", PREPARE)
     daemon = node.start_program(*as_user(HELPER_UID, "net_admin"), find_wireguard_go(), "--foreground", interface)
     path = f"/run/wireguard/{interface}.sock"

@@ -26,8 +26,9 @@ from tests.e2e.mesh import (
 from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
+from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
-from tests.lab.installation import is_release
+from tests.lab.installation import is_release, remove_kernel_wireguard
 from tests.lab.turns import on_ipv4
 from wesher.faults import Fault
 
@@ -55,7 +56,7 @@ def test_a_check_of_a_good_host_has_only_good_lines(node: Node) -> None:
     good = checked.of("ok")
     assert good["users"] == f"the agent is uid {AGENT_UID}, the helper {HELPER_UID}"
     assert good["address"].startswith(f"0.0.0.0 is bound, {node.address} is advertised (")
-    assert good["wireguard"].startswith("wireguard-go 0.")
+    assert good["wireguard"].startswith("wireguard-go 0." if node.backend == USERSPACE else "in the kernel")
     lines = node.wesher("check", "--user", USERS, "--cluster-key-file", KEY_FILE).stdout.splitlines()
     assert [line.split()[0] for line in lines] == ["ok"] * len(good)
     start(node)
@@ -95,6 +96,7 @@ def in_the_sockets_place(node: Node) -> None:
 
 
 @on_ipv4
+@pytest.mark.backend(USERSPACE)
 @pytest.mark.parametrize(
     ("spoil", "arguments", "what"),
     [
@@ -106,7 +108,7 @@ def in_the_sockets_place(node: Node) -> None:
         (lambda node: occupy(node, "SOCK_DGRAM", 7946), (), "gossip port"),
         (lambda node: occupy(node, "SOCK_STREAM", 7946), (), "gossip port"),
         (lambda node: occupy(node, "SOCK_DGRAM", 51820), (), "wireguard port"),
-        (nothing, ("--wireguard", "kernel"), "wireguard"),
+        (remove_kernel_wireguard, ("--wireguard", "kernel"), "wireguard"),
         pytest.param(
             lambda node: node.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go"),
             (),

@@ -16,7 +16,9 @@ from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, HELPER_UID, INTERFACE, K
 from tests.e2e.refusals import occupy, plug_in
 from tests.e2e.split import as_user, helper_socket, start_agent, start_split
 from tests.lab import Lab, Node, until
+from tests.lab.backends import USERSPACE
 from tests.lab.faults import expect
+from tests.lab.installation import remove_kernel_wireguard
 from tests.lab.lab import wesher_command
 from wesher.faults import Fault
 
@@ -38,14 +40,15 @@ def node(make_lab: Callable[[int], Lab]) -> Node:
 
 def serve_a_tun(node: Node) -> None:
     """Start wireguard-go, as an administrator does if the kernel has no WireGuard."""
+    node.backend = USERSPACE
     node.run("wireguard-go", INTERFACE)
 
 
 @pytest.mark.parametrize(
     ("spoil", "arguments", "what"),
     [
-        (lambda node: None, (), "wireguard"),
-        (lambda node: None, ("--wireguard", "kernel"), "wireguard"),
+        (remove_kernel_wireguard, (), "wireguard"),
+        (remove_kernel_wireguard, ("--wireguard", "kernel"), "wireguard"),
         (lambda node: None, ("--wireguard", "userspace"), "wireguard"),
         (lambda node: node.run("ip", "link", "add", INTERFACE, "type", "bridge"), (), "interface"),
         (lambda node: (serve_a_tun(node), occupy(node, "SOCK_DGRAM", 51820)), (), "wireguard port"),

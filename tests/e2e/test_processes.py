@@ -36,10 +36,11 @@ from tests.e2e.processes import (
 )
 from tests.e2e.split import as_user, helper_socket, start_helper, start_wireguard
 from tests.lab import Lab, Node, until
+from tests.lab.backends import USERSPACE
 from tests.lab.lab import wesher_command
 from wesher.launcher.log_process import COMMAND
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.backend(USERSPACE)]  # wireguard-go is one of the processes
 
 NET_ADMIN = 1 << 12
 CLEAN_ENVIRONMENT = {"PATH", "LANG"}
@@ -103,7 +104,7 @@ Pair = tuple[Node, Running]
 def pairs() -> Iterator[dict[str, Pair]]:
     """Start a mesh of two nodes in each layout, and return the first node of each. Tests must not change them."""
     with ExitStack() as stack:
-        labs = {name: stack.enter_context(Lab(2)) for name in LAYOUTS}
+        labs = {name: stack.enter_context(Lab(2, backend=USERSPACE)) for name in LAYOUTS}
         yield {name: (lab.nodes[0], join_up(LAYOUTS[name].start, lab.nodes)[0]) for name, lab in labs.items()}
 
 

@@ -29,7 +29,7 @@ from tests.e2e.refusals import HELPER, LAUNCHED, everything, occupy, outcome, pl
 from tests.e2e.split import PREPARE, as_user, helper_socket, start_helper, start_split, start_wireguard
 from tests.lab import Lab, Node, until
 from tests.lab.faults import expect
-from tests.lab.installation import is_release
+from tests.lab.installation import is_release, remove_kernel_wireguard
 from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
@@ -398,6 +398,7 @@ def needs_ipv6(link: str) -> str:
 @pytest.mark.skipif(is_release(), reason="a release has its own wireguard-go")
 def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None:
     """The kernel has none, wireguard-go is missing, or it has no TUN device. Each error names a solution."""
+    remove_kernel_wireguard(prepared)
     assert refusal(prepared, *LAUNCHED, "--wireguard", "kernel") == (1, expect(Fault.NO_KERNEL_WIREGUARD))
     prepared.run("mount", "--bind", "/dev/null", "/usr/bin/wireguard-go")
     assert refusal(prepared, *LAUNCHED) == (1, expect(Fault.NO_WIREGUARD_INSTALLED))
@@ -410,14 +411,15 @@ def test_the_launcher_refuses_to_start_without_wireguard(prepared: Node) -> None
     )
 
 
-def test_a_separate_helper_refuses_to_start_without_wireguard(machine: Node) -> None:
+def test_a_separate_helper_refuses_to_start_without_wireguard(prepared: Node) -> None:
     """It does not start wireguard-go itself, but its error has the command."""
-    assert refusal(machine, *HELPER, "--wireguard", "kernel") == (1, expect(Fault.NO_KERNEL_WIREGUARD))
-    assert refusal(machine, *HELPER, "--wireguard", "userspace") == (
+    remove_kernel_wireguard(prepared)
+    assert refusal(prepared, *HELPER, "--wireguard", "kernel") == (1, expect(Fault.NO_KERNEL_WIREGUARD))
+    assert refusal(prepared, *HELPER, "--wireguard", "userspace") == (
         1,
         expect(Fault.NO_WIREGUARD_GO, interface=INTERFACE),
     )
-    assert refusal(machine, *HELPER) == (1, expect(Fault.NO_WIREGUARD, interface=INTERFACE))
+    assert refusal(prepared, *HELPER) == (1, expect(Fault.NO_WIREGUARD, interface=INTERFACE))
 
 
 @pytest.mark.guards("C-76")

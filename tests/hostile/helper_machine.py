@@ -29,6 +29,7 @@ from tests.hostile.hostile_agent import At, HostileAgent
 from tests.hostile.invented_members import NAME
 from tests.hostile.operator_settings import HOSTS, OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, until
+from tests.lab.backends import KERNEL, USERSPACE
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
 from tests.lab.owner import Owner
@@ -55,7 +56,7 @@ class HelperMachine:
     """
 
     def __init__(self, *, kernel: bool = False) -> None:
-        self._lab = Lab(1)
+        self._lab = Lab(1, backend=KERNEL if kernel else USERSPACE)
         self._kernel = kernel
         self._helper: Daemon | None = None
         self._options: tuple[str, ...] = ()

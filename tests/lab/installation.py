@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.lab.backends import AUTO
 from tests.lab.lab import Node, wesher_command
 from wesher.host import release
+from wesher.launcher.wireguard.link import has_kernel_wireguard
 
 
 def find_python() -> str:
@@ -31,3 +33,11 @@ def patch_package(node: Node, package: str, **additions: str) -> None:
         script = 'printf "\\n%s" "$2" >>"$0/$1.py"; chmod 644 "$0/$1.py"; rm -f "$0/__pycache__/$1".*'
         node.run("sh", "-ec", script, copy, module, source)
     node.run("mount", "--bind", "-o", "ro", copy, directory)
+
+
+def remove_kernel_wireguard(node: Node) -> None:
+    """Leave the choice of backend to wesher, on what it takes for a kernel without WireGuard."""
+    node.backend = AUTO
+    if has_kernel_wireguard():
+        link, backend = "def find_wireguard_family(): return None", "def predict_kernel_wireguard(): return False"
+        patch_package(node, "wesher.launcher.wireguard", link=link, backend=backend)

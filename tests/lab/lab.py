@@ -16,6 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from tests.lab.backends import choose_backend
 from tests.lab.hosts import FUNCTIONS, HOSTS, PLAIN, Host
 from tests.lab.namespaces import ENV, Namespaces, children, direct_children, is_stopped, run_to_end
 from tests.lab.until import bound, until
@@ -206,13 +207,14 @@ class Daemon:
 
 
 class Node:
-    """One machine of the lab."""
+    """One machine of the lab. `backend` is the WireGuard that wesher uses there, unless a test passes --wireguard."""
 
     state_dir = "/var/lib/wesher"
 
     def __init__(self, lab: "Lab", number: int, hosts: bytes | None) -> None:
         self.name = f"node{number}"
         self.number = number
+        self.backend = lab.backend
         self.address = HOSTS[lab.host].address.format(n=number)
         self.address6 = HOSTS[lab.host].address6.format(n=number)
         self.daemons: list[Daemon] = []
@@ -254,9 +256,14 @@ class Node:
         if host.script:
             self.run("sh", "-euc", FUNCTIONS + host.script, "sh", str(number), self.address, self.address6)
 
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables of every program in the node."""
+        return {**ENV, "WESHER_WIREGUARD": self.backend}
+
     def run(self, *argv: str, check: bool = True, timeout: float = 30) -> subprocess.CompletedProcess[str]:
         """Run a command in the node, and return its result. A busy machine gets more time, as in `until`."""
-        status, out, err = run_to_end(self.inside.enter(*argv), bound(timeout))
+        status, out, err = run_to_end(self.inside.enter(*argv), bound(timeout), self.environment)
         if check and status != 0:
             raise AssertionError(f"{self.name}: {shlex.join(argv)}: exit {status}: {out}{err}")
         return subprocess.CompletedProcess(argv, status, out, err)
@@ -271,7 +278,7 @@ class Node:
 
     def start_program(self, *argv: str, env: Mapping[str, str] | None = None) -> Daemon:
         """Start any program in the node."""
-        daemon = Daemon(self.inside.enter(), argv, env or {})
+        daemon = Daemon(self.inside.enter(), argv, {**self.environment, **(env or {})})
         self.daemons.append(daemon)
         return daemon
 
@@ -325,14 +332,15 @@ class Node:
 class Lab:
     """Make machines on one Ethernet: `with Lab(3) as lab:` has three nodes, which disappear after the block.
 
-    `host` is the name of their profile in hosts.py.
+    `host` is the name of their profile in hosts.py, and `backend` that of their WireGuard (backends.py).
     """
 
-    def __init__(self, size: int, host: str = PLAIN) -> None:
+    def __init__(self, size: int, host: str = PLAIN, backend: str | None = None) -> None:
         if host not in HOSTS:
             raise ValueError(f"no host profile {host!r}; there are {', '.join(HOSTS)}")
         self.size = size
         self.host = host
+        self.backend = backend or choose_backend()
         self.nodes: list[Node] = []
         self.routers: list[Namespaces] = []
 

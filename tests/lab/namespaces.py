@@ -12,7 +12,7 @@ import ctypes
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from tests.lab.until import bound
@@ -121,7 +121,7 @@ def _enter_network(descriptor: int) -> None:
         raise OSError(ctypes.get_errno(), "setns")
 
 
-def run_to_end(nsenter: list[str], timeout: float) -> tuple[int, str, str]:
+def run_to_end(nsenter: list[str], timeout: float, env: Mapping[str, str] = ENV) -> tuple[int, str, str]:
     """Run a command inside, and return its exit status, its output and its errors.
 
     After the timeout, kill the command, not nsenter. Otherwise the command would become an orphan of the host's init.
@@ -129,7 +129,7 @@ def run_to_end(nsenter: list[str], timeout: float) -> tuple[int, str, str]:
     """
     pipe, null = subprocess.PIPE, subprocess.DEVNULL
     process = subprocess.Popen(
-        nsenter, stdin=null, stdout=pipe, stderr=pipe, text=True, env=ENV, cwd="/", start_new_session=True
+        nsenter, stdin=null, stdout=pipe, stderr=pipe, text=True, env=env, cwd="/", start_new_session=True
     )
     with process:
         try:

@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from tests.lab import backends
 from tests.lab.ci import skip_but_in_ci
 from tests.vm.guest import NO_RESULT, Guest, Result, find_missing_requirement
 
@@ -33,6 +34,9 @@ LONGEST_TEST_S = 900
 """Seconds after which a single test in the guest counts as stuck. There is no limit for all tests together."""
 LONGEST_SILENCE_S = LONGEST_TEST_S + 300
 """Seconds without a report after which the whole guest counts as stuck. The guest sends no report while it starts."""
+
+ENVIRONMENT = f"CI=true {GUEST_VARIABLE}=1 WESHER_BIN={WESHER} {backends.CHOSEN}={backends.KERNEL}"
+PYTEST = f"python3 -B -m pytest -v -p no:cacheprovider -o timeout={LONGEST_TEST_S}"
 
 Reports = dict[str, list[pytest.TestReport]]
 REPORTS = pytest.StashKey[Reports]()
@@ -93,12 +97,10 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 def _run_in_guest(items: list[pytest.Item]) -> Reports:
     """Return the reports of all items. A test without a report gets one with the output of the guest."""
-    options = ["-v", "-p", "no:cacheprovider", "-o", f"timeout={LONGEST_TEST_S}"]
-    command = shlex.join(["python3", "-B", "-m", "pytest", *options, *(item.nodeid for item in items)])
-    environment = f"CI=true {GUEST_VARIABLE}=1 WESHER_BIN={WESHER}"
+    command = f"{PYTEST} {shlex.join(item.nodeid for item in items)}"
     try:
         with Guest() as made:
-            result = made.run(f"{environment} exec {command} {REPORT_DESCRIPTOR}>&1", LONGEST_SILENCE_S)
+            result = made.run(f"{ENVIRONMENT} exec {command} {REPORT_DESCRIPTOR}>&1", LONGEST_SILENCE_S)
     except RuntimeError as error:
         result = Result(NO_RESULT, str(error))
     reports: Reports = {item.nodeid: [] for item in items}

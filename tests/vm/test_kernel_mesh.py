@@ -15,6 +15,7 @@ from privhelper.addressing import derive
 from tests.e2e.mesh import INTERFACE, await_mesh, has_nothing_left, managed_names, public_key, start, status
 from tests.e2e.split import PREPARE, start_agent, start_helper
 from tests.lab import Kind, Lab, Node, Pinging, Router, make_public, until
+from tests.lab.backends import AUTO
 
 pytestmark = pytest.mark.vm
 
@@ -46,6 +47,7 @@ def test_a_mesh_on_the_kernels_wireguard_survives_a_lost_link_and_leaves_nothing
     """The nodes choose the kernel's WireGuard by themselves. If another program deletes the link, the node ends with
     one log line, and the next start makes a new link with a new key."""
     first, second = pair
+    first.backend = second.backend = AUTO
     running = start(first)
     leaver = start(second, "--join", first.address)
     await_ping(first, second)

@@ -14,6 +14,7 @@ from pathlib import Path
 from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, pings_by_name
 from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.backends import USERSPACE
 from tests.tools.bench.helper import read_proportional_memory, seconds
 from tests.tools.bench.table import Result
 
@@ -38,9 +39,9 @@ class Program:
         return not Path(self.path).with_name("wesher-privhelper").exists()
 
     def prepare(self, node: Node) -> None:
-        """Give the node what the Go wesher needs: a default route, and wireguard-go if the kernel has no WireGuard."""
+        """Give the node what the Go wesher needs: a default route, and wireguard-go if that is the lab's backend."""
         node.run("ip", "route", "replace", "default", "via", "192.168.77.254")
-        if self.is_go and node.run("ip", "link", "add", INTERFACE, "type", "wireguard", check=False).returncode:
+        if self.is_go and node.backend == USERSPACE:
             node.run("wireguard-go", INTERFACE, check=False)
 
     def start(self, node: Node, *arguments: str) -> Daemon:

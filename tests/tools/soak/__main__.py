@@ -27,6 +27,7 @@ from pathlib import Path
 from random import SystemRandom
 
 from tests.lab import Lab
+from tests.lab.backends import USERSPACE
 from tests.tools.soak.soak import Soak
 
 
@@ -49,7 +50,8 @@ def main() -> int:
         print(f"soak: {text}", file=stdout, flush=True)
 
     say(f"{options.nodes} machines, {options.minutes:g} minutes, seed {options.seed}, logs in {directory}")
-    with (directory / "polls.txt").open("w") as polls, redirect_stdout(polls), Lab(options.nodes) as lab:
+    lab = Lab(options.nodes, backend=USERSPACE)  # some events kill wireguard-go
+    with (directory / "polls.txt").open("w") as polls, redirect_stdout(polls), lab:
         soak = Soak(
             lab,
             seed=options.seed,
