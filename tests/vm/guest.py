@@ -33,13 +33,13 @@ from packaging.requirements import Requirement
 from tests.lab.locks import open_lock
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent
-JOB_FILES: Final = ("wesher", "privhelper", "security", "tests", "dist", "pyproject.toml")
+JOB_FILES: Final = ("wesher", "privhelper", "security", "tests", "dist", "docs", "README.md", "pyproject.toml")
 """The files of the checkout that a job gets."""
 
 IMAGE: Final = Path(__file__).parent / "image"
 CACHE: Final = Path("/var/cache/wesher/vm")
 WESHER: Final = "wesher"
-PACKAGES: Final = (WESHER, "pytest", "pytest-timeout")
+PACKAGES: Final = (WESHER, "pytest", "pytest-timeout", "hypothesis")
 """The Python packages in the guest. They and their dependencies are copied from this host."""
 
 SILENT, NO_RESULT = 124, 125
@@ -219,7 +219,7 @@ def _make_readable(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     entry.uid = entry.gid = 0
     entry.uname = entry.gname = "root"
     entry.mode |= 0o444 | (0o111 if entry.isdir() else 0)  # so that processes without root can read it
-    return None if entry.name.endswith("/__pycache__") else entry
+    return None if entry.name.endswith(("/__pycache__", "/dist/out")) else entry
 
 
 def _fingerprint() -> str:

@@ -25,6 +25,7 @@ packages=(
   dbus                                             # connects `wesher check --unit` to systemd
   iproute2 iputils-ping procps wireguard-tools     # used by tests
   sudo                                             # without it, wesher words its fixes differently
+  openssh-client iptables strace                   # used by the live tests of dist/test.sh
   nftables                                         # makes routers
   wireguard-go python3 python3-prctl               # needed by wesher
   libseccomp2                                      # loaded by pyseccomp
@@ -80,6 +81,7 @@ add_python() {
   printf '#!/usr/bin/python3 -I\nfrom wesher.launcher.helper_service import main\nmain()\n' \
     >"$root/usr/local/bin/wesher-privhelper"
   chmod 755 "$root"/usr/local/bin/wesher*
+  ln -s /usr/bin/python3 "$root/usr/local/bin/python" # next to wesher, as in a virtual environment
 }
 
 # Debian's policy lets systemd write any file. Fedora's keeps it from writing /etc/hosts, and so does this constraint.

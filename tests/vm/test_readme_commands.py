@@ -1,0 +1,28 @@
+"""The README's demo and live tests, on a machine whose kernel has WireGuard. The scripts in dist/ would install
+packages, and the guest has no network, so this runs what they run."""
+
+import pytest
+
+from tests.lab.ci import skip_but_in_ci
+from tests.vm.guest import Guest, find_missing_requirement
+from tests.vm.marker import ENVIRONMENT, LONGEST_SILENCE_S, PYTEST
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(0)]  # the guest ends when it is silent
+
+
+def run_in_guest(command: str) -> str:
+    if reason := find_missing_requirement():
+        skip_but_in_ci(reason)
+    with Guest() as guest:
+        result = guest.run(f"{ENVIRONMENT} exec {command}", LONGEST_SILENCE_S)
+    print(result.output)
+    assert result.status == 0
+    return result.output
+
+
+def test_the_demo_passes_on_the_kernels_wireguard() -> None:
+    assert "wireguard-go" not in run_in_guest("python3 -B -m tests.lab.demo")
+
+
+def test_the_live_tests_of_the_readmes_command_pass_on_the_kernels_wireguard() -> None:
+    run_in_guest(f"{PYTEST} --level smoke tests/e2e tests/hostile tests/contract")
