@@ -6,12 +6,25 @@ At first, each machine has only a network address. Run the demo as root with `py
 import sys
 from collections.abc import Callable
 from ipaddress import ip_address, ip_network
+from pathlib import Path
 
-from tests.lab import Daemon, Lab, Node, until
+import prctl
+
+from tests.lab import Daemon, Lab, Node, command_line, until
+from tests.lab.backends import AUTO
 
 OVERLAY = ip_network("10.0.0.0/8")
-USERS = "61001:61002"  # agent and helper; numbers, because the demo creates no system users
+USERS = {61001: "wesher", 61002: "wesher-priv"}  # they exist only in the nodes
 KEY_FILE = "/run/cluster.key"  # in a tmpfs of the node
+
+ROLES = {
+    "privhelper": ("helper", "checks each request, then sets peers, routes and names"),
+    "wesher.agent": ("agent", "talks to the network"),
+    "wireguard-go": ("wireguard-go", "runs the tunnels, because this kernel has no WireGuard"),
+    "cat": ("log writer", "passes on the others' messages, so that they hold no terminal"),
+    "sh": ("log shell", "restarts the log writer"),
+}
+"""A word of each process's command line, with the process's name and its job."""
 
 
 class DaemonEnded(Exception):
@@ -29,15 +42,24 @@ def wait(daemons: list[Daemon], condition: Callable[[], object], within: float, 
     until(condition_met, within, f"demo: {what}")
 
 
+def add_users(node: Node) -> None:
+    """Create the two users as the installer would. They come first, in case the host has wesher installed too."""
+    for path, line in (("/etc/passwd", "{0}:x:{1}:{1}::/:/usr/sbin/nologin\n"), ("/etc/group", "{0}:x:{1}:\n")):
+        ours = "".join(line.format(name, uid) for uid, name in USERS.items())
+        node.write(path, ours.encode() + node.read(path), mode=0o644)
+
+
 def start_mesh(nodes: list[Node]) -> list[Daemon]:
     """Start the first node with a new cluster key. Then start the others, which join it with this key."""
     first, *others = nodes
-    daemons = [first.start("--user", USERS)]
-    wait(daemons, lambda: first.wesher("key", "show"), 10, f"{first.name} is up with a new cluster key")
+    for node in nodes:
+        add_users(node)
+    daemons = [first.start()]
+    wait(daemons, lambda: first.wesher("key", "show"), 60, f"{first.name} is up with a new cluster key")
     key = first.wesher("key", "show").stdout.strip().encode()
     for node in others:
         node.write(KEY_FILE, key + b"\n", mode=0o600)
-        daemons.append(node.start("--user", USERS, "--cluster-key-file", KEY_FILE, "--join", first.address))
+        daemons.append(node.start("--cluster-key-file", KEY_FILE, "--join", first.address))
     return daemons
 
 
@@ -60,10 +82,27 @@ def ping_all(nodes: list[Node]) -> int:
     return good
 
 
+def describe_processes(daemon: Daemon) -> str:
+    """Return a table of the daemon's processes, with the users and capabilities that the kernel reports."""
+    rows = [("PROCESS", "USER", "CAPABILITIES", "SECCOMP", "JOB")]
+    for pid, argv in {daemon.pid: command_line(daemon.pid), **daemon.children()}.items():
+        name, job = next(ROLES[Path(word).name] for word in argv if Path(word).name in ROLES)
+        fields = dict(line.split(":\t", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+        uid, permitted = int(fields["Uid"].split()[1]), int(fields["CapPrm"], 16)
+        held = [
+            f"CAP_{one.upper()}"
+            for one, bit in zip(prctl.ALL_CAP_NAMES, prctl.ALL_CAPS, strict=True)
+            if permitted >> bit & 1
+        ]
+        is_filtered = fields["Seccomp"] == "2"
+        rows.append((name, USERS.get(uid, str(uid)), ",".join(held) or "none", "yes" if is_filtered else "no", job))
+    return "\n".join("{:13} {:12} {:14} {:8} {}".format(*row) for row in rows)
+
+
 def main() -> int:
     """Run the demo, and return the exit status."""
     try:
-        with Lab(3) as lab:
+        with Lab(3, backend=AUTO) as lab:
             print(
                 "demo: three nodes, each with its own network, host name and hosts file, on one private bridge",
                 flush=True,
@@ -72,11 +111,12 @@ def main() -> int:
             wait(
                 daemons,
                 lambda: all(knows_the_others(node, lab.nodes) for node in lab.nodes),
-                30,
+                60,
                 "every node has the other two in /etc/hosts",
             )
             good = ping_all(lab.nodes)
             table = lab.nodes[0].wesher("status").stdout
+            processes = describe_processes(daemons[0])
             if good != 6:
                 print(lab.report())
     except KeyboardInterrupt:
@@ -85,7 +125,7 @@ def main() -> int:
     except (AssertionError, DaemonEnded, RuntimeError) as error:
         print(f"demo: failed: {error}", file=sys.stderr)
         return 1
-    print(table, end="" if table.endswith("\n") else "\n")
+    print(f"\n{table.rstrip()}\n\ndemo: the processes of {lab.nodes[0].name}\n{processes}\n")
     print(f"demo: {good} of 6 pings by name through the overlay")
     return 0 if good == 6 else 1
 
