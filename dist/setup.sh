@@ -18,6 +18,17 @@ packages=(
 
 say() { echo "$(basename "$0"): $*" >&2; }
 
+# Unless this is root, run the calling script again with sudo and without arguments. Fail if the user can't use sudo.
+become_root() {
+  local name settings=()
+  ((EUID != 0)) || return 0
+  command -v sudo >/dev/null || return 1
+  say "using sudo, to install packages and create network namespaces"
+  sudo true || return 1
+  for name in ${CI:+CI} "${!WESHER_@}"; do settings+=("$name=${!name}"); done
+  exec sudo env "${settings[@]}" bash "$0"
+}
+
 install_packages() {
   local missing
   mapfile -t missing < <(missing_packages "${packages[@]}")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# sudo dist/test.sh: run the linters, the unit tests and the main path of every live tier.
-# dist/test.sh: without root, run the linters and the unit tests.
+# dist/test.sh: run the linters, the unit tests and the main paths of the live tests. It uses sudo unless you are root.
+# dist/test.sh --unprivileged: run only the linters and the unit tests, which is also what happens if sudo fails.
 # [sudo] dist/test.sh ARGUMENTS: run only pytest, with these arguments.
 #
 # The script first installs what the chosen tests need. tests/levels.py says which command runs which tests.
@@ -8,10 +8,18 @@ set -euo pipefail
 # shellcheck source=dist/setup.sh
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
+is_live=
+if [[ $* == --unprivileged ]]; then
+  set --
+elif (($# == 0)) && become_root; then
+  is_live=yes
+fi
+
 arguments=("$@")
 # Return whether the arguments select any tests in the file or directory $1. Without a path, they select every test.
+# Without arguments, only tests that need no further packages are run.
 has_chosen() {
-  local argument path is_any=yes
+  local argument path is_any=${arguments[*]:+yes}
   for argument in "${arguments[@]}"; do
     path=${argument%%::*}
     path=${path%/}
@@ -99,7 +107,7 @@ else
   run ruff format --check
   types=$(mktemp)
   check_types >"$types" 2>&1 &
-  if ((EUID == 0)); then
+  if [[ $is_live ]]; then
     # Compile the tests once, instead of in every worker.
     collected=$("${pytest[@]}" --collect-only -qq tests) || { status=$? && echo "$collected"; }
     "${pytest[@]}" --numprocesses "$workers" tests --level quick --level smoke || status=$?
@@ -109,7 +117,7 @@ else
   wait $! || status=$?
   cat "$types"
   rm "$types"
-  ((EUID != 0)) || say "only the main paths were tested. To run the remaining live tests: sudo .ci/run"
+  [[ -z $is_live ]] || say "only the main paths were tested. To run the remaining live tests, run .ci/run as root"
 fi
-((EUID == 0)) || say "skipped the tests that need root. To run them: sudo dist/test.sh"
+((EUID == 0)) || say "skipped the tests that need root"
 exit "$status"

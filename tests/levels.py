@@ -1,8 +1,8 @@
 """Every test belongs to exactly one level, and each command runs certain levels.
 
-    quick      pytest, or dist/test.sh without root
-    smoke      sudo dist/test.sh, which runs `quick` too
-    full       .ci/run, after sudo dist/test.sh
+    quick      pytest, or dist/test.sh --unprivileged
+    smoke      dist/test.sh, which runs `quick` too
+    full       .ci/run, after dist/test.sh
     nightly    sudo dist/test-nightly.sh
     deploy     sudo dist/test-deploy.sh
 
@@ -22,9 +22,9 @@ LEVELS: Final = ("quick", "smoke", "full", "nightly", "deploy")
 DIRECTORIES: Final = {
     "vm":           "full",
     "e2e":          "full",
-    "interop":      "smoke",
-    "hostile":      "smoke",
-    "contract":     "smoke",
+    "interop":      "full",
+    "hostile":      "full",
+    "contract":     "full",
     "sim":          "full",
     "fuzz":         "full",
     "tools":        "full",

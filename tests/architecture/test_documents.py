@@ -71,4 +71,4 @@ def test_each_block_of_commands_in_the_readme_and_the_guides_is_run_by_a_test() 
     guides = [pages.README, *(pages.Page(str(path.relative_to(ROOT))) for path in ROOT.glob("docs/guides/*.md"))]
     blocks = {(page.path, block) for page in guides for block in page.list_blocks()}
     assert len(blocks) > 40
-    assert {one for one in blocks - picked if not one[1].startswith(("sudo dist/", "sudo podman build "))} == set()
+    assert {one for one in blocks - picked if not one[1].startswith(("dist/", "sudo podman build "))} == set()

@@ -29,6 +29,7 @@ def far(machine: Machine) -> Iterator[Machine]:
         yield made
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("families", FAMILIES)
 def test_packets_pass_through_wireguard_go(
     families: str, machine: Machine, far: Machine, monkeypatch: pytest.MonkeyPatch

@@ -22,7 +22,9 @@ ROOT: Final = Path(__file__).parent.parent.parent
 GRAFANA: Final = ROOT / "dist" / "grafana"
 DOCUMENT: Final = ROOT / "docs" / "reference" / "metrics.md"
 PROGRAMS: Final = Path("/var/cache/wesher/prometheus/usr/bin")  # unpacked by dist/test.sh
-needs_prometheus = pytest.mark.needs((PROGRAMS / "promtool").exists(), "Prometheus; run: sudo dist/test.sh")
+needs_prometheus = pytest.mark.needs(
+    (PROGRAMS / "promtool").exists(), "Prometheus; run: sudo dist/test.sh tests/e2e/test_metrics.py"
+)
 
 REQUEST: Final = """
 import http.client, socket, sys

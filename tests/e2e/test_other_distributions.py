@@ -21,7 +21,7 @@ UUTILS = "/var/cache/wesher/rust-coreutils/usr/bin/coreutils"
 
 def replace_programs(node: Node, program: str, *names: str) -> None:
     """Install `program` in the node, and make each of `names` run it."""
-    needs(Path(program).exists(), f"{program}; run: sudo dist/test.sh")
+    needs(Path(program).exists(), f"{program}; run: sudo dist/test.sh tests/e2e/test_other_distributions.py")
     node.run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/usr/local/sbin")
     node.run("ln", "-s", program, "/usr/local/sbin")
     for name in names:

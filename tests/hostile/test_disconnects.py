@@ -89,7 +89,6 @@ def test_each_end_of_a_connection_has_the_right_effect(machine: HelperMachine, c
     run_case(machine, case)
 
 
-@pytest.mark.full  # it waits out the linger time
 def test_the_helper_ends_if_no_agent_returns_in_time(machine: HelperMachine) -> None:
     """An attacker that disconnects cannot keep tunnels for longer than the administrator allows."""
     linger = int(bound(3))

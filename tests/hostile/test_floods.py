@@ -38,7 +38,7 @@ from tests.lab.helper_protocol import (
     WriteHosts,
 )
 
-pytestmark = [pytest.mark.root, pytest.mark.full]
+pytestmark = pytest.mark.root
 
 UNREAD_REQUESTS = 5_000
 """Requests that are sent without reading replies. This is far more than the sockets can store."""

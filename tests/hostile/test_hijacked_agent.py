@@ -41,6 +41,7 @@ def hijacked(machine: HijackedMachine) -> HijackedMachine:
 
 
 @pytest.mark.guards("F-22", "F-45", "T-27", "T-28", "T-30")
+@pytest.mark.smoke
 @parametrize_attempts(NOT_FATAL)
 def test_an_action_has_its_documented_result(hijacked: HijackedMachine, attempt: Attempt) -> None:
     """Both threads get the same result, and neither the helper nor the host changes."""

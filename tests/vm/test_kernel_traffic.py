@@ -26,7 +26,6 @@ def far(machine: Machine) -> Iterator[Machine]:
 
 
 @pytest.mark.parametrize("families", FAMILIES)
-@pytest.mark.smoke
 def test_packets_pass_through_the_kernels_wireguard(families: str, machine: Machine, far: Machine) -> None:
     """Overlay and underlay can be IPv4 or IPv6."""
     with ExitStack() as opened:
