@@ -25,7 +25,7 @@ from wesher.gateway.names.answers import encode_query
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
 SERVICE = "wesher-names"
-WEBSITE, METADATA = "www.example.org", "169.254.169.254"
+WEBSITE, OWN_SITE, METADATA = "www.example.org", "own.example.org", "169.254.169.254"
 ADD = ("wesher", "guest", "add", "laptop", "--exit", "--endpoint", ADDRESS)
 
 RESOLVERS = {
@@ -35,7 +35,8 @@ RESOLVERS = {
         printf '[Resolve]\\nDNS={RESOLVER_ADDRESS}\\n' >/etc/systemd/resolved.conf""",
     "dnsmasq": f"""
         echo nameserver 127.0.0.1 >/etc/resolv.conf
-        echo host-record={WEBSITE},{RESOLVER_ADDRESS} >/etc/dnsmasq.d/website""",
+        echo host-record={WEBSITE},{RESOLVER_ADDRESS} >/etc/dnsmasq.d/website
+        echo server={RESOLVER_ADDRESS} >/etc/dnsmasq.d/upstream""",
 }
 """How to make each the machine's resolver. Debian's dnsmasq has port 53 of every address."""
 
@@ -51,7 +52,7 @@ def lan() -> Iterator[Lab]:
     """Return a network with a laptop, and with a resolver that also plays the website and the metadata service."""
     with Lab(1) as lab:
         resolver = Resolver(lab)
-        resolver.records[WEBSITE] = RESOLVER_ADDRESS
+        resolver.records |= {WEBSITE: RESOLVER_ADDRESS, OWN_SITE: "45.33.9.10"}
         lab.nodes[-1].inside.ip(f"address add {METADATA}/32 dev eth0")
         with resolver.serving():
             yield lab
@@ -126,12 +127,14 @@ def test_names_get_along_with_the_resolver_of_the_host(
     laptop = lan.nodes[0]
     with boot_with_packages(factory, releases, layers(RUN), [resolver]) as machine:
         machine.run_ok("sh", "-c", "rm /etc/resolv.conf; echo 45.33.9.9 secret >>/etc/hosts")
+        machine.run_ok("sh", "-c", f"echo 127.0.1.1 {OWN_SITE} >>/etc/hosts")
         start_node(machine, lan)
         machine.run_ok("sh", "-ec", f"{RESOLVERS[resolver]}\nsystemctl restart {resolver}")
         connect(laptop, machine.run_ok(*ADD))
         await_service(machine, laptop, "at first")
         assert look_up(laptop, WEBSITE, over_tcp=True) == RESOLVER_ADDRESS
         assert look_up(laptop, "secret") is None
+        assert look_up(laptop, OWN_SITE) == "45.33.9.10"
         machine.run_ok("systemctl", "restart", resolver)
         await_service(machine, laptop, f"after a restart of {resolver}")
 

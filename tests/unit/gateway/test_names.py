@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.hosts import BANNER
-from wesher.gateway.names.answers import add_aliases, answer, encode_failure, encode_query, parse_hosts, parse_query
+from wesher.gateway.names.answers import (
+    add_aliases,
+    answer,
+    encode_failure,
+    encode_query,
+    parse_hosts,
+    parse_query,
+    parse_response,
+    select_names,
+)
 
 DB, WEB = ip_address("10.0.0.1"), ip_address("10.0.0.2")
 NAMES = add_aliases({"db1": DB})
@@ -103,3 +112,27 @@ def test_any_bytes_are_ignored_or_get_a_response_that_fits_into_512_bytes(head: 
     if (query := parse_query(message)) is not None:
         response = answer(query, NAMES) or encode_failure(query)
         assert (response[:2], len(response) <= 512, parse_query(response)) == (message[:2], True, None)
+
+
+def test_the_full_name_of_a_node_outside_the_reach_is_left_to_public_dns() -> None:
+    names = add_aliases({"db1.example.org": DB, "www.example.org": WEB})
+    assert names.keys() - select_names(names, [ip_network(DB)]).keys() == {"www.example.org"}
+
+
+def test_a_truncated_response_stays_truncated_and_has_no_address() -> None:
+    query = parse_query(QUERY)
+    assert query is not None
+    whole = answer(query, NAMES)
+    assert whole is not None
+    response = parse_response(query, whole[:2] + b"\x83" + whole[3:])
+    assert response is not None
+    assert (response.is_failure, response.message[2] & 0x02, DB.packed in response.message) == (False, 0x02, False)
+
+
+@given(st.binary(max_size=100), st.integers(0, 3))
+def test_any_bytes_from_a_resolver_are_ignored_or_read(records: bytes, count: int) -> None:
+    query = parse_query(QUERY)
+    assert query is not None
+    message = QUERY[:2] + b"\x81\x80\0\1\0" + bytes([count]) + QUERY[8:] + records
+    response = parse_response(query, message)
+    assert response is None or all(address.packed in records for address in response.addresses)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from wesher.gateway.guests import DOMAIN
 
 _TTL_S: Final = 5
@@ -17,21 +17,28 @@ _TTL_S: Final = 5
 _HEADER: Final = struct.Struct("!6H")  # id, flags, and the number of entries in each of the four sections
 _TYPE_AND_CLASS: Final = struct.Struct("!2H")
 _RECORD: Final = struct.Struct("!3HIH")  # name, type, class, TTL, length of the data
-_NAME_OF_QUESTION: Final = 0xC000 | _HEADER.size
+_AFTER_NAME: Final = struct.Struct("!2HIH")  # the same, after a name of any length
+_POINTER: Final = 0xC0  # in the first byte of a label: the rest of the name is elsewhere in the message
+_NAME_OF_QUESTION: Final = _POINTER << 8 | _HEADER.size
 _MAX_LABEL_BYTES: Final = 63
 _MAX_NAME_BYTES: Final = 255
+_MAX_ADDRESSES: Final = 8  # with the longest name, as many fit into the 512 bytes that every client accepts
 
 _RESPONSE: Final = 0x8000
 _OPCODE: Final = 0x7800
 _AUTHORITATIVE: Final = 0x0400
+_TRUNCATED: Final = 0x0200
 _RECURSION_DESIRED: Final = 0x0100
 _RECURSION_AVAILABLE: Final = 0x0080
+_CODE: Final = 0x000F
+_NOERROR: Final = 0
 _SERVFAIL: Final = 2
 _NXDOMAIN: Final = 3
 _REFUSED: Final = 5
 
 _CLASS_IN: Final = 1
 _ADDRESS_TYPES: Final = {4: 1, 6: 28}  # A and AAAA, by IP version
+_CNAME: Final = 5
 _PTR: Final = 12
 _BULK_TYPES: Final = range(251, 256)  # IXFR, AXFR, MAILB, MAILA and ANY
 
@@ -48,6 +55,15 @@ class Query(NamedTuple):
     type: int
     class_: int
     question: bytes
+
+
+class Response(NamedTuple):
+    """A resolver's response, with the `addresses` in its answer section. After a failure, another may know better."""
+
+    message: bytes
+    is_failure: bool = False
+    addresses: Sequence[Address] = ()
+    has_alias: bool = False
 
 
 def parse_hosts(text: str, interface: str) -> dict[str, Address]:
@@ -70,6 +86,15 @@ def add_aliases(nodes: Names) -> Names:
         for alias in (label, f"{label}.{DOMAIN}"):
             names.setdefault(alias, nodes[name])
     return names
+
+
+def select_names(names: Names, reach: Collection[Network]) -> Names:
+    """Leave out the full names of nodes outside a guest's `reach`. In public DNS, these may lead to a website."""
+    return {
+        name: address
+        for name, address in names.items()
+        if name.partition(".")[2] in ("", DOMAIN) or any(address in network for network in reach)
+    }
 
 
 def parse_query(message: bytes) -> Query | None:
@@ -100,10 +125,9 @@ def answer(query: Query, names: Names) -> bytes | None:
     if query.type == _PTR and query.name.endswith((".arpa", ".ip6.int")) and not _is_public_pointer(query.name):
         return _encode_response(query, _AUTHORITATIVE | _NXDOMAIN)
     address = names.get(query.name)
-    if address is not None and query.type == _ADDRESS_TYPES[address.version]:
-        record = _RECORD.pack(_NAME_OF_QUESTION, query.type, _CLASS_IN, _TTL_S, len(address.packed))
-        return _encode_response(query, _AUTHORITATIVE, record + address.packed)
-    if address is not None or query.name == DOMAIN:
+    if address is not None:
+        return encode_addresses(query, [address])
+    if query.name == DOMAIN:
         return _encode_response(query, _AUTHORITATIVE)
     if query.name.endswith(f".{DOMAIN}") or ("." not in query.name and query.type in _ADDRESS_TYPES.values()):
         return _encode_response(query, _AUTHORITATIVE | _NXDOMAIN)
@@ -118,6 +142,54 @@ def _is_public_pointer(name: str) -> bool:
     except ValueError:
         return False
     return address.is_global and address.reverse_pointer == name
+
+
+def parse_response(query: Query, message: bytes) -> Response | None:
+    """Return the response, or None unless the message is a well-formed one to `query`."""
+    try:
+        number, flags, questions, answers, _, _ = _HEADER.unpack_from(message)
+        if number != query.id or not flags & _RESPONSE:
+            return None
+        if flags & _TRUNCATED:  # it may end in the middle of a record, and the guest has to ask again anyway
+            return Response(_encode_response(query, _TRUNCATED))
+        records = [*_read_answers(message, questions, answers)]
+        addresses = [ip_address(data) for kind, data in records if kind in _ADDRESS_TYPES.values()]
+    except (IndexError, ValueError, struct.error):
+        return None
+    is_referral = not records and not flags & (_AUTHORITATIVE | _RECURSION_AVAILABLE)  # "ask somebody else"
+    is_failure = is_referral if flags & _CODE == _NOERROR else flags & _CODE != _NXDOMAIN
+    return Response(message, is_failure, addresses, any(kind == _CNAME for kind, _ in records))
+
+
+def _read_answers(message: bytes, questions: int, answers: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the data of each record in the answer section. Raises IndexError or struct.error."""
+    at = _HEADER.size
+    for _ in range(questions):
+        at = _skip_name(message, at) + _TYPE_AND_CLASS.size
+    for _ in range(answers):
+        at = _skip_name(message, at)
+        kind, _, _, length = _AFTER_NAME.unpack_from(message, at)
+        at += _AFTER_NAME.size + length
+        yield kind, message[at - length : at]
+
+
+def _skip_name(message: bytes, at: int) -> int:
+    while 0 < message[at] < _POINTER:
+        at += 1 + message[at]
+    return at + (2 if message[at] else 1)
+
+
+def is_host_only(address: Address, unreachable: Collection[Address] = ()) -> bool:
+    """Return whether the address would lead a guest to itself or nowhere. `unreachable` are this host's addresses
+    outside the guest's reach. 0.0.0.0 doesn't count: it is how a blocked name looks from everywhere."""
+    return address.is_loopback or address.is_link_local or (address in unreachable and not address.is_global)
+
+
+def encode_addresses(query: Query, addresses: Sequence[Address]) -> bytes:
+    """Return a response with those of `addresses` that are of the type asked for, which may be none."""
+    fitting = [address.packed for address in addresses if _ADDRESS_TYPES[address.version] == query.type]
+    records = [_RECORD.pack(_NAME_OF_QUESTION, query.type, _CLASS_IN, _TTL_S, len(data)) + data for data in fitting]
+    return _encode_response(query, _AUTHORITATIVE, *records[:_MAX_ADDRESSES])
 
 
 def encode_failure(query: Query) -> bytes:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import select
 import socket
-import struct
 import threading
 import time
 from collections import defaultdict
@@ -20,23 +19,21 @@ from typing import Final
 
 from privhelper.addressing import Address
 from privhelper.netlink import FAMILY
-from wesher.gateway.names.answers import Names, answer, encode_failure, parse_query
-from wesher.gateway.names.service import read_clients
-from wesher.gateway.names.sources import read_names, read_resolvers
+from wesher.gateway.names.answers import Names, answer, parse_query, select_names
+from wesher.gateway.names.framing import MAX_MESSAGE_BYTES, receive, send
+from wesher.gateway.names.resolvers import resolve
+from wesher.gateway.names.service import Client, read_clients
+from wesher.gateway.names.sources import read_names
 from wesher.gateway.rules import NAMES_PORT
 from wesher.host.users import drop_all_privileges
 from wesher.messages import UserError
 
-_DNS_PORT: Final = 53
 _IP_FREEBIND: Final = 15  # from ip(7); IPv6 sockets take it too
-_LENGTH: Final = struct.Struct("!H")  # precedes each message on a TCP connection
-_MAX_MESSAGE_BYTES: Final = 65535
 _RECEIVE_BUFFER_BYTES: Final = 1 << 18  # several times the burst that the firewall allows a guest
 
 _IDLE_CHECK_S: Final = 2.0  # how soon an idle server notices that it is no longer needed
-_RESOLVER_TIMEOUT_S: Final = 2.0  # leaves time for a second resolver before a client gives up, usually after 5 s
 _CLIENT_TIMEOUT_S: Final = 10.0
-_MAX_THREADS_PER_GUEST: Final = 64  # a browser asks for dozens of names at once, but one guest must not starve the rest
+_MAX_THREADS_PER_GUEST: Final = 128  # a browser asks for many names at once, but one guest must not starve the rest
 
 
 def serve() -> None:
@@ -53,18 +50,18 @@ def serve() -> None:
                 return
             if clients.server != address:
                 raise UserError("the guest interface has a new address; run: sudo wesher gateway")
-            meshes = {**clients.meshes, address: ""}  # this host may ask whether the server is up
+            askers = {**clients.guests, address: Client()}  # this host may ask whether the server is up
             if udp in readable:
                 with suppress(OSError):
-                    message, sender = udp.recvfrom(_MAX_MESSAGE_BYTES)
-                    if (guest := ip_address(sender[0])) in meshes:
-                        _start_thread(partial(_serve_datagram, udp, sender, message, meshes[guest]), slots[guest])
+                    message, sender = udp.recvfrom(MAX_MESSAGE_BYTES)
+                    if (guest := ip_address(sender[0])) in askers:
+                        _start_thread(partial(_serve_datagram, udp, sender, message, askers[guest]), slots[guest])
             if tcp in readable:
                 with suppress(OSError):
                     connection, sender = tcp.accept()
                     guest = ip_address(sender[0])
-                    if guest not in meshes or not _start_thread(
-                        partial(_serve_connection, connection, meshes[guest]), slots[guest]
+                    if guest not in askers or not _start_thread(
+                        partial(_serve_connection, connection, askers[guest]), slots[guest]
                     ):
                         connection.close()
 
@@ -108,57 +105,26 @@ def _start_thread(work: Callable[[], None], slots: threading.Semaphore) -> bool:
     return True
 
 
-def _serve_datagram(udp: socket.socket, sender: tuple[str, int], message: bytes, interface: str) -> None:
-    if response := _respond(message, interface, socket.SOCK_DGRAM):
+def _serve_datagram(udp: socket.socket, sender: tuple[str, int], message: bytes, client: Client) -> None:
+    if response := _respond(message, client, socket.SOCK_DGRAM):
         udp.sendto(response, sender)
 
 
-def _serve_connection(connection: socket.socket, interface: str) -> None:
+def _serve_connection(connection: socket.socket, client: Client) -> None:
     with connection:
         connection.settimeout(_CLIENT_TIMEOUT_S)
-        while response := _respond(_receive(connection), interface, socket.SOCK_STREAM):
-            _send(connection, response)
+        while response := _respond(receive(connection), client, socket.SOCK_STREAM):
+            send(connection, response)
 
 
-def _respond(message: bytes, interface: str, kind: socket.SocketKind) -> bytes | None:
-    """Return the response, or None for a malformed query. The resolvers are asked the way the guest has asked, so a
-    truncated answer makes the guest itself switch to TCP."""
+def _respond(message: bytes, client: Client, kind: socket.SocketKind) -> bytes | None:
+    """Return the response, or None for a malformed query. Raises OSError."""
     if (query := parse_query(message)) is None:
         return None
-    if response := answer(query, _read_names_once_a_second(interface, int(time.monotonic()))):
-        return response
-    for resolver in read_resolvers():
-        with suppress(OSError):
-            family, *_, address = socket.getaddrinfo(resolver, _DNS_PORT, flags=socket.AI_NUMERICHOST)[0]
-            with socket.socket(family, kind) as upstream:
-                upstream.settimeout(_RESOLVER_TIMEOUT_S)
-                upstream.connect(address)
-                _send(upstream, message)
-                return _receive(upstream)
-    return encode_failure(query)
+    names = _read_names_once_a_second(client, int(time.monotonic()))
+    return answer(query, names) or resolve(query, message, kind, client.reach)
 
 
-@lru_cache(maxsize=8)
-def _read_names_once_a_second(interface: str, _second: int) -> Names:
-    return read_names(interface) if interface else {}
-
-
-def _send(connection: socket.socket, message: bytes) -> None:
-    connection.sendall(message if connection.type == socket.SOCK_DGRAM else _LENGTH.pack(len(message)) + message)
-
-
-def _receive(connection: socket.socket) -> bytes:
-    """Return one message. Raises OSError."""
-    if connection.type == socket.SOCK_DGRAM:
-        return connection.recv(_MAX_MESSAGE_BYTES)
-    (length,) = _LENGTH.unpack(_receive_exactly(connection, _LENGTH.size))
-    return _receive_exactly(connection, length)
-
-
-def _receive_exactly(connection: socket.socket, length: int) -> bytes:
-    data = b""
-    while len(data) < length:
-        if not (piece := connection.recv(length - len(data))):
-            raise ConnectionResetError
-        data += piece
-    return data
+@lru_cache(maxsize=32)
+def _read_names_once_a_second(client: Client, _second: int) -> Names:
+    return select_names(read_names(client.interface), client.reach) if client.interface else {}

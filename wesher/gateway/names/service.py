@@ -1,11 +1,11 @@
 """Root's side of the guests' name server: configure it, start it, and check that it answers.
 
 The server may not read the guests' file, which has a private key. `wesher gateway` writes what it needs to a file that
-everyone can read: the address to listen on, and then each guest that may ask, with the interface of its mesh. The
-server exits when that file is gone.
+everyone can read: the address to listen on, and then each guest that may ask, with the interface of its mesh and the
+networks in its reach. The server exits when that file is gone.
 
     172.31.87.1
-    172.31.87.2 wgoverlay
+    172.31.87.2 wgoverlay 10.70.0.0/16 192.168.7.0/24
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import os
 import socket
 import sys
 from collections.abc import Mapping
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Final, NamedTuple
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from privhelper.netlink import FAMILY
 from wesher.gateway import state
 from wesher.gateway.guests import DOMAIN
@@ -32,17 +32,25 @@ SERVICE: Final = "wesher-names"
 _CLIENTS_FILE: Final = f"{GATEWAY_DIR}/names"
 
 
+class Client(NamedTuple):
+    """A guest that knows the names of the mesh on `interface`."""
+
+    interface: str = ""
+    reach: tuple[Network, ...] = ()
+
+
 class Clients(NamedTuple):
-    """The address of the guests' link, and the interface of each guest's mesh by the guest's address."""
+    """The address of the guests' link, and the guests by their addresses."""
 
     server: Address
-    meshes: Mapping[Address, str]
+    guests: Mapping[Address, Client]
 
 
 def write_clients(plan: Forwarding) -> None:
     """Write the server's file, or remove it if no guest has names. The caller holds the lock. Raises UserError."""
-    if lines := [f"{guest.address} {guest.names}\n" for guest in plan.guests if guest.names]:
-        state.write(_CLIENTS_FILE, "".join([f"{plan.guests_address}\n", *lines]))
+    if rows := [(guest.address, guest.names, *guest.reach) for guest in plan.guests if guest.names]:
+        lines = [str(plan.guests_address), *(" ".join(map(str, row)) for row in rows)]
+        state.write(_CLIENTS_FILE, "\n".join([*lines, ""]))
     else:
         state.remove(_CLIENTS_FILE)
 
@@ -51,8 +59,9 @@ def read_clients() -> Clients | None:
     if (text := state.read(_CLIENTS_FILE)) is None:
         return None
     server, *lines = text.splitlines()
-    rows = (line.partition(" ") for line in lines)
-    return Clients(ip_address(server), {ip_address(guest): interface for guest, _, interface in rows})
+    rows = map(str.split, lines)
+    guests = {ip_address(guest): Client(interface, (*map(ip_network, reach),)) for guest, interface, *reach in rows}
+    return Clients(ip_address(server), guests)
 
 
 def start_if_needed() -> None:
