@@ -11,14 +11,14 @@ import select
 import socket
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 import pytest
 
 from tests.e2e.guests import connect
 from tests.e2e.mesh import overlay_addresses, start_mesh
-from tests.lab import Lab, Node, make_public, until
+from tests.lab import Cloud, Lab, Node, make_public, until
 from tests.lab.namespaces import inside
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -184,3 +184,56 @@ def test_the_last_guest_takes_the_routing_rule_along(scene: Scene) -> None:
     server.wesher("guest", "remove", "laptop")
     server.wesher("guest", "remove", "tablet")
     assert "5787" not in server.run("sh", "-c", "ip rule; ip route show table all").stdout
+
+
+PUBLISHED_PORT = """
+table ip engine {
+    chain in { type nat hook prerouting priority dstnat; fib daddr type local tcp dport 80 dnat to 172.17.0.2:8000; }
+}
+"""
+
+
+def connects(node: Node, address: str, port: int) -> bool:
+    with inside(node.inside), suppress(OSError), socket.create_connection((address, port), 2):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("is_translated", [False, True], ids=["on the interface", "in a cloud"])
+def test_an_exit_leads_to_the_websites_at_the_public_address_of_its_node_and_to_no_other_port(
+    make_lab: Callable[[int], Lab], is_translated: bool
+) -> None:
+    """One site listens only on the address of the uplink, and a container publishes the other."""
+    lab = make_lab(3)
+    server, laptop, container = lab.nodes
+    make_public(laptop)
+    if is_translated:
+        own = Cloud(lab, [server], hairpin=False).local_address(server)
+    else:
+        make_public(server)
+        own = server.address
+    start_mesh([server])
+    added = server.wesher("guest", "add", "laptop", "--exit", "--endpoint", server.address)
+    assert "80 and 443" in added.stderr
+    connect(laptop, added.stdout)
+    container.inside.ip("link set eth0 down", f"link add port type veth peer name docker0 netns {server.inside.pid}")
+    container.inside.ip(
+        "address add 172.17.0.2/16 dev port", "link set port up", "route replace default via 172.17.0.1"
+    )
+    server.inside.ip("address add 172.17.0.1/16 dev docker0", "link set docker0 up")
+    server.inside.nft(PUBLISHED_PORT)
+
+    with ExitStack() as stack:
+        for node, address in (
+            (server, (own, 443)),
+            (server, ("172.17.0.1", 443)),
+            (server, ("", 22)),
+            (container, ("", 8000)),
+        ):
+            with inside(node.inside):
+                stack.enter_context(socket.create_server(address))
+        until(lambda: connects(laptop, server.address, 443), 10, "the laptop reaches the site")
+        assert connects(laptop, server.address, 80)
+        assert not connects(laptop, server.address, 22)
+        assert not connects(laptop, "172.17.0.1", 443)
+        assert connects(laptop, own, 443) is not is_translated

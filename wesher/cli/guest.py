@@ -37,6 +37,7 @@ from wesher.gateway.guests import (
     read_link,
     remove_guest,
 )
+from wesher.gateway.rules import WEB_PORTS
 from wesher.host.running_helper import find_helper, list_hosts_files
 from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
@@ -247,6 +248,11 @@ def _list_next_steps(new: Guest, link: GuestsLink, port: int, *, has_picture: bo
     )
     if new.names:
         yield f"The guest knows each node as NAME.{DOMAIN}, and asks this node for all other names too."
+    if new.has_exit:
+        yield (
+            f"At this node's own public address, the exit leads only to ports {' and '.join(map(str, WEB_PORTS))}, "
+            "because a node can't see which ports its cloud's firewall keeps closed."
+        )
     if not has_systemd():
         yield f"This host has no systemd, so run this after each boot: {guest_link.describe_manual_start()}"
     yield qualify_commands(f"To remove this guest: sudo wesher guest remove {new.name}")

@@ -15,6 +15,8 @@ from privhelper import routes as rtnetlink
 from privhelper.addressing import Address, Network
 from privhelper.host_networks import read_addresses, read_links
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
+from wesher.gateway.guests import Guest
+from wesher.host.addresses import find_source_address
 
 _SHORTEST_PREFIX_BITS: Final = 8
 _LINK_DOWN: Final = 0x10  # RTNH_F_LINKDOWN
@@ -80,6 +82,15 @@ def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
         indexes = {link.index for link in read_links(routing) if link.name in tunnels}
         addresses = read_addresses(routing)
     return {one.local for one in addresses} - {one.local for one in addresses if one.index in indexes}
+
+
+def find_translated(guests: Iterable[Guest]) -> dict[Address, Address]:
+    """Map each of this node's public addresses that isn't on an interface to the address from which the host reaches
+    it, which is the one that a cloud or a router translates it to."""
+    excepted = [network for guest in guests if guest.has_exit for network in guest.excepted]
+    outer = [network[0] for network in excepted if network.version == 4 and network.num_addresses == 1]
+    sources = {address: find_source_address(address) for address in outer}
+    return {address: source for address, source in sources.items() if source is not None and source != address}
 
 
 def read_uplinks(version: int) -> set[str]:

@@ -6,6 +6,7 @@
                named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel,
                and marks the guests' traffic, which the kernel refuses otherwise (gateway/interlock.py).
     naming     Redirects the guests' DNS queries to their name server.
+    returning  Completes the translation of this node's public address that `arriving` has begun, see `_list_web_rules`.
     crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
                would leave for a subnet through the wrong interface. Also clamps the MSS.
     leaving    Masquerades, so that replies come back through this node.
@@ -46,6 +47,9 @@ NOT_PUBLIC: Final = tuple(
     )
 )
 """What an exit never leads to (RFC 6890)."""
+
+WEB_PORTS: Final = (80, 443)
+"""What an exit leads to at this node's own public address. A cloud's firewall may be all that protects the others."""
 
 _QUERY_LIMIT: Final = "limit rate over 100/second burst 150 packets"
 """For each guest. All share the name server's socket, which has room for a few hundred queries."""
@@ -109,23 +113,29 @@ def build_table(
     closed_interfaces: Collection[str],
     exits: Mapping[Network, Collection[str]],
     own_addresses: Collection[Address] = (),
+    translated: Mapping[Address, Address] | None = None,
 ) -> str:
     """Return the commands that replace the table for this IP version. Packets that arrive on `closed_interfaces`
     are only forwarded if they are replies, or for a published port. `exits` has the interfaces of each subnet, and
-    `own_addresses` are those of this host that are not its address in a mesh."""
+    `own_addresses` are those of this host that are not its address in a mesh. `translated` maps each public address
+    that a cloud or a router translates to this host to the address that the host has in its place."""
     family, wanted = get_family(version), forwarding.select(version)
     closed = sorted(set(closed_interfaces).difference(wanted.list_interfaces()))
+    translated = translated or {}
     chains = {
         # This comes after the priority `mangle`, at which wg-quick and others overwrite marks.
         "arriving": (
             "filter hook prerouting priority dstnat - 10",
-            _list_arriving_rules(family, wanted, own_addresses),
+            _list_arriving_rules(family, wanted, own_addresses, translated),
         ),
         "crossing": ("filter hook forward priority filter", _list_crossing_rules(family, wanted, closed, exits)),
         "leaving": ("nat hook postrouting priority srcnat", _list_leaving_rules(family, wanted)),
     }
     if queries := _match_queries(family, wanted):  # before Docker's rules, in case a container has port 53
         chains["naming"] = ("nat hook prerouting priority dstnat - 5", iter([f"{queries} redirect to :{NAMES_PORT}"]))
+    if translated:  # after the rules of Docker, Podman, Kubernetes and firewalld
+        returning = (f"ct original ip daddr {outer} ip daddr {own} dnat to {own}" for outer, own in translated.items())
+        chains["returning"] = ("nat hook prerouting priority dstnat + 50", returning)
     lines = [f"table {family} {TABLE} {{"]
     for name, (hook, rules) in chains.items():
         lines += [f"  chain {name} {{", f"    type {hook}", *(f"    {rule}" for rule in rules), "  }"]
@@ -143,7 +153,9 @@ def get_family(version: int) -> str:
     return "ip" if version == 4 else "ip6"
 
 
-def _list_arriving_rules(family: str, forwarding: Forwarding, own_addresses: Collection[Address]) -> Iterator[str]:
+def _list_arriving_rules(
+    family: str, forwarding: Forwarding, own_addresses: Collection[Address], translated: Mapping[Address, Address]
+) -> Iterator[str]:
     if forwarding.guests:
         addresses, mark = _format_set([guest.address for guest in forwarding.guests]), f"{FILTERED_MARK:#x}"
         yield f"iifname {_quote(GUESTS_INTERFACE)} meta mark set meta mark | {mark}"
@@ -169,6 +181,7 @@ def _list_arriving_rules(family: str, forwarding: Forwarding, own_addresses: Col
         yield f"{queries} accept"
     if any(guest.has_exit for guest in forwarding.guests):
         yield _make_exit_rule(forwarding)
+        yield from _list_web_rules(forwarding, translated)
     yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
     if forwarding.guests:
         tunnels = _format_set([_quote(one.interface) for one in forwarding.overlays])
@@ -204,17 +217,39 @@ def _make_exit_rule(forwarding: Forwarding) -> str:
     """Return the rule that lets guests out to the Internet. Overlay nets and subnets may have public addresses too, and
     so may this host and whatever lies behind a tunnel, which only the routes can tell."""
     guests = [guest for guest in forwarding.guests if guest.has_exit]
-    closed = [
-        *NOT_PUBLIC,
-        *(network for overlay in forwarding.overlays for network in (overlay.net, *overlay.subnets)),
-        *(network for guest in guests for network in guest.excepted),
-    ]
+    subnets = [subnet for overlay in forwarding.overlays for subnet in overlay.subnets]
+    excepted = [network for guest in guests for network in guest.excepted]
     return (
-        f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_set([guest.address for guest in guests])} "
-        f"ip daddr != {_format_set([network for network in _merge(closed) if network.version == 4])} "
+        f"{_match_guests(guests)} {_match_public(forwarding, [*subnets, *excepted])} "
         "fib daddr type unicast fib daddr oif != 0 "
         f"fib daddr oifname != {_format_set([*map(_quote, sorted(forwarding.list_interfaces()))])} accept"
     )
+
+
+def _list_web_rules(forwarding: Forwarding, translated: Mapping[Address, Address]) -> Iterator[str]:
+    """Yield the rules that let guests with an exit reach a website at this node's own public address.
+
+    If the address is translated, their packets must not go out to it: some clouds drop them, and a router may answer
+    with its own settings page. So we translate it ourselves. A plain DNAT would hide the packet from the rules that
+    publish containers' ports, because only the first DNAT counts. Instead, the destination is merely overwritten here,
+    and `returning` records that for the replies, unless one of those rules has taken over by then.
+    """
+    guests = [guest for guest in forwarding.guests if guest.has_exit]
+    to_web = f"meta l4proto {{ tcp, udp }} th dport {_format_set(WEB_PORTS)}"
+    yield f"{_match_guests(guests)} {_match_public(forwarding)} {to_web} fib daddr type local accept"
+    for outer, own in translated.items():
+        if others := [guest for guest in guests if not any(outer in network for network in guest.reach)]:
+            yield f"{_match_guests(others)} ip daddr {outer} {to_web} ip daddr set {own} accept"
+
+
+def _match_guests(guests: Sequence[Guest]) -> str:
+    return f"iifname {_quote(GUESTS_INTERFACE)} ip saddr {_format_set([guest.address for guest in guests])}"
+
+
+def _match_public(forwarding: Forwarding, excluded: Sequence[Network] = ()) -> str:
+    """Return the match for public IPv4 destinations, other than the overlay nets and `excluded`."""
+    closed = _merge([*NOT_PUBLIC, *(overlay.net for overlay in forwarding.overlays), *excluded])
+    return f"ip daddr != {_format_set([network for network in closed if network.version == 4])}"
 
 
 def _make_rpf_rule(family: str, tunnel: str, sources: str) -> str:

@@ -21,7 +21,7 @@ from typing import Final
 from privhelper.addressing import Address, Network
 from wesher import messages
 from wesher.gateway import interlock, state
-from wesher.gateway.exits import Exits, read_other_addresses, read_uplinks
+from wesher.gateway.exits import Exits, find_translated, read_other_addresses, read_uplinks
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import TABLE, Forwarding, build_table, build_table_removal, get_family
 from wesher.gateway.verdicts import GATEWAY_DIR
@@ -101,7 +101,8 @@ def _enable(version: int, forwarding: Forwarding, exits: Exits, tables: Tables, 
         closed |= read_uplinks(version)
     interfaces = {subnet: {one.interface for one in found} for subnet, found in exits.items()}
     own = read_other_addresses([one.interface for one in forwarding.overlays]) if forwarding.guests else ()
-    tables.load(version, build_table(version, forwarding, closed, interfaces, own))
+    translated = find_translated(forwarding.select(version).guests)
+    tables.load(version, build_table(version, forwarding, closed, interfaces, own, translated))
     _write_closed(version, closed)
     if is_off:
         _set_forwarding(version, 1)
