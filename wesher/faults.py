@@ -45,7 +45,7 @@ _TAKE_KEY: Final = (
     "if both hosts belong in the same mesh, run `sudo wesher key show` on the host that is already a member, save the "
     "output as FILE on the other host, and run this on that host: sudo wesher key rotate --key-file FILE"
 )
-_RUN_GATEWAY: Final = "run `sudo wesher gateway`, with the same --routes if wesher was started by hand"
+_RUN_GATEWAY: Final = "run `sudo wesher gateway`, with --watch and the same --routes if wesher was started by hand"
 _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
 _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
@@ -155,8 +155,8 @@ class Fault(Enum):
     GATEWAY_NOT_SET_UP = (
         "{address} is not being forwarded because `wesher gateway` has failed or has not been run for this subnet",
         _RUN_GATEWAY)
-    GATEWAY_UNWATCHED = ("{address} might not be forwarded because `wesher gateway --watch` has stopped checking",
-        _RUN_GATEWAY)
+    GATEWAY_UNWATCHED = ("{address} might not be forwarded because nothing is watching the forwarding rules",
+        "with systemd, run `sudo wesher gateway`; without it, keep `sudo wesher gateway --watch` running")
     GATEWAY_UNREADABLE = ("{address} might not be forwarded: the agent cannot read /run/wesher.gateway/verdicts",
         "if that directory was created after the agent started, [restart]")
     GATEWAY_BLOCKED = ("{address} is not being forwarded because another firewall on this host is dropping the packets",

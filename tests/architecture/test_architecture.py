@@ -29,6 +29,8 @@ PURE = (
     "wesher.agent.config",
     "wesher.gateway.rules",
     "wesher.gateway.foreign_rules",
+    "wesher.gateway.legacy_rules",
+    "wesher.gateway.budget",
     "wesher.gateway.verdicts",
     "wesher.gateway.names.answers",
     "wesher.diagnosis.health",
@@ -81,7 +83,7 @@ IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a s
     "pyseccomp landlockpy h11 click".split()
 )
 HOMES = {  # a library, and the only modules that may import it
-    "ctypes": {"privhelper.sandbox", "wesher.host.release", "wesher.launcher.sandbox.sonames"},
+    "ctypes": {"privhelper.sandbox", "wesher.host.release", "wesher.host.syscalls", "wesher.launcher.sandbox.sonames"},
     "prctl": {"privhelper.sandbox", "wesher.host.users"},
     "pyseccomp": {"wesher.launcher.sandbox.seccomp"},
     "landlockpy": {"wesher.launcher.sandbox.landlock"},

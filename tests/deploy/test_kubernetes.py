@@ -39,6 +39,7 @@ def test_members_reach_services_also_after_the_machine_of_the_api_server_has_fai
             gateway.write("/etc/default/wesher", f"WESHER_ROUTES={ROUTES}\n".encode())
             gateway.run("mkdir", "-p", "/var/lib/kubelet")
             assert gateway.wesher("gateway").stderr == ""
+            gateway.start("gateway", "--watch")
         start(server, "--routes", ROUTES)
         until(lambda: status(server), 10, "the first gateway is up")
         start(member, "--join", server.address, "--accept-routes", ACCEPTED)

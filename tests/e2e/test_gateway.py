@@ -468,7 +468,9 @@ FIREWALLS_OF_ALL_KINDS: Final = {
     "nft logs": make_chain('log prefix "fwd " level info flags all reject'),
     "nft counts": f"nft 'add table inet filter; add counter inet filter lost'; {make_chain('counter name lost drop')}",
     "nft with iptables' names": make_chain("policy drop").replace("chain forward", "chain FORWARD"),
+    "nft with a named set": f"nft 'table inet filter {{ set s {{ type mark; }}; }}'; {make_chain('policy drop')}",
     "mangle": "iptables -t mangle -A FORWARD -j DROP",
+    "legacy, mangle": "iptables-legacy -t mangle -A FORWARD -j DROP",
 }
 
 

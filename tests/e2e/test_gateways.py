@@ -88,7 +88,6 @@ def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> Non
     """No health check is configured, and the gateway's own packets reach the office in most of these cases anyway."""
     first, second, member = lab.nodes[:3]
     office = Office(lab, [first, second])
-    watcher = first.start("gateway", "--watch")
     start(first, "--routes", office.net)
     until(lambda: status(first), 10, "the first gateway is up")
     start(member, "--join", first.address, "--accept-routes", office.net)
@@ -110,10 +109,10 @@ def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> Non
         first.run(*fix.split())
         until(lambda: not status(first)["problems"], 10, "the gateway is healthy again")
 
-    watcher.kill()
+    office.watchers[0].kill()
     first.write(VERDICTS_FILE, b"0\n" + first.read(VERDICTS_FILE).partition(b"\n")[2], 0o644)  # skip the wait
     until(partial(reports, Fault.GATEWAY_UNWATCHED), 20, "the verdict has expired")
-    first.wesher("gateway", "--routes", office.net)
+    first.start("gateway", "--watch")
     until(lambda: not status(first)["problems"], 10, "the gateway is healthy again")
 
 

@@ -39,7 +39,7 @@ def test_a_laptop_reaches_the_nas_through_a_relay_when_away_and_directly_at_home
     Router(lab, [away], Kind.FIREWALL)
     nas.start_program("python3", "-c", DEVICE, "NAS")
     only_nas = f"{nas.address}/32"
-    neighbour.wesher("gateway", "--routes", only_nas)
+    neighbour.start("gateway", "--watch", "--routes", only_nas)
     start(server)
     start(at_home, "--join", server.address, "--accept-routes", only_nas)
     until(lambda: status(server)["peers"], 10, "the laptop at home is in the mesh")

@@ -57,6 +57,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     second.inside.ip(f"route add {OFFICE} dev lan0")
     first.wesher("gateway", "--routes", f"{NETWORK},{cluster}")
     second.wesher("gateway", "--routes", f"{NETWORK},{OFFICE}")
+    watcher, _ = (node.start("gateway", "--watch") for node in (first, second))
     start(first, "--routes", f"{NETWORK}=172.20.7.1,{cluster}")
     until(lambda: status(first), 10, "the first gateway is up")
     start(member, "--join", first.address, "--accept-routes", f"{NETWORK},{OFFICE},{cluster}")
@@ -82,6 +83,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     until(lambda: findings(member) == [], 30, "nothing is wrong")
     assert set(why(member, "172.20.7.1").links.values()) == {"ok"}
     assert why(member, "172.20.7.1:631").text == expect_cause(Fault.SERVICE_REFUSES, name="172.20.7.1", port=631)
+    watcher.kill()
     forward_to_a_host(lab, first, member, f"{NETWORK},{cluster}")
 
     first.inside.ip("address del 172.20.7.1/24 dev lan0")
@@ -109,20 +111,22 @@ def forward_to_a_host(lab: Lab, gateway: Node, member: Node, routes: str) -> Non
     lines = gateway.wesher("check", "--routes", routes, check=False).stdout.splitlines()
     (command,) = [line.partition("not forwarded; run: sudo wesher ")[2] for line in lines if "not forwarded" in line]
     gateway.wesher(*command.split())
+    gateway.start("gateway", "--watch")
     assert set(why(member, address).links.values()) == {"ok"}
 
 
-@pytest.mark.cures("NETWORK_NOT_TRUSTED")
+@pytest.mark.cures("NETWORK_NOT_TRUSTED", "GATEWAY_NOT_SET_UP")
 def test_a_gateway_that_accept_routes_does_not_name_is_reported(lab: Lab) -> None:
     first, second, third = lab.nodes
     daemon = start(first, *OWNED, "--accept-routes", f"{NETWORK}={second.name}")
     start(second, *OWNED, "--join", first.address)
     third.inside.ip(f"route add {NETWORK} dev eth0")
-    third.wesher("gateway", "--routes", NETWORK)
     start(third, *OWNED, "--join", first.address, "--routes", NETWORK)
     approve(first, *lab.nodes)
     until(lambda: len(managed_names(third)) == 2, 20, "the third one knows all")
 
+    assert expect(Fault.GATEWAY_NOT_SET_UP, address=NETWORK) in findings(third)
+    third.start("gateway", "--watch", "--routes", NETWORK)
     until(lambda: findings(third) == [], 20, "nothing is wrong at the other end")
     distrust = expect(Fault.NETWORK_NOT_TRUSTED, address=NETWORK, names=third.name)
     until(lambda: findings(first) == [distrust], 30, "only the gateway is named")

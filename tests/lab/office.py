@@ -12,11 +12,12 @@ from ipaddress import ip_network
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from tests.lab.lab import Lab, Node
+    from tests.lab.lab import Daemon, Lab, Node
 
 
 class Office:
-    """The network `net`. Its host has the last address, the nodes in `gateways` have the first ones."""
+    """The network `net`. Its host has the last address, the nodes in `gateways` have the first ones. Each of
+    those runs one of the `watchers`."""
 
     def __init__(self, lab: Lab, gateways: Sequence[Node], net: str = "172.20.7.0/24") -> None:
         self.net = net
@@ -30,9 +31,11 @@ class Office:
             "ip link set eth0 down; ip link add office type bridge mcast_snooping 0; ip link set office up\n"
             f"ip address add {self.host}/{network.prefixlen} dev office",
         )
+        self.watchers: list[Daemon] = []
         for number, node in enumerate(gateways, 1):
             self.connect(node, f"{network[number]}/{network.prefixlen}")
             node.wesher("gateway", "--routes", net)
+            self.watchers.append(node.start("gateway", "--watch"))
 
     def connect(self, node: Node, address: str) -> None:
         """Give the node a cable to the network, and this address there."""

@@ -8,13 +8,15 @@ from collections.abc import Iterator, Sequence
 import click
 
 from wesher.cli.options import OptionType
-from wesher.gateway import upkeep
+from wesher.gateway import upkeep, watcher
 from wesher.gateway.guests import describe_reach
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.settings import read_forwarding
 from wesher.gateway.state import PLAN_FILE
 from wesher.gateway.system import VERSIONS, is_forwarding
+from wesher.gateway.verdicts import VERDICT_LIFETIME_S
 from wesher.host.instance import SETTINGS_FILE
+from wesher.host.systemd import has_systemd
 from wesher.messages import UserError
 from wesher.options import OPTIONS_BY_NAME, Route
 
@@ -52,8 +54,13 @@ def gateway(routes: Sequence[Route] | None, interface: str | None, remove: bool,
         outcome = upkeep.apply(forwarding)
         if not mistakes:
             click.echo("\n".join(_describe_forwarding(forwarding, outcome)))
+        if not watch and not has_systemd() and any(one.subnets for one in forwarding.overlays):
+            click.echo(
+                "this host has no systemd, so keep `sudo wesher gateway --watch` running; without it, the gateway "
+                f"counts as unhealthy after {VERDICT_LIFETIME_S:.0f} s"
+            )
     if watch:
-        upkeep.watch()
+        watcher.watch()
     else:
         upkeep.warn_and_start_services(outcome)
     if mistakes:

@@ -6,19 +6,18 @@ A packet has to pass every program's tables. wesher changes only its own, and le
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from wesher.gateway.foreign_rules import Chains, Packet, is_dropped, parse_iptables, parse_nft
-from wesher.gateway.rules import NAMES_PORT, TABLE, get_family
-from wesher.gateway.system import VERSIONS, run_nft
-from wesher.host.programs import run_program
+from wesher.gateway.foreign_rules import Chains, Packet, is_dropped, parse_nft
+from wesher.gateway.foreign_tables import IPTABLES_TABLES, list_nft_tables, read_legacy_tables
+from wesher.gateway.legacy_rules import parse_legacy
+from wesher.gateway.rules import NAMES_PORT
+from wesher.gateway.system import VERSIONS
 
 _IPTABLES: Final = {4: "iptables", 6: "ip6tables"}
-_IPTABLES_TABLES: Final = {"filter": "", "mangle": " -t mangle", "security": " -t security"}
 
-_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
 _BASE_CHAIN: Final = re.compile(
     r"^\tchain (\S+) \{.*\n(?:\t\tcomment .*\n)?\t\ttype filter hook (forward|input) .*; policy (\w+);", re.MULTILINE
 )
@@ -129,7 +128,8 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
     """Yield each table that drops some of the flows. Raises UserError."""
     for version in VERSIONS:
         wanted = [flow for flow in flows if flow.destination.version == version]
-        for hook in (*_read_nft_hooks(version), *_read_legacy_hooks(version)) if wanted else ():
+        kinds = {flow.hook for flow in wanted}
+        for hook in (*_read_nft_hooks(version, kinds), *_read_legacy_hooks(version)) if wanted else ():
             dropped = [
                 flow
                 for flow in wanted
@@ -146,27 +146,27 @@ def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
                 yield Blocker(dropped, f"table {hook.table} drops {what}{whose}; run: {commands}{unsaved}")
 
 
-def _read_nft_hooks(version: int) -> Iterator[_Hook]:
-    # Unlike `list table`, this doesn't fetch the elements of sets, which takes seconds for a large blocklist.
-    for family, table, listing in _TABLE.findall(run_nft("--terse", "list", "ruleset")):
-        is_dormant = re.search(r"^\tflags .*dormant", listing, re.MULTILINE)
-        if family in ("inet", get_family(version)) and table != TABLE and not is_dormant:
-            option = _IPTABLES_TABLES.get(table)
-            iptables = "" if family == "inet" or option is None else f"{_IPTABLES[version]}{option}"
-            for name, kind, policy in _BASE_CHAIN.findall(listing):
-                yield _Hook(f"{family} {table}", name, kind, policy, parse_nft(listing), iptables)
+def _read_nft_hooks(version: int, kinds: Collection[str]) -> Iterator[_Hook]:
+    for family, table, listing in list_nft_tables(version, kinds):
+        hooks = _BASE_CHAIN.findall(listing)
+        if hooks and not re.search(r"^\tflags .*dormant", listing, re.MULTILINE):
+            is_of_iptables = family != "inet" and table in IPTABLES_TABLES
+            iptables, chains = _select_table(_IPTABLES[version], table) if is_of_iptables else "", parse_nft(listing)
+            for name, kind, policy in hooks:
+                yield _Hook(f"{family} {table}", name, kind, policy, chains, iptables)
 
 
 def _read_legacy_hooks(version: int) -> Iterator[_Hook]:
-    """Yield the base chains of iptables-legacy, if it is in use. Asking for it otherwise would load its modules."""
     program = f"{_IPTABLES[version]}-legacy"
-    try:
-        with open(f"/proc/self/net/{get_family(version)}_tables_names", encoding="ascii") as names:
-            listing = run_program(f"{program}-save", "-t", "filter").stdout if "filter\n" in names else ""
-    except OSError:
-        return
-    for name, policy in re.findall(r"^:(FORWARD|INPUT) (\w+)", listing, re.MULTILINE):
-        yield _Hook(f"filter of {program}", name, name.lower(), policy.lower(), parse_iptables(listing), program)
+    for table, content in read_legacy_tables(version).items():
+        chains = parse_legacy(content)
+        for kind in _HOOKS:
+            policy = chains[kind.upper()][-1].action
+            yield _Hook(f"{table} of {program}", kind.upper(), kind, policy, chains, _select_table(program, table))
+
+
+def _select_table(program: str, table: str) -> str:
+    return program if table == "filter" else f"{program} -t {table}"
 
 
 def _list_opening_commands(firewall: Firewall, version: int, hook: _Hook, flows: Sequence[Flow]) -> Iterator[str]:

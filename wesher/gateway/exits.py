@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from privhelper import routes as rtnetlink
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import read_addresses, read_links
+from privhelper.host_networks import read_addresses
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
 from wesher.gateway.guests import Guest
 from wesher.host.addresses import find_source_address
@@ -57,7 +57,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
     if not subnets:
         return {}
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        names = {link.index: link.name for link in read_links(routing) if link.name not in tunnels}
+        names = {index: name for index, name in socket.if_nameindex() if name not in tunnels}
 
         def parse_route(body: bytes) -> list[KernelRoute] | None:
             family, *_, kind, flags = rtnetlink.ROUTE.unpack_from(body)
@@ -79,7 +79,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
 def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
     """Return this host's addresses, except for those that it has on `tunnels`."""
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        indexes = {link.index for link in read_links(routing) if link.name in tunnels}
+        indexes = {index for index, name in socket.if_nameindex() if name in tunnels}
         addresses = read_addresses(routing)
     return {one.local for one in addresses} - {one.local for one in addresses if one.index in indexes}
 
@@ -103,5 +103,6 @@ def read_uplinks(version: int) -> set[str]:
         return rtnetlink.next_hops(attributes(body, rtnetlink.ROUTE.size))[0] if is_default else None
 
     with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        indexes = {index for hops in routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, parse) for index in hops}
-        return {link.name for link in read_links(routing) if link.index in indexes}
+        request = rtnetlink.ROUTE.pack(FAMILY[version], 0, 0, 0, 0, 0, 0, 0, 0)
+        indexes = {index for hops in routing.dump(rtnetlink.GET_ROUTE, request, parse) for index in hops}
+    return {name for index, name in socket.if_nameindex() if index in indexes}

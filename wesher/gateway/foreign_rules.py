@@ -1,4 +1,4 @@
-"""Predict what another program's firewall table does with wesher's packets, from the text that lists it.
+"""Predict what another program's firewall table does with wesher's packets, from its rules in nft's syntax.
 
 Only interfaces, addresses, protocols, destination ports and connection states are understood. Any other match might
 apply or not, and a packet counts as dropped only if it is dropped either way: a false alarm would take a working
@@ -73,17 +73,6 @@ _CONDITION: Final = re.compile(
 _EXPRESSION: Final = re.compile(r" [.|&!] |\bfib ")
 _HEADER: Final = re.compile(r"(?:^|\s)(tcp|udp|icmp|icmpv6) ")
 _PROTOCOL_NUMBERS: Final = {"tcp": "6", "udp": "17"}
-_IPTABLES_MATCHES: Final = {
-    "-i": "iifname",
-    "-o": "oifname",
-    "-s": "ip saddr",
-    "-d": "ip daddr",
-    "-p": "meta l4proto",
-    "--dport": "th dport",
-    "--dports": "th dport",
-    "--state": "ct state",
-    "--ctstate": "ct state",
-}
 
 
 def parse_nft(listing: str) -> Chains:
@@ -102,28 +91,6 @@ def _parse_nft_chain(body: str) -> Iterator[Rule]:
                 yield Rule(rule[: action.start()], action[1], action[2] or "")
             elif " vmap @" in rule:
                 yield Rule(rule, "accept")
-
-
-def parse_iptables(listing: str) -> Chains:
-    """Return the chains in the output of `iptables-save -t filter`."""
-    chains: dict[str, list[Rule]] = {name: [] for name in re.findall(r"^:(\S+)", listing, re.MULTILINE)}
-    listing = re.sub(r' --comment (?:"(?:\\.|[^"])*"|\S+)| -m (?:comment|state|conntrack)\b', "", listing)
-    for chain, options, kind, target in re.findall(r"^-A (\S+)(.*?) -([jg]) (\S+)", listing, re.MULTILINE):
-        conditions = re.sub(r"(! )?(-\S+) (\S+)", _translate_option_to_nft, options)
-        if target in chains:
-            chains[chain].append(Rule(conditions, "jump" if kind == "j" else "goto", target))
-        elif target in ("ACCEPT", "DROP", "REJECT", "RETURN", "NFQUEUE"):
-            chains[chain].append(Rule(conditions, target.lower().removeprefix("nf")))
-    return chains
-
-
-def _translate_option_to_nft(found: re.Match[str]) -> str:
-    negation, option, value = found.groups()
-    if option not in _IPTABLES_MATCHES:
-        return "unknown"
-    value = re.sub(r"\+$", "*", value) if option in ("-i", "-o") else value.lower()
-    key = _IPTABLES_MATCHES[option].replace("ip ", "ip6 ") if ":" in value else _IPTABLES_MATCHES[option]
-    return f"{key} {'!= ' if negation else ''}{value}"
 
 
 def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:

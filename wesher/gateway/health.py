@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import Network
 from wesher.faults import Fault
-from wesher.gateway.blockers import Flow, find_blockers
+from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import Forwarding
@@ -30,10 +30,13 @@ def read_plan_exits(plan: Forwarding) -> Exits:
     return exits
 
 
-def judge(plan: Forwarding, exits: Exits) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
-    """Check firewalls, links and sysctls. Return a verdict per subnet, and warnings with fixes. Raises UserError."""
+def judge(
+    plan: Forwarding, exits: Exits, blockers: Iterable[Blocker] | None = None
+) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
+    """Check links, sysctls and, unless their `blockers` are known, firewalls. Return a verdict per subnet, and warnings
+    with fixes. Raises UserError."""
     verdicts, warnings = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED), []
-    for blocker in find_blockers([*_list_flows(plan, exits)]):
+    for blocker in find_blockers([*list_flows(plan, exits)]) if blockers is None else blockers:
         warnings.append(blocker.warning)
         blocked = {(flow.interface, flow.destination) for flow in blocker.flows}
         verdicts |= dict.fromkeys(blocked & verdicts.keys(), Fault.GATEWAY_BLOCKED)
@@ -56,18 +59,20 @@ def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -
     return None
 
 
-def _list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
+def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
+    """Yield the connections that other firewalls have to let through."""
     names = {subnet: frozenset(one.interface for one in found) for subnet, found in exits.items() if found}
     for interface, net, subnets in plan.overlays:
         yield from (Flow(interface, net, subnet, names[subnet]) for subnet in subnets if subnet in names)
     tunnels = frozenset(overlay.interface for overlay in plan.overlays)
+    uplinks = read_uplinks(4) if any(guest.has_exit for guest in plan.guests) else set()
     for guest in plan.guests:
         for target in guest.reach:
             is_mesh = any(target.overlaps(overlay.net) for overlay in plan.overlays)
             behind = [found for subnet, found in names.items() if subnet.overlaps(target)]
             leaves_by = frozenset[str]().union(*behind, tunnels if is_mesh or not behind else ())
             yield Flow(GUESTS_INTERFACE, ip_network(guest.address), target, leaves_by)
-        if guest.has_exit and (uplinks := read_uplinks(4)):
+        if guest.has_exit and uplinks:
             yield Flow(GUESTS_INTERFACE, ip_network(guest.address), _INTERNET, frozenset(uplinks))
         if guest.names and plan.guests_address:
             yield Flow(

@@ -63,6 +63,15 @@ def write_plan(plan: Forwarding) -> None:
     )
 
 
+def read_plan_stamp() -> tuple[int, int] | None:
+    """Return something that differs after each `write_plan`, or None if there is no plan."""
+    try:
+        status = os.stat(PLAN_FILE)
+    except FileNotFoundError:
+        return None
+    return status.st_ino, status.st_mtime_ns
+
+
 def read_plan() -> Forwarding | None:
     if (text := read(PLAN_FILE)) is None:
         return None

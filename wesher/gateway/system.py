@@ -37,18 +37,28 @@ _RANCHER: Final = "/etc/rancher"
 
 
 class Tables:
-    """Loads wesher's tables, unless they are still as this object left them."""
+    """Loads wesher's tables, and can restore them. Methods raise UserError."""
 
     def __init__(self) -> None:
         self._loaded: dict[int, tuple[str, str]] = {}  # by IP version: the commands, and how nft listed the result
 
     def load(self, version: int, commands: str) -> None:
-        """Apply `commands` if they are new or, with a warning, if the table was tampered with. Raises UserError."""
-        former_commands, listing = self._loaded.get(version, ("", ""))
-        if commands == former_commands:
-            if listing and listing == _list_table(version):
-                return
-            messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
+        """Apply `commands`, unless they are the same as last time."""
+        if version not in self._loaded or commands != self._loaded[version][0]:
+            self._apply(version, commands)
+
+    def remove(self, version: int) -> None:
+        run_nft("-f", "-", commands=build_table_removal(version))
+        self._loaded.pop(version, None)
+
+    def restore(self) -> None:
+        """Load each table again that has been tampered with, and warn about it."""
+        for version, (commands, listing) in self._loaded.items():
+            if not listing or listing != _list_table(version):
+                messages.warn(f"another program has changed table {get_family(version)} {TABLE}; restoring it")
+                self._apply(version, commands)
+
+    def _apply(self, version: int, commands: str) -> None:
         run_nft("-f", "-", commands=commands)
         self._loaded[version] = commands, _list_table(version)
 
@@ -124,7 +134,7 @@ def _disable(version: int, forwarding: Forwarding, tables: Tables, closed: set[s
         tables.load(version, build_table(version, forwarding, (), {}))
         _write_closed(version, ())
     else:
-        run_nft("-f", "-", commands=build_table_removal(version))
+        tables.remove(version)
         state.remove(_get_state_path(version))
     return True
 

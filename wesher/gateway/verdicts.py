@@ -1,7 +1,7 @@
 """The file in which `wesher gateway` tells the agents whether this host really forwards to each subnet.
 
-Only root can write it, and nothing flows back. Its first line is the time on the monotonic clock at which it expires,
-which is `inf` after a single run. Each further line has a mesh's interface, a subnet, and a code from faults.py:
+Only root can write it, and nothing flows back. Its first line is the time on the monotonic clock at which it expires.
+Each further line has a mesh's interface, a subnet, and a code from faults.py:
 
     81234.5
     wgoverlay 192.168.7.0/24 ACCEPTED
@@ -18,6 +18,9 @@ from wesher.faults import Fault
 
 GATEWAY_DIR: Final = "/run/wesher.gateway"  # root trusts it, and the agent of wesher@gateway owns /run/wesher-gateway
 VERDICTS_FILE: Final = f"{GATEWAY_DIR}/verdicts"
+
+VERDICT_LIFETIME_S: Final = 20.0
+"""Long enough for a watcher to start after a single run, or to be restarted."""
 
 Verdicts = Mapping[tuple[str, Network], Fault]
 

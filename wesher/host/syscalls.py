@@ -1,8 +1,11 @@
-"""Wrappers for system calls that Python omits when it is built against an old C library, as conda-forge's is."""
+"""Wrappers for system calls that Python offers only in part, or omits when it is built against an old C library, as
+conda-forge's is."""
 
 from __future__ import annotations
 
+import ctypes
 import os
+import socket
 from typing import Final
 
 from privhelper.sandbox import LIBC, check_libc_result
@@ -29,6 +32,13 @@ def open_pidfd(pid: int) -> int:
 def signal_pidfd(pidfd: int, number: int) -> None:
     """Like signal.pidfd_send_signal."""
     check_libc_result(LIBC.syscall(_SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0))
+
+
+def exchange_socket_option(sock: socket.socket, level: int, option: int, request: bytes) -> bytes:
+    """Like getsockopt, for an option whose buffer holds a request on the way in. Raises OSError."""
+    buffer, size = ctypes.create_string_buffer(request, len(request)), ctypes.c_uint(len(request))
+    check_libc_result(LIBC.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(size)))
+    return buffer.raw
 
 
 def _check_fd(result: int) -> int:

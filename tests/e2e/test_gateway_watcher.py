@@ -1,0 +1,93 @@
+"""`wesher gateway --watch` on a host whose firewall is large, changes all the time, or is iptables-legacy."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from ipaddress import ip_network
+from pathlib import Path
+
+import pytest
+
+from tests.lab import Lab, Node, until
+from tests.lab.lab import wesher_command
+from wesher.faults import Fault
+from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
+
+pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
+
+OFFICE = "172.20.7.0/24"
+UNIT = Path(__file__).parents[2] / "dist/systemd/wesher-gateway-watch.service"
+
+RECORDING_NFT = b'#!/bin/sh\necho "$*" >>/run/nft-calls\nexec /usr/sbin/nft "$@"\n'
+FOREIGN_TABLES = """
+table ip nat { chain services { type nat hook prerouting priority dstnat; }; }
+table ip bans { set banned { type ipv4_addr; }; chain in { type filter hook input priority 0; }; }
+table ip filter { chain FORWARD { type filter hook forward priority 0; }; }
+"""
+
+
+@pytest.fixture
+def gateway(make_lab: Callable[[int], Lab]) -> Node:
+    node = make_lab(1).nodes[0]
+    node.inside.ip(f"route add {OFFICE} dev eth0")
+    return node
+
+
+def read_verdict(gateway: Node, later_s: float = 0) -> Fault:
+    """Return what an agent would make of the present file, `later_s` from now."""
+    return find_verdict(
+        gateway.read(VERDICTS_FILE).decode(), "wgoverlay", ip_network(OFFICE), time.monotonic() + later_s
+    )
+
+
+def await_renewal(gateway: Node) -> None:
+    before = gateway.read(VERDICTS_FILE)
+    until(lambda: gateway.read(VERDICTS_FILE) != before, 10, "the watcher has renewed the verdicts")
+
+
+def test_a_single_run_vouches_for_forwarding_only_for_a_while(gateway: Node) -> None:
+    assert "wesher gateway --watch" in gateway.wesher("gateway", "--routes", OFFICE).stdout
+    assert (read_verdict(gateway), read_verdict(gateway, 30)) == (Fault.ACCEPTED, Fault.GATEWAY_UNWATCHED)
+
+
+def test_the_watcher_follows_legacy_rules_with_only_the_capabilities_of_its_unit(gateway: Node) -> None:
+    assert "\nCapabilityBoundingSet=CAP_NET_ADMIN\n" in UNIT.read_text()
+    gateway.wesher("gateway", "--routes", OFFICE)
+    gateway.start_program("setpriv", "--bounding-set=-all,+net_admin", wesher_command(), "gateway", "--watch")
+    await_renewal(gateway)
+    for policy, verdict in (("DROP", Fault.GATEWAY_BLOCKED), ("ACCEPT", Fault.ACCEPTED)):
+        gateway.run("iptables-legacy", "-P", "FORWARD", policy)
+        until(lambda v=verdict: read_verdict(gateway) is v, 10, f"the verdict is {verdict.name}")
+
+
+def test_the_watcher_lists_only_tables_that_can_drop_packets_and_only_after_a_change_to_rules(gateway: Node) -> None:
+    gateway.inside.nft(FOREIGN_TABLES)
+    gateway.wesher("gateway", "--routes", OFFICE)
+    gateway.run("mount", "-t", "tmpfs", "tmpfs", "/usr/local/sbin")
+    gateway.write("/usr/local/sbin/nft", RECORDING_NFT, 0o755)
+    gateway.start("gateway", "--watch")
+    await_renewal(gateway)
+    await_renewal(gateway)  # it has heard of its own table
+
+    gateway.write("/run/nft-calls", b"")
+    gateway.inside.nft("add element ip bans banned { 45.33.9.9 }")
+    gateway.inside.ip("link add veth0 type veth peer name inner", "link set veth0 up", "link delete veth0")
+    await_renewal(gateway)
+    await_renewal(gateway)
+    assert gateway.read("/run/nft-calls") == b""
+
+    gateway.inside.nft("add rule ip filter FORWARD drop")
+    until(lambda: read_verdict(gateway) is Fault.GATEWAY_BLOCKED, 10, "the new rule is noticed")
+    assert gateway.read("/run/nft-calls") == b"list table ip filter\n"
+
+
+def test_a_change_among_more_than_the_watcher_can_hear_is_not_lost(gateway: Node) -> None:
+    """The notifications about a large ruleset overflow its socket."""
+    gateway.wesher("gateway", "--routes", OFFICE)
+    gateway.start("gateway", "--watch")
+    await_renewal(gateway)
+    many = "".join(f"add rule ip filter FORWARD tcp sport {port} counter\n" for port in range(1, 5000))
+    gateway.inside.nft(f"{FOREIGN_TABLES}{many}add rule ip filter FORWARD drop\ndelete table ip wesher")
+    until(lambda: read_verdict(gateway) is Fault.GATEWAY_BLOCKED, 10, "the new rule is noticed")
+    until(lambda: "wesher" in gateway.run("nft", "list", "tables").stdout, 10, "its own table is back")

@@ -1,0 +1,110 @@
+"""Fetch the firewall tables of other programs from the kernel, as few as possible: a Kubernetes node has many thousands
+of rules, but most are in a NAT table that can't drop anything."""
+
+from __future__ import annotations
+
+import errno
+import re
+import socket
+import struct
+from collections.abc import Collection, Iterator
+from contextlib import closing, suppress
+from typing import Final
+
+from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect
+from wesher.gateway.legacy_rules import HOOK_NAMES, LegacyTable, clear_counters
+from wesher.gateway.rules import TABLE, get_family
+from wesher.gateway.system import run_nft
+from wesher.host.files import read_text
+from wesher.host.syscalls import exchange_socket_option
+from wesher.messages import UserError
+
+NETLINK_NETFILTER: Final = 12
+NFTABLES: Final = 10 << 8  # the upper half of the type of each nftables message
+
+IPTABLES_TABLES: Final = ("filter", "mangle", "security")
+"""The tables of iptables whose INPUT and FORWARD chains can drop packets."""
+
+# From linux/netfilter/nf_tables.h.
+_GET_CHAIN: Final = NFTABLES | 4
+_GET_SET: Final = NFTABLES | 10
+_REQUEST: Final = struct.Struct("=B3x")  # the family, or 0 for all
+_FAMILIES: Final = {1: "inet", 2: "ip", 10: "ip6"}
+_TABLE_NAME: Final = 1  # an attribute of both chains and sets
+_CHAIN_HOOK: Final = 4
+_HOOK_NUMBER: Final = 1
+_SET_FLAGS: Final = 3
+_IS_ANONYMOUS: Final = 0x1
+_IS_FILTER_CHAIN: Final = attribute(7, b"filter\0")
+
+# From linux/netfilter_ipv4/ip_tables.h. IPv6 has the same.
+_GET_INFO: Final = 64
+_GET_ENTRIES: Final = 65
+_INFO: Final = struct.Struct("=32sI5I24xI")  # name, a bit for each hook, the start of each hook's chain, size
+_ENTRIES: Final = struct.Struct("=32sI4x")  # name, size
+_LEVELS: Final = {4: socket.IPPROTO_IP, 6: socket.IPPROTO_IPV6}
+_LEGACY_ATTEMPTS: Final = 5
+
+_LISTED_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
+
+
+def list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str, str, str]]:
+    """Yield the family, the name and nft's listing of each table that filters packets of this IP version at one of the
+    `hooks`, and perhaps of others. Raises UserError."""
+    try:
+        listings = _list_tables_one_by_one(version, hooks)
+    except (OSError, UserError):  # a table has just gone, or has a name that nft takes for a keyword
+        listings = None
+    if listings is None:
+        listings = run_nft("--terse", "list", "ruleset")
+    for family, name, listing in _LISTED_TABLE.findall(listings):
+        if family in ("inet", get_family(version)) and name != TABLE:
+            yield family, name, listing
+
+
+def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
+    """Return None if one of the tables has a named set. Unlike a terse `list ruleset`, `list table` would fetch its
+    elements, which takes seconds for a large blocklist."""
+
+    def find_table(chain: bytes) -> tuple[int, bytes] | None:
+        if _IS_FILTER_CHAIN not in chain or _FAMILIES.get(chain[0]) not in ("inet", get_family(version)):
+            return None
+        found = attributes(chain, _REQUEST.size)
+        number = int.from_bytes(attributes(found.get(_CHAIN_HOOK, b"")).get(_HOOK_NUMBER, b""))
+        is_wanted = number in [HOOK_NAMES.index(hook.upper()) for hook in hooks]
+        return (chain[0], found[_TABLE_NAME]) if is_wanted and found[_TABLE_NAME] != f"{TABLE}\0".encode() else None
+
+    def is_named(found: bytes) -> bool:
+        return not int.from_bytes(attributes(found, _REQUEST.size).get(_SET_FLAGS, b"")) & _IS_ANONYMOUS
+
+    with closing(Netlink(connect(NETLINK_NETFILTER))) as kernel:
+        tables = dict.fromkeys(kernel.dump(_GET_CHAIN, _REQUEST.pack(0), find_table))
+        for family, name in tables:
+            if any(kernel.dump(_GET_SET, _REQUEST.pack(family) + attribute(_TABLE_NAME, name), is_named)):
+                return None
+    names = [(_FAMILIES[family], name.rstrip(b"\0").decode(errors="replace")) for family, name in tables]
+    return "".join(run_nft("list", "table", *name) for name in names)
+
+
+def read_legacy_tables(version: int) -> dict[str, LegacyTable]:
+    """Return the tables of iptables-legacy that are in use, by name. Asking for another would load its module."""
+    tables = {}
+    with suppress(OSError):  # nobody uses it, or this isn't root
+        for name in read_text(f"/proc/thread-self/net/{get_family(version)}_tables_names").split():
+            if name in IPTABLES_TABLES:
+                tables[name] = _read_legacy_table(version, name.encode())
+    return tables
+
+
+def _read_legacy_table(version: int, name: bytes) -> LegacyTable:
+    """Raises OSError."""
+    with socket.socket(FAMILY[version], socket.SOCK_DGRAM) as sock:
+        for _ in range(_LEGACY_ATTEMPTS):
+            info = exchange_socket_option(sock, _LEVELS[version], _GET_INFO, name.ljust(_INFO.size, b"\0"))
+            _, hooks, *starts, size = _INFO.unpack(info)
+            with suppress(BlockingIOError):  # the table has changed its size in between
+                request = _ENTRIES.pack(name, size) + bytes(size)
+                entries = exchange_socket_option(sock, _LEVELS[version], _GET_ENTRIES, request)[_ENTRIES.size :]
+                chains = {start: HOOK_NAMES[hook] for hook, start in enumerate(starts) if hooks >> hook & 1}
+                return clear_counters(LegacyTable(version, chains, entries))
+    raise OSError(errno.EAGAIN, "the table keeps changing")
