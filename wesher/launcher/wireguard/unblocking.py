@@ -17,7 +17,7 @@ from typing import Final
 from privhelper import routes
 from privhelper.addressing import Network
 from privhelper.host_networks import ALIAS
-from privhelper.netlink import Netlink, raise_for_errno
+from privhelper.netlink import Netlink, attribute, attributes, raise_for_errno, u32
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.host.running_helper import find_helper, list_hosts_files
@@ -107,8 +107,9 @@ def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
 
 
 def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
-    """Unblock the addresses and subnets of the instance with `interface`, and remove its routing rule. The overlay net
-    and the accepted subnets of `kept` are left alone. Raises OSError."""
+    """Unblock the addresses and subnets of the instance with `interface`, and remove its direct routes and routing
+    rule. The overlay net and the accepted subnets of `kept` are left alone. Raises OSError."""
+    _delete(routing, routes.DELETE_ROUTE, _read_direct_routes(routing, interface, kept))
     _delete(routing, routes.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
     _delete(routing, routes.DELETE_RULE, _read_own_rules(routing, interface, kept))
 
@@ -143,6 +144,18 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
         if isinstance(blocked, Network):
             return None if blocked in kept.accepted_subnets else body
         return None if blocked in kept.overlay_net else body
+
+    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale)
+
+
+def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
+    metric = attribute(routes.RTA_PRIORITY, u32(routes.DIRECT_METRIC))
+
+    def select_stale(body: bytes) -> bytes | None:
+        if metric not in body:  # not parsed: a router has a million routes
+            return None
+        is_own = routes.unpack_instance(attributes(body, routes.ROUTE.size)) == routes.instance_number(interface)
+        return body if is_own and (kept is None or routes.destination(body) not in kept.accepted_subnets) else None
 
     return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale)
 
