@@ -171,6 +171,12 @@ class Fault(Enum):
         "find the interface with `grep . /proc/sys/net/ipv4/conf/*/forwarding` and set its value to 1")
     NETWORK_MISSING = ("{address}: no node advertises this subnet",
         "on a node attached to it, [--routes NET], where NET is exactly this subnet")
+    NETWORK_GATEWAY_DOWN = ("{address}: its gateway {name} is down",
+        "if {name} is not just restarting, start it, or advertise the subnet from another node")
+    NETWORK_IS_LOCAL = (
+        "{address} overlaps this host's own network {other_address}, whose addresses are reached directly and "
+        "unencrypted instead of through a gateway",
+        "if these are different networks, renumber one of them")
     NETWORK_DIFFERS = ("{address}: {name} advertises {other_address} instead",
         "use exactly the same subnet on both nodes")
     NETWORK_NOT_TRUSTED = (

@@ -8,8 +8,11 @@ import signal
 import pytest
 
 from tests.e2e.layouts import LAYOUTS, Layout
-from tests.e2e.mesh import status
+from tests.e2e.mesh import start, status
 from tests.lab import Lab, Node, until
+from tests.lab.faults import assert_reports, expect_cause
+from tests.lab.office import Office
+from wesher.faults import Fault
 
 pytestmark = pytest.mark.root
 
@@ -55,3 +58,44 @@ def test_leave_opens_the_networks(lab: Lab) -> None:
             until(lambda r=running: not r.alive(), 10, "all processes are gone")
         node.wesher("leave")
         assert routes(node) == set()
+
+
+def test_leave_also_removes_the_route_into_a_wider_local_network(lab: Lab) -> None:
+    """The helper doesn't, if it was killed or systemd has stopped it."""
+    node = lab.nodes[0]
+    node.inside.ip("address add 172.20.0.9/16 dev eth0")
+    running = LAYOUTS["launched"].start(node, "--accept-routes", FIRST)
+    until(lambda: routes(node, f"{FIRST} dev eth0"), 20, "the subnet is reached directly")
+    running.kill()
+    until(lambda: not running.alive(), 10, "all processes are gone")
+    node.wesher("leave")
+    assert routes(node) == set()
+
+
+@pytest.mark.parametrize("lan", [FIRST, "172.20.0.0/16", "172.20.7.0/25"])
+def test_a_subnet_that_overlaps_the_local_network_gets_a_warning(lab: Lab, lan: str) -> None:
+    node = lab.nodes[0]
+    node.inside.ip(f"address add 172.20.7.9/{lan.partition('/')[2]} dev eth0")
+    start(node, "--accept-routes", f"{FIRST},{SECOND.replace('172.20', '172.21')}")
+    until(lambda: status(node), 20, "the node is up")
+    for output in (node.wesher("set", f"accept-routes={FIRST}").stderr, node.wesher("status").stdout):
+        assert_reports(output, Fault.NETWORK_IS_LOCAL, address=FIRST, other_address=lan)
+        assert expect_cause(Fault.NETWORK_IS_LOCAL).count_in(output) == 1
+
+
+@pytest.mark.hosts("plain", because="it makes its own networks")
+@pytest.mark.cures("NETWORK_GATEWAY_DOWN")
+def test_a_gateway_that_is_rebooting_is_named_as_the_cause(lab: Lab) -> None:
+    gateway, node = lab.nodes[:2]
+    office = Office(lab, [gateway])
+    start(node, "--accept-routes", office.net)
+    running = start(gateway, "--routes", office.net, "--join", node.address)
+    until(lambda: node.ping(office.host), 20, "the node reaches the subnet")
+    running.signal(signal.SIGTERM)
+    running.wait(20)
+    down = expect_cause(Fault.NETWORK_GATEWAY_DOWN, address=office.net, name=gateway.name)
+    until(lambda: status(node)["subnets"][0]["gateway"] is None, 10, "the gateway is gone")
+    assert down.is_in(node.wesher("why", office.host, check=False).stdout)
+    until(lambda: down.is_in(node.wesher("status", "--check", check=False).stdout), 20, "it counts as a problem")
+    start(gateway, "--routes", office.net)
+    until(lambda: node.ping(office.host) and not status(node)["problems"], 20, "the gateway is back")

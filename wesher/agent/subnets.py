@@ -30,7 +30,9 @@ from wesher.gateway.verdicts import VERDICTS_FILE, find_verdict
 from wesher.host.clock import monotonic
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import SubnetHealth
+from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, read_prefix_length
+from wesher.mesh.saved_state import LastState
 from wesher.options import Route
 from wesher.swim.node import Node
 from wesher.text import escape_name
@@ -58,7 +60,7 @@ class Subnets:
         pinned, routes = core.local_node.session.pinned, core.config.routes
         self.probe = SubnetProbe(pinned.interface, routes, core.local_node.advertise_subnets)
         self.gateways = SubnetGateways(core.node, core.known_nodes, pinned.accept_routes, routes, self._on_switched)
-        self.report = SubnetReport(core.node, self.gateways, self.probe, history)
+        self.report = SubnetReport(core.node, core.known_nodes, self.gateways, self.probe, history)
 
     def _on_switched(self, subnet: Network, old: str | None, new: str | None) -> None:
         self.report.on_switched(subnet, old, new)
@@ -156,8 +158,11 @@ async def _run_health_check(route: Route) -> bool:
 class SubnetReport:
     """Describes the accepted subnets with their `gateways`, and this node's own subnets as `probe` sees them."""
 
-    def __init__(self, node: Node, gateways: SubnetGateways, probe: SubnetProbe, history: EventHistory) -> None:
+    def __init__(
+        self, node: Node, known_nodes: KnownNodes, gateways: SubnetGateways, probe: SubnetProbe, history: EventHistory
+    ) -> None:
         self._node = node
+        self._known_nodes = known_nodes
         self._gateways = gateways
         self._probe = probe
         self._history = history
@@ -182,6 +187,7 @@ class SubnetReport:
                 "gateway": ranked[0].name if ranked else None,
                 "unhealthy": bool(ranked) and ranked[0].is_silent(one.network),
                 "others": [{"name": other.name, "unhealthy": other.is_silent(one.network)} for other in ranked[1:]],
+                "absent_gateway": None if ranked else self._find_absent_gateway(one),
             }
             for one, ranked in zip(self._gateways.accepted, self._gateways.ranked, strict=True)
         ]
@@ -230,8 +236,23 @@ class SubnetReport:
             return Fault.NETWORK_WITHOUT_TUNNEL.encode(network, escape_name(trusted[0]))
         if there:
             return Fault.NETWORK_NOT_TRUSTED.encode(network, encode_names(there))
+        if absent := self._find_absent_gateway(accepted):
+            return Fault.NETWORK_GATEWAY_DOWN.encode(network, escape_name(absent))
         for name, found in advertised.items():
             for other in found:
                 if network.overlaps(other):
                     return Fault.NETWORK_DIFFERS.encode(network, escape_name(name), other)
         return Fault.NETWORK_MISSING.encode(network)
+
+    def _find_absent_gateway(self, accepted: AcceptedSubnet) -> str | None:
+        """Return the node that was last seen advertising this subnet, among those that are not running now."""
+        live = {member.name for member in self._node.get_live_others()}
+        absent = [
+            node
+            for node in self._known_nodes.nodes
+            if node.name not in live and node.last_state is not LastState.EVICTED
+            if node.meta and (meta := decode_or_none(node.meta)) is not None
+            if any(one.network == accepted.network for one in meta.networks)
+            if matches_name(accepted.gateways, node.name, read_prefix_length(node.meta))
+        ]
+        return max(absent, key=lambda node: node.last_alive_at or 0).name if absent else None

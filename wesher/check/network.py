@@ -17,6 +17,7 @@ from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.diagnosis.saved_ruleset import find_saved_access_rules
 from wesher.faults import Fault
+from wesher.gateway.exits import find_local_overlaps
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.settings import read_overlays
@@ -270,6 +271,8 @@ def check_accepted_subnets(start: PlannedStart) -> CheckOutput:
                 f"{network}: this host has its own route to {abbreviate_list(local)}, which it uses instead of a "
                 "gateway; if that is a different network, renumber one of the two"
             )
+        elif overlaps := find_local_overlaps([network]):  # a wider network
+            yield warning(str(overlaps[0]))
         else:
             yield ok(f"{network} is accepted from {_describe_gateways(accepted.gateways)}")
 

@@ -16,6 +16,7 @@ from wesher.cli.options import complete_service
 from wesher.control.answers import MemberList, NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
+from wesher.gateway.exits import find_local_overlaps
 from wesher.host.addresses import find_source_address
 from wesher.host.files import read_text
 from wesher.host.instance import Settings, read_variables
@@ -124,6 +125,16 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
                 warn(f"{name} logs: {warning}")
         if has_new_routes:  # the restart has set up forwarding, but only this shows the result and any warnings
             click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
+    if "WESHER_ACCEPT_ROUTES" in changed:
+        _warn_of_local_subnets(options)
+
+
+def _warn_of_local_subnets(options: StartOptions) -> None:
+    """A gateway is expected to be attached to its own subnets."""
+    accepted = [one.network for one in options.accept_routes]
+    foreign = [subnet for subnet in accepted if not any(subnet.overlaps(own.network) for own in options.routes)]
+    for overlap in find_local_overlaps(foreign):
+        warn(str(overlap))
 
 
 def _is_admitted_by_token(settings: Settings, options: StartOptions) -> bool:

@@ -35,7 +35,7 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
-from wesher.faults import Fault, qualify_commands, use_service
+from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.messages import UserError
 from wesher.options import GUESTS_FILE
 from wesher.text import (
@@ -141,8 +141,20 @@ def _render_status(status: NodeStatus, daemon: Daemon) -> str:
     return render(status, partial(_format_status_with_guests, access_rules=rules or ""))
 
 
+def _find_local_overlaps(status: NodeStatus) -> Iterator[Diagnosis]:
+    """These are not among the problems, because a laptop that is at home is meant to reach its home directly."""
+    for accepted in status.subnets:
+        from wesher.gateway.exits import find_local_overlaps  # noqa: PLC0415 - most nodes accept no subnet
+
+        if not any(route.subnet.overlaps(accepted.subnet) for route in status.routes):
+            endpoints = [peer.endpoint for peer in status.peers if peer.name == accepted.gateway and peer.endpoint]
+            yield from find_local_overlaps([accepted.subnet], endpoints)
+
+
 def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, access_rules: str) -> Iterator[Line]:
     yield from format_status(status, max_width, access_rules=access_rules)
+    for overlap in _find_local_overlaps(status):
+        yield from fold(_split_words(f"warning: {overlap}"), max_width)
     if text := _read_guests_file():
         from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
         from wesher.gateway import guest_link  # noqa: PLC0415
@@ -419,7 +431,8 @@ def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus) -> tuple[int, t
 
     if accepted.gateway is None:
         is_own = any(route.subnet.overlaps(accepted.subnet) for route in status.routes)
-        urgency, cells = (_URGENCY["alive"], ("this node", "-")) if is_own else (0, ("-", "no node advertises it"))
+        absence = "-" if accepted.absent_gateway is None else f"{accepted.absent_gateway} (down)"
+        urgency, cells = (_URGENCY["alive"], ("this node", "-")) if is_own else (0, ("none", absence))
         return urgency, (str(accepted.subnet), *cells)
     others = abbreviate_list([describe(other.name, is_unhealthy=other.unhealthy) for other in accepted.others])
     gateway = describe(accepted.gateway, is_unhealthy=accepted.unhealthy)

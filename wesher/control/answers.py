@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
-from wesher.faults import Diagnosis, Explanation, read_fault, read_reason
+from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
 from wesher.options import is_dns_name, parse_cluster_key, parse_overlay_net, parse_owners
 from wesher.swim.io import Endpoint
 from wesher.text import Name
@@ -197,12 +197,20 @@ class ListedGateway:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedSubnet:
-    """An accepted subnet with the `gateway` in use, and the `others` that could take over."""
+    """An accepted subnet with the `gateway` in use, and the `others` that could take over. Without one,
+    `absent_gateway` is a node that advertised the subnet until it stopped or failed."""
 
     subnet: Subnet
     gateway: MemberName | None
     unhealthy: bool
     others: tuple[ListedGateway, ...]
+    absent_gateway: MemberName | None = None
+
+    def explain_absence(self) -> Diagnosis:
+        """Return why there is no gateway, given that no running node advertises the subnet."""
+        if self.absent_gateway is None:
+            return Fault.NETWORK_MISSING(address=self.subnet)
+        return Fault.NETWORK_GATEWAY_DOWN(address=self.subnet, name=self.absent_gateway)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -89,7 +89,10 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
     """Yield the faults that `status` shows without further tests, this node's own first."""
     status = _without_former_name(status)
     alive = next((peer.name for peer in status.peers if peer.state == "alive" and not peer.is_hidden), None)
+    failed_names = {str(peer.name) for peer in status.peers if peer.state == "failed"}
     for problem in status.problems:
+        if problem.fault is Fault.NETWORK_GATEWAY_DOWN and str(problem.values["name"]) in failed_names:
+            continue  # the failure itself is listed below
         examined = alive if problem.fault in (Fault.NOT_REACHED, Fault.TUNNELS_SILENT) else None
         if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
             examined = Name(contacts.names[0])

@@ -142,7 +142,7 @@ def _examine_accepted_subnet(
         problem = next(problems, None)
         live = (member for member in members if member.state in ("alive", "suspect"))
         if problem is None and not any(accepted.subnet in member.subnets for member in live):
-            problem = Fault.NETWORK_MISSING(address=accepted.subnet)  # which a newly started agent doesn't report yet
+            problem = accepted.explain_absence()  # which a newly started agent doesn't report yet
         return steps | {"gateway": unknown("no gateway for it yet") if problem is None else broken(problem)}
     failed = {peer.name for peer in status.peers if peer.state == "failed"}
     others = abbreviate_list([one.name for one in accepted.others if not one.unhealthy and one.name not in failed])

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 
 from privhelper import routes as rtnetlink
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import read_addresses
+from privhelper.host_networks import ALIAS, read_addresses, read_links
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
+from wesher.faults import Diagnosis, Fault
 from wesher.gateway.guests import Guest
 from wesher.host.addresses import find_source_address
 
@@ -82,6 +83,22 @@ def read_other_addresses(tunnels: Collection[str]) -> set[Address]:
         indexes = {index for index, name in socket.if_nameindex() if name in tunnels}
         addresses = read_addresses(routing)
     return {one.local for one in addresses} - {one.local for one in addresses if one.index in indexes}
+
+
+def find_local_overlaps(subnets: Collection[Network], gateways: Collection[Address] = ()) -> list[Diagnosis]:
+    """Return a warning for each accepted subnet that overlaps a network to which this host is attached, and which
+    therefore wins. A network with one of the addresses in `gateways` is evidently the intended one."""
+    if not subnets:
+        return []
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
+        links = {link.index for link in read_links(routing) if link.is_up and link.alias != ALIAS}
+        attached = dict.fromkeys(one.network for one in read_addresses(routing) if one.index in links)
+    return [
+        Fault.NETWORK_IS_LOCAL(address=subnet, other_address=network)
+        for subnet in subnets
+        for network in attached
+        if subnet.overlaps(network) and not any(gateway in network for gateway in gateways)
+    ]
 
 
 def find_translated(guests: Iterable[Guest]) -> dict[Address, Address]:

@@ -110,7 +110,8 @@ def _list_problems(status: NodeStatus) -> dict[Fault, str]:
             problems.setdefault(one.peer_reason.fault, f"no tunnel to {one.name}: {one.peer_reason}")
     for accepted in status.subnets:
         if accepted.gateway is None and not any(accepted.subnet.overlaps(own.subnet) for own in status.routes):
-            problems.setdefault(Fault.NETWORK_MISSING, Fault.NETWORK_MISSING(address=accepted.subnet).cause)
+            absence = accepted.explain_absence()
+            problems.setdefault(absence.fault, absence.cause)
     return problems
 
 

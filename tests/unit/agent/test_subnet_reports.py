@@ -13,10 +13,11 @@ from tests.unit.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory
 from wesher.agent.subnets import MISSING_AFTER_S, SubnetReport
-from wesher.faults import read_fault
+from wesher.faults import Fault, read_fault
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import Gateway
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.options import parse_routes
 from wesher.swim.member import Member
 
@@ -40,7 +41,8 @@ class Reporting:
         self.gateways: Any = SimpleNamespace(accepted=[AcceptedSubnet(OFFICE, trusted)], ranked=[[]])
         self.probe: Any = SimpleNamespace(routes=(), silent_since={}, unforwarded={})
         self.events = EventHistory(list)
-        self.report = SubnetReport(node, self.gateways, self.probe, self.events)
+        self.known: Any = SimpleNamespace(nodes=[])
+        self.report = SubnetReport(node, self.known, self.gateways, self.probe, self.events)
 
     def get_problems(self) -> list[str]:
         """Return the causes of all problems."""
@@ -74,6 +76,23 @@ def test_a_network_without_a_gateway_is_a_problem_after_some_seconds(monkeypatch
     assert [read_fault(str(event)).cause for event in events] == [f"{OFFICE}: no longer routed through gw1"]
 
 
+@pytest.mark.parametrize(
+    ("name", "state", "fault"),
+    [
+        ("gw1", LastState.LEFT, Fault.NETWORK_GATEWAY_DOWN),
+        ("gw1", LastState.FAILED, Fault.NETWORK_GATEWAY_DOWN),
+        ("gw1", LastState.EVICTED, Fault.NETWORK_MISSING),
+        ("stranger", LastState.LEFT, Fault.NETWORK_MISSING),
+        ("gw2", LastState.ALIVE, Fault.NETWORK_MISSING),  # it is back, without the subnet
+    ],
+)
+def test_a_gateway_that_may_come_back_is_named(monkeypatch, name, state, fault):
+    reporting = Reporting(monkeypatch, member("gw2"), trusted=("gw*",))
+    reporting.known.nodes = [SavedNode(name, "192.0.2.1", announcing(name, str(OFFICE)).meta, 0, state)]
+    reporting.clock += MISSING_AFTER_S
+    assert [read_fault(problem).fault for problem in reporting.report.problems] == [fault]
+
+
 def test_a_node_that_leads_to_a_network_itself_misses_no_gateway(monkeypatch):
     """All nodes can have the same options."""
     reporting = Reporting(monkeypatch)
@@ -92,7 +111,13 @@ def test_a_silent_gateway_is_a_problem_only_if_no_other_one_is_better(monkeypatc
     reporting.gateways.ranked = [[good, silent]]
     assert reporting.get_problems() == []
     assert reporting.report.list_accepted() == [
-        {"subnet": str(OFFICE), "gateway": "gw2", "unhealthy": False, "others": [{"name": "gw1", "unhealthy": True}]}
+        {
+            "subnet": str(OFFICE),
+            "gateway": "gw2",
+            "unhealthy": False,
+            "others": [{"name": "gw1", "unhealthy": True}],
+            "absent_gateway": None,
+        }
     ]
     reporting.gateways.ranked = [[silent]]
     assert reporting.get_problems() == [f"{OFFICE}: its gateway gw1 reports it as unhealthy"]

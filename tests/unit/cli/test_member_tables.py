@@ -59,7 +59,7 @@ def test_the_status_shows_the_gateways_of_networks_before_the_members():
         "unhealthy": False,
         "others": [{"name": "gw1", "unhealthy": True}, {"name": "gw3", "unhealthy": False}],
     }
-    lost = {"subnet": "10.42.0.0/16", "gateway": None, "unhealthy": False, "others": []}
+    lost = {"subnet": "10.42.0.0/16", "gateway": None, "unhealthy": False, "others": [], "absent_gateway": "gw4"}
     own = lost | {"subnet": "172.20.7.0/24"}
     routes = (
         {"subnet": "172.20.7.0/24", "health_check": "172.20.7.1", "failing_for_s": 240.0},
@@ -71,7 +71,7 @@ def test_the_status_shows_the_gateways_of_networks_before_the_members():
         "172.20.7.0/24      172.20.7.1    failing for 4m",
         "172.20.8.0/24      -             -",
         "SUBNET          GATEWAY    OTHER GATEWAYS",
-        "10.42.0.0/16    -          no node advertises it",
+        "10.42.0.0/16    none       gw4 (down)",
         "172.20.7.0/24   this node  -",
         "192.168.7.0/24  gw2        gw1 (unhealthy), gw3 (failed)",
     ]
