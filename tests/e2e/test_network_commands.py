@@ -53,7 +53,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
         ),
     ]
 
-    first.inside.ip(f"route add {cluster} dev lan0")
+    first.inside.ip(f"route add {cluster} dev eth0")
     second.inside.ip(f"route add {OFFICE} dev lan0")
     first.wesher("gateway", "--routes", f"{NETWORK},{cluster}")
     second.wesher("gateway", "--routes", f"{NETWORK},{OFFICE}")
@@ -92,7 +92,7 @@ def test_the_gateways_of_a_network_are_shown_and_each_fault_has_its_remedy(lab: 
     assert re.search(rf"^{NETWORK} +{second.name} +{first.name} \(unhealthy\)$", shown, re.MULTILINE)
     assert findings(member) == []
     assert re.search(rf"^{NETWORK} +172\.20\.7\.1 +failing for \d+s$", first.wesher("status").stdout, re.MULTILINE)
-    assert [line.partition(",")[0] for line in findings(first)] == [f"{NETWORK}: no response from 172.20.7.1"]
+    until(lambda: findings(first) == [expect(Fault.GATEWAY_NO_ROUTE, address=NETWORK)], 10, "only the cause is named")
     events = member.wesher("events", "--no-follow").stdout
     assert f"  subnet {NETWORK}: {first.name} -> {second.name}\n" in events
 

@@ -43,6 +43,8 @@ INTERVAL_S: Final = 1.0
 MISSING_AFTER_S: Final = 10.0
 """How long a subnet must lack a gateway to count as a problem. This node or a gateway may just be starting."""
 
+_LINK_FAULTS: Final = (Fault.GATEWAY_NO_ROUTE, Fault.GATEWAY_NO_CARRIER)  # these explain a failed health check
+
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)  # struct linger
 
 log = logging.getLogger("agent")
@@ -212,6 +214,7 @@ class SubnetReport:
             Fault.NETWORK_SILENT.encode(route.network, route.address)
             for route in self._probe.routes
             if route.network in self._probe.silent_since
+            if self._probe.unforwarded.get(route.network) not in _LINK_FAULTS
         ]
         return [*unforwarded, *silent, *self._describe_unreachable()]
 
