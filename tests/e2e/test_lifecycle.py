@@ -36,7 +36,7 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import PREPARE, as_user, start_agent, start_helper, start_split, start_wireguard
 from tests.lab import Daemon, Lab, Node, bound, children, command_line, until, wesher_command
-from tests.lab.faults import assert_reports, expect_cause
+from tests.lab.faults import expect_cause
 from tests.lab.turns import in_turn
 from wesher.faults import Fault
 
@@ -161,7 +161,7 @@ def test_a_separate_helper_never_takes_over_an_existing_interface(make_lab: Call
     assert helper.wait(10) == 1
     (line,) = helper.stderr_text().splitlines()
     assert line.startswith("wesher: error: ")
-    assert_reports(line, Fault.INTERFACE_EXISTS, name=INTERFACE)
+    assert f"ip link del dev {INTERFACE}" in line
     assert before == node.run("ip", "-o", "-details", "link").stdout
 
 
