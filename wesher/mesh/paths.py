@@ -349,7 +349,7 @@ class Paths:
         """Notice that WireGuard has a hidden peer at a public endpoint: from an earlier agent, or because the peer's
         probes got through after this end had given up."""
         endpoint = tunnel.endpoint
-        is_news = endpoint is not None and not tunnel.path.nat_port and endpoint not in tunnel.reach.addresses
+        is_news = not tunnel.path.nat_port and endpoint not in tunnel.reach.addresses
         if endpoint is not None and is_news and not tunnel.is_reset and self._may_punch(endpoint, tunnel.port):
             tunnel.session_relay = None
             tunnel.move(Path(endpoint, nat_port=tunnel.port), is_reset=False)
