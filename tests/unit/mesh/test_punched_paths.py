@@ -15,6 +15,7 @@ from tests.unit.mesh.path_model import (
     LOWER,
     NAT,
     NAT_PORT,
+    OTHER,
     PEER,
     PUBLIC,
     PUNCHED,
@@ -128,6 +129,19 @@ def test_a_punched_path_gives_way_to_an_address_that_answers_gossip(has_worked: 
     assert (node.path, node.resets) == (Path(LOCAL), [] if has_worked else [Path(LOCAL)])
 
 
+def test_a_punched_path_whose_address_starts_to_answer_gossip_becomes_an_ordinary_one() -> None:
+    node = make_punched_node()
+    node.hear(addresses=[NAT], working=NAT)
+    assert (node.path, node.resets) == (Path(NAT), [])
+
+
+def test_a_punched_path_is_forgotten_with_its_peer() -> None:
+    node = make_punched_node()
+    node.peers.remove(PEER)
+    node.choose()
+    assert not node.paths.is_punched(PEER.public_key)
+
+
 def test_a_punched_path_is_left_when_the_peer_becomes_public() -> None:
     node = make_punched_node()
     node.hear(addresses=[PUBLIC], advertised=PUBLIC)
@@ -141,10 +155,11 @@ def test_a_node_that_becomes_public_waits_for_its_hidden_peer_to_open_the_tunnel
     assert node.path == Path(LEARNED)
 
 
-def test_a_punch_wipes_the_record_of_failed_paths() -> None:
+@pytest.mark.parametrize("silent_s", [12, 30], ids=["still searching", "resting"])
+def test_a_punch_wipes_the_record_of_failed_paths(silent_s: float) -> None:
     node = make_relayed_node()
     node.working -= {R1.overlay_addr, R2.overlay_addr}
-    node.run(30)
+    node.run(silent_s)
     node.resets.clear()
     node.punch()
     node.end_punch(keeps_session=False)
@@ -180,6 +195,31 @@ def test_probes_that_get_through_after_this_end_gave_up_still_make_the_path_dire
     assert (node.path, node.resets) == (PUNCHED, [])
     node.end_punch(keeps_session=True)
     assert node.resets == [VIA_R1]
+
+
+def test_an_endpoint_that_a_reset_is_about_to_drop_is_not_adopted() -> None:
+    node = make_relayed_node()
+    node.paths.reset(PEER.public_key)
+    node.roam(NAT, port=NAT_PORT)
+    node.run(0.5)
+    assert not node.paths.is_punched(PEER.public_key)
+
+
+def test_a_public_node_keeps_watching_a_hidden_peer_at_a_public_endpoint() -> None:
+    """It has no hole puncher that would."""
+    node = Node(HIDDEN)
+    node.roam(OTHER)
+    for _ in range(20):
+        node.run(1)
+        node.choose()
+    assert node.resets == [VIA_R1]
+
+
+def test_a_public_peer_that_sends_from_another_address_has_punched_nothing() -> None:
+    node = Node(ANSWERING._replace(working=None), is_hidden=True)
+    node.roam(NAT, port=NAT_PORT)
+    node.run(20)
+    assert (node.path, node.resets) == (Path(PUBLIC), [])
 
 
 def test_a_new_agent_keeps_a_relayed_tunnel_on_its_relay() -> None:

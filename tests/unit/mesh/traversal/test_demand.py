@@ -52,6 +52,10 @@ def test_the_bucket_starts_empty_and_never_drains_below_that(idle: list[int], le
     assert observe(Demand(), [*idle, level + LEAK_BYTES_PER_S], interval_s=1.0)[-1] is is_busy
 
 
+def test_what_was_sent_before_the_first_reading_does_not_count() -> None:
+    assert not Demand().observe(5000, 0, 0.0)
+
+
 def test_demand_outlasts_a_burst_by_ten_seconds() -> None:
     assert all(observe(Demand(), [10**9] + [0] * 5))
 
