@@ -15,7 +15,7 @@ import pytest
 from tests.tools.mutants.rules import SETS
 from tests.tools.mutants.trial import ROOT, all_mutants
 
-SAMPLES = {"gossip": 90, "keys": 20, "networks": 10, "helper": 90}
+SAMPLES = {"gossip": 90, "keys": 20, "networks": 10, "paths": 40, "helper": 90}
 """The number of mutants of each set. Together they take about a minute on one processor core."""
 
 TIMEOUT_S = 2700

@@ -1,4 +1,4 @@
-"""The rules that are changed, and the tests that must notice the changes. There are four sets.
+"""The rules that are changed, and the tests that must notice the changes. There are five sets.
 
 `gossip` has all modules of swim, and the relay for hidden members. They decide which message replaces which, handle
 refutation, suspicion and retransmits, and choose the members for probes, gossip and push/pulls. The numbers in the
@@ -8,6 +8,9 @@ profiles are no rules, because tests/sim/test_profiles.py tests them in minutes 
 owners, which say whose keys count, and the known doors at which a node asks for them.
 
 `networks` chooses the members that lead to accepted networks.
+
+`paths` chooses the path of each tunnel, judges whether a tunnel is silent, and plans and watches hole punching. Only
+unit tests judge its mutants, because the simulator takes seconds for each.
 
 `helper` protects the helper from an agent that an attacker controls. It has the valid requests, their order and the
 refusals of the policy. Only peers that the policy accepts may become active. No agent unblocks an address, and none
@@ -26,6 +29,8 @@ from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import Backend, Event, Flag, HostsResult, Op, ViolationCode
 from wesher.mesh.cluster_keys import KeyRole
 from wesher.mesh.saved_state import LastState
+from wesher.mesh.traversal.attempts import RelayReason
+from wesher.mesh.tunnel_silence import Verdict
 from wesher.swim.forgetting import ForgetDecision
 from wesher.swim.members import Decision
 from wesher.swim.probe import ProbePurpose
@@ -189,6 +194,33 @@ SETS: Final = {
         tests=("tests/unit/mesh/test_gateways.py", "tests/unit/mesh/test_advertised_subnets.py"),
         tables=True,
         excuses={"GatewayLiveness.__init__: True -> False": "before the first call of `update`, no suspicion waits"},
+    ),
+    "paths": Rules(
+        modules={
+            "wesher.mesh.paths": ALL,
+            "wesher.mesh.tunnel_silence": ALL,
+            "wesher.mesh.traversal.attempts": ALL,
+            "wesher.mesh.traversal.demand": ALL,
+            "wesher.mesh.traversal.liveness": ALL,
+        },
+        enums=(Verdict, RelayReason),
+        tests=(
+            "tests/unit/mesh/test_crossed_handshakes.py",
+            "tests/unit/mesh/test_path_changes.py",
+            "tests/unit/mesh/test_paths.py",
+            "tests/unit/mesh/test_punched_paths.py",
+            "tests/unit/mesh/test_tunnel_silence.py",
+            "tests/unit/mesh/traversal",
+        ),
+        excuses={
+            "_Tunnel.on_working: * -> not self.has_better_path": "the first answer to gossip resets the delay too",
+            "Paths.observe: self._former_overlay &= * -> pass": "this only saves memory: a removed peer sends nothing",
+            "Paths._get_key_order_delay: * < * -> * <= *": "no peer has this node's key",
+            "Silence.__init__: 0 -> -1": "the first reading or restart replaces the time of the handshake",
+            "Silence.__init__: -inf -> inf": "the time of the reading is set before the first deadline",
+            "Silence.__init__: Verdict.SILENT -> *": "each deadline brings its own verdict",
+            "Demand.__init__: 0 -> *": "the first reading only sets the counters",
+        },
     ),
     "helper": Rules(
         modules={
