@@ -20,12 +20,14 @@ from click.shell_completion import CompletionItem
 
 from wesher import messages
 from wesher.faults import use_sudo
+from wesher.host.signals import obey_stop_signals
 from wesher.messages import UserError, fill_standard_descriptors
 from wesher.options import parse_cluster_key, unquote_variables
 from wesher.version import VERSION
 
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
+_DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
 
 
 class _Entry(NamedTuple):
@@ -154,9 +156,11 @@ def main() -> NoReturn:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
         _exit_with_error(str(error), 2)
+    command = _get_command_name(sys.argv[1:])
     try:
-        if _get_command_name(sys.argv[1:]) in _COMMANDS_WITH_CLUSTER_KEY:
+        if command in _COMMANDS_WITH_CLUSTER_KEY:
             restart_without_key()
+        obey_stop_signals(is_daemon=command in _DAEMON_COMMANDS)  # after the exec, which would drop a handled signal
         cli.main(prog_name="wesher", standalone_mode=False)
     except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
         click.echo(error.format_message(), err=True)
@@ -170,7 +174,7 @@ def main() -> NoReturn:
     except UserError as error:
         _exit_with_error(str(error), error.exit_status)
     except OSError as error:
-        if _get_command_name(sys.argv[1:]) == "agent":
+        if command == "agent":
             raise
         _exit_with_error(_handle_system_error(error), 1)
     sys.exit(0)

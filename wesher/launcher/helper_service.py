@@ -21,6 +21,7 @@ from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from wesher import messages
 from wesher.faults import Fault, use_interface
 from wesher.host.files import umask
+from wesher.host.signals import obey_stop_signals
 from wesher.host.users import (
     CHOWN,
     DAC_OVERRIDE,
@@ -49,6 +50,7 @@ log = logging.getLogger("helper")
 
 
 def main() -> NoReturn:
+    obey_stop_signals(is_daemon=True)
     arguments = parse_arguments(sys.argv[1:], os.environ)
     try:
         launch_helper(arguments)

@@ -72,7 +72,7 @@ def block_signals() -> None:
 
 def restore_default_sigint() -> None:
     """Make SIGINT kill this process at once, like SIGTERM. A KeyboardInterrupt would upset the code that forks."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.getsignal(signal.SIGTERM) if os.getpid() == 1 else signal.SIG_DFL)
 
 
 def kill_when_pipe_closes(reader: int, pid: int) -> None:
