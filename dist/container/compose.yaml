@@ -65,6 +65,8 @@ services:
       WESHER_OVERLAY_NET: ${WESHER_OVERLAY_NET:-10.0.0.0/8} # for `wesher invite`
       WESHER_OWNER: ${WESHER_OWNER:-}
       WESHER_ADVERTISE_ADDR: ${WESHER_ADVERTISE_ADDR:?the address at which other nodes reach this machine}
+    # The same as the image's, which is lost if podman-compose builds it.
+    healthcheck: { test: [CMD, wesher, status], interval: 60s, timeout: 20s, start_period: 30s }
     secrets: [cluster-key]
     volumes:
       - line:/run/wesher-priv:ro

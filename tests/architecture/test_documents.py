@@ -64,11 +64,11 @@ def test_the_program_has_each_command_and_option_that_the_documents_use() -> Non
 
 
 def test_each_block_of_commands_in_the_readme_and_the_guides_is_run_by_a_test() -> None:
-    """The exceptions are the test commands themselves, and the images, which the tests build with more options."""
+    """The exceptions are the test commands themselves."""
     tests = "\n".join(path.read_text() for path in ROOT.glob("tests/**/*.py") if path.name != "pages.py")
     picks = [(getattr(pages, name), start) for name, start in re.findall(r'pages\.([A-Z_]+)\.find\("(.+?)"\)', tests)]
     picked = {(page.path, page.find(start.replace("\\n", "\n"))) for page, start in picks}
     guides = [pages.README, *(pages.Page(str(path.relative_to(ROOT))) for path in ROOT.glob("docs/guides/*.md"))]
     blocks = {(page.path, block) for page in guides for block in page.list_blocks()}
     assert len(blocks) > 40
-    assert {one for one in blocks - picked if not one[1].startswith(("dist/", "sudo podman build "))} == set()
+    assert {one for one in blocks - picked if not one[1].startswith("dist/")} == set()

@@ -1,8 +1,8 @@
 """Containers on the machines of the lab. Each machine has its own podman, with its state in memory, so its containers
 disappear with it.
 
-All machines read the images from one store. The images are built from dist/container if their sources have changed. The
-build needs no registry: Debian's packages come from the host's mirrors, and the release's inputs from the tests' cache.
+All machines read the images from one store. The guide's commands build them if their sources have changed. That needs
+no registry: Debian's packages come from the host's mirrors, and the release's inputs from the tests' cache.
 
 Containers use the network of their machine, as with `--network host`.
 """
@@ -21,7 +21,7 @@ from typing import Final
 
 from tests.deploy.machine import CHECKOUT, SUITES, MachineFactory
 from tests.deploy.releases import SOURCES, get_inputs, read_files
-from tests.lab import Node, until
+from tests.lab import Node, pages, until
 from tests.lab.ci import needs
 from tests.lab.locks import open_lock
 from tests.lab.namespaces import ENV
@@ -32,7 +32,7 @@ CACHE: Final = Path("/var/cache/wesher/containers")
 STORE: Final = CACHE / "store"
 NAMES: Final = Path("/var/cache/containers")
 """podman notes the long names of images there."""
-TARGETS: Final = ("agent", "helper", "wireguard-go", "gateway", "single")
+OTHER_TARGETS: Final = ("wireguard-go", "gateway", "single")
 TOOLS: Final = ("podman", "runc", "crun", "catatonit", "mmdebstrap")
 READ_ONLY: Final = ("--read-only", "--read-only-tmpfs=false")
 """Read-only containers, also without the directories in memory that podman would add."""
@@ -148,7 +148,7 @@ def images() -> Iterator[None]:
     needs(not missing(), f"{', '.join(missing())}: dist/test-deploy.sh installs them")
     for directory in (CACHE, NAMES):
         directory.mkdir(parents=True, exist_ok=True)
-    wanted = hashlib.sha256(read_files(*SOURCES, "dist/container")).hexdigest()
+    wanted = hashlib.sha256(read_files(*SOURCES, "dist/container") + repr(_list_builds()).encode()).hexdigest()
     with open_lock("containers") as in_use:
         # Taking turns, a second worker of this run finds the images, and doesn't wait for the first one's tests to end.
         with open_lock("building-containers") as turn:
@@ -162,22 +162,29 @@ def images() -> Iterator[None]:
         yield
 
 
+def _list_builds() -> list[list[str]]:
+    """Return the arguments of the guide's `podman build` commands, and of the same command for each other target."""
+    lines = pages.CONTAINERS.find("sudo podman build").splitlines()
+    lines += [lines[0].replace("helper", target) for target in OTHER_TARGETS]
+    return [line.removeprefix("sudo podman build ").split() for line in lines]
+
+
 def _build(inputs: Path) -> None:
     store = ["--root", str(STORE), "--runroot", "/run/wesher-containers", "--cgroup-manager=cgroupfs"]
     podman = ["podman", "--log-level=error", *store, "--runtime", cgroups()[1]]
     _run([*podman, "image", "prune", "--force", "--filter=until=24h"])  # remove what earlier builds have left
     if subprocess.run([*podman, "image", "exists", _BASE], env=_env(), check=False).returncode != 0:
         _run([str(RECIPES / "base.sh")], ENGINE=" ".join(podman))
-    arguments = (f"--volume={inputs}:/inputs:ro", f"--build-arg=BASE={_BASE}", "--network=host")
-    for target in TARGETS:
-        recipe = (f"--file={RECIPES / 'Containerfile'}", f"--target={target}", f"--tag=localhost/wesher-{target}")
-        _run([*podman, "build", "--quiet", "--format=docker", *arguments, *recipe, str(CHECKOUT)])
+    for arguments in _list_builds():
+        _run([*podman, "build", "--quiet", f"--volume={inputs}:/inputs:ro", f"--build-arg=BASE={_BASE}", *arguments])
     _run([*podman, "pod", "create", "--replace", "--network=none", "--name=any"])  # builds the image for pods
     _run([*podman, "pod", "rm", "any"])
 
 
 def _run(command: list[str], **environment: str) -> None:
-    done = subprocess.run(command, env=_env() | environment, capture_output=True, text=True, check=False, timeout=1800)
+    done = subprocess.run(
+        command, cwd=CHECKOUT, env=_env() | environment, capture_output=True, text=True, check=False, timeout=1800
+    )
     if done.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {done.stdout[-2000:]}{done.stderr[-4000:]}")
 
