@@ -8,7 +8,7 @@ You can reword any text, but some codes are part of the wire protocol. A node th
 and so must the members of the helper's `PeerVerdict`, from which the PEER_ codes are built. They are recorded in
 tests/golden/1.0/faults.txt; if you send another one, add it to `_SENT_FAULTS` in tests/golden/interfaces.py.
 
-Square brackets in a fix mark a step that depends on how wesher runs, by hand or as a systemd service:
+Square brackets in a fix mark a step that depends on how wesher runs, by hand, as a systemd service or in containers:
 
     [start], [restart]    start or restart wesher
     [--mtu 1340]          set this option: with `wesher set`, or by restarting wesher with it
@@ -489,6 +489,8 @@ _DEFAULT_INTERFACE: Final = "wgoverlay"
 
 _HOST: Final = {"service": "", "interface": _DEFAULT_INTERFACE, "sudo": "sudo "}
 
+_PLACE: Final = {"is_container": False}
+
 _STEP: Final = re.compile(r"\[(start|restart|wireguard-go|unit|(?:without )?--[^\]]+)\]")
 
 _MESH_WIDE_OPTIONS: Final = ("--overlay-net", "--cluster-port", "--wireguard-port")
@@ -537,8 +539,31 @@ def use_service(name: str) -> None:
     _HOST["service"] = name
 
 
+def use_container(is_container: bool) -> None:
+    """Choose whether to word fixes for wesher's containers, whose options are environment variables."""
+    _PLACE["is_container"] = is_container
+
+
+def _expand_container_step(step: str) -> str:
+    match re.sub(r"--([a-z-]+)", lambda found: f"WESHER_{found[1].upper().replace('-', '_')}", step).split():
+        case ["unit"]:
+            return ""
+        case ["start" | "restart"]:
+            return f"{step} wesher's containers"
+        case ["wireguard-go"]:
+            return "start the wireguard-go container"
+        case ["without", *variables]:
+            return f"recreate wesher's containers without {', '.join(variables)}"
+        case [variable, value] if value.startswith("+"):
+            return f"recreate wesher's containers with {value[1:]} added to {variable}"
+        case words:
+            return f"recreate wesher's containers with {'='.join(words)}"
+
+
 def _expand_step(step: str) -> str:
     """Spell out a step that a fix has in square brackets."""
+    if _PLACE["is_container"]:
+        return _expand_container_step(step)
     base, at, instance = _HOST["service"].partition("@")
     unit = f"{base.removesuffix('-privhelper')}{at}{instance}"
     match step.split():

@@ -19,7 +19,7 @@ import pytest
 from wesher.agent.address import advertised
 from wesher.check import start
 from wesher.cli import main as cli
-from wesher.faults import use_interface, use_service, use_sudo
+from wesher.faults import use_container, use_interface, use_service, use_sudo
 from wesher.host.addresses import InterfaceAddress
 from wesher.launcher import plan
 
@@ -33,6 +33,7 @@ def by_hand() -> Iterator[None]:
     yield
     use_service("")
     use_sudo(True)
+    use_container(False)
     use_interface("wgoverlay")
 
 

@@ -16,10 +16,12 @@ from wesher.faults import (
     qualify_commands,
     read_fault,
     read_reason,
+    use_container,
     use_interface,
     use_service,
     use_sudo,
 )
+from wesher.options import OPTIONS_BY_NAME
 from wesher.settings.changes import parse_changes
 from wesher.text import Name
 
@@ -86,6 +88,15 @@ def test_the_fix_for_a_subnet_keeps_those_that_are_already_accepted() -> None:
     assert fault.remedy.endswith("restart wesher with 192.168.7.0/24 added to --accept-routes")
     use_service("wesher-privhelper")
     assert fault.remedy.endswith("run `sudo wesher set accept-routes+=192.168.7.0/24`")
+
+
+def test_a_fix_in_a_container_names_variables_instead_of_options() -> None:
+    use_container(True)
+    assert Fault.LARGE_PACKETS_LOST(mtu=1340).remedy.endswith(" with WESHER_MTU=1340")
+    fixes = " ".join(fault(**dict.fromkeys(fault.fields, Name("x"))).remedy for fault in Fault)
+    variables = set(re.findall(r"WESHER_\w+", fixes))
+    assert len(variables) > 5
+    assert variables <= {option.env_var for option in OPTIONS_BY_NAME.values()}
 
 
 def test_wesher_set_knows_every_setting_that_a_fix_names() -> None:

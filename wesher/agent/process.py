@@ -35,8 +35,9 @@ from wesher.agent.signals import Signals
 from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.session import HelperSession, SessionError, open_session
-from wesher.faults import use_interface
+from wesher.faults import use_container, use_interface
 from wesher.host.addresses import InterfaceReader
+from wesher.host.release import is_in_container
 from wesher.mesh.saved_state import SavedState
 from wesher.wire.keyring import Keyring
 
@@ -48,6 +49,7 @@ log = logging.getLogger("agent")
 def main() -> NoReturn:
     config = _read_config()
     use_interface(config.interface)
+    use_container(is_in_container())
     logs.configure(config.log_level, config.log_format)
     logging.getLogger("asyncio").setLevel(logging.ERROR)  # its warnings are about errors that the agent handles
     asyncio.run(_run_and_exit(config))

@@ -19,7 +19,8 @@ import click
 from click.shell_completion import CompletionItem
 
 from wesher import messages
-from wesher.faults import use_sudo
+from wesher.faults import use_container, use_sudo
+from wesher.host.release import is_in_container
 from wesher.host.signals import obey_stop_signals
 from wesher.messages import UserError, fill_standard_descriptors
 from wesher.options import parse_cluster_key, unquote_variables
@@ -161,6 +162,8 @@ def main() -> NoReturn:
         if command in _COMMANDS_WITH_CLUSTER_KEY:
             restart_without_key()
         obey_stop_signals(is_daemon=command in _DAEMON_COMMANDS)  # after the exec, which would drop a handled signal
+        if is_in_container():
+            _adapt_to_container(command)
         cli.main(prog_name="wesher", standalone_mode=False)
     except getattr(click.exceptions, "NoArgsIsHelpError", ()) as error:  # click 8.1 prints the help itself
         click.echo(error.format_message(), err=True)
@@ -178,6 +181,14 @@ def main() -> NoReturn:
             raise
         _exit_with_error(_handle_system_error(error), 1)
     sys.exit(0)
+
+
+def _adapt_to_container(command: str) -> None:
+    """Word all fixes for containers, and raise CommandError if the command only works on a host."""
+    from wesher.cli.container import refuse_host_command  # noqa: PLC0415 - a host never needs it
+
+    use_container(True)
+    refuse_host_command(command, sys.argv[2:])
 
 
 def extract_cluster_key(

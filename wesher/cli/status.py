@@ -36,6 +36,7 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
+from wesher.host.release import is_in_container
 from wesher.messages import UserError
 from wesher.options import GUESTS_FILE
 from wesher.text import (
@@ -282,6 +283,10 @@ def leave(daemon: Daemon) -> None:
     from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root  # noqa: PLC0415
     from wesher.owner.reminders import remind_of_own_approval  # noqa: PLC0415
 
+    if is_in_container():
+        from wesher.cli.container import refuse_to_leave_while_running  # noqa: PLC0415
+
+        refuse_to_leave_while_running(daemon)
     next_boot = NextBoot.read(daemon)
     reminders = remind_of_own_approval(daemon, next_boot.key_dir)
     failure = None

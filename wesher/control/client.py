@@ -22,6 +22,7 @@ from wesher.bounded_json import WrongForm, parse_json
 from wesher.control.answers import Failure
 from wesher.control.socket import connect_control_socket
 from wesher.faults import get_interface_option
+from wesher.host.release import is_in_container
 from wesher.messages import CommandError, UserError
 
 _REQUEST_TIMEOUT_S: Final = 10.0  # for a whole query: connection, request and answer
@@ -128,11 +129,13 @@ def _translate_errors(socket_path: str, timeout_s: float) -> Iterator[None]:
     try:
         yield
     except (FileNotFoundError, ConnectionRefusedError):
-        raise DaemonNotRunning(
-            f"no daemon is listening on {socket_path}; start it with: wesher{get_interface_option()}"
-        ) from None
+        fix = f"start it with: wesher{get_interface_option()}"
+        if is_in_container():
+            fix = "run this in the agent's container, or see that container's log"
+        raise DaemonNotRunning(f"no daemon is listening on {socket_path}; {fix}") from None
     except PermissionError:
-        raise ControlSocketError(f"permission denied for {socket_path}; use sudo, or join the socket's group") from None
+        fix = "run this as the container's own user" if is_in_container() else "use sudo, or join the socket's group"
+        raise ControlSocketError(f"permission denied for {socket_path}; {fix}") from None
     except (TimeoutError, BlockingIOError):
         raise ControlSocketError(
             f"no answer from {socket_path} within {timeout_s:g} s; check the daemon's log, or restart it"

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from wesher.host.programs import find_program, run_program
+from wesher.host.release import is_in_container
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
 _UFW: Final = "/etc/ufw/ufw.conf"
@@ -38,6 +39,8 @@ def suggest_firewall_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], b
         for family, chain in chains or [("inet", "filter input")]  # Debian's /etc/nftables.conf has this chain
         for ports in (f"tcp dport {gossip}", f"udp dport {{ {gossip}, {tunnels} }}")
     )
+    if is_in_container():
+        return f"{commands}  # on the host, or the equivalent: a container can't see which firewall its host uses"
     return f"{commands}  # until the next boot, unless you add them to /etc/nftables.conf"
 
 

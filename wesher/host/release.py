@@ -18,6 +18,12 @@ def find_release() -> str | None:
     return directory if os.path.isfile(f"{directory}/build-id") else None
 
 
+def is_in_container() -> bool:
+    """Return whether this is one of the images in dist/container. The engines' own markers won't do, because a system
+    container has them too, and there wesher is installed as on any host."""
+    return os.path.exists(f"{ROOT}/container")
+
+
 def restrict_bundled_glibc() -> None:
     """Keep a release from loading the host's NSS modules (systemd, sss, myhostname, ...), whatever nsswitch.conf says.
 

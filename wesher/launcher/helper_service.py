@@ -19,8 +19,9 @@ from privhelper import log as logs
 from privhelper.policy import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from wesher import messages
-from wesher.faults import Fault, use_interface
+from wesher.faults import Fault, use_container, use_interface
 from wesher.host.files import umask
+from wesher.host.release import is_in_container
 from wesher.host.signals import obey_stop_signals
 from wesher.host.users import (
     CHOWN,
@@ -51,6 +52,7 @@ log = logging.getLogger("helper")
 
 def main() -> NoReturn:
     obey_stop_signals(is_daemon=True)
+    use_container(is_in_container())
     arguments = parse_arguments(sys.argv[1:], os.environ)
     try:
         launch_helper(arguments)

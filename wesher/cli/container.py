@@ -1,0 +1,57 @@
+"""What to do instead of the commands that manage a host, when they are run in one of wesher's containers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from wesher.control.answers import NodeStatus
+from wesher.control.client import ControlSocketError, DaemonNotRunning
+from wesher.control.daemon import Daemon
+from wesher.host.programs import find_program
+from wesher.host.running_helper import find_helper
+from wesher.messages import CommandError
+from wesher.options import OPTIONS_BY_NAME
+
+_LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave)"
+
+_REFUSALS: Final = {
+    "gateway": "this image cannot set up forwarding; run the image `gateway` (docs/guides/containers.md#as-a-gateway)",
+    "guest": "a container cannot serve guests; use a node that has wesher installed on its host",
+    "join": (
+        "a container cannot change its own settings; turn the token into files with `join --files`, then recreate "
+        "wesher's containers with them (docs/guides/containers.md#add-a-node)"
+    ),
+    "set": (
+        "a container takes its settings from its environment; recreate wesher's containers with the new value of "
+        "{variables}"
+    ),
+    "uninstall": f"a container cannot remove itself; {_LEAVE}",
+}
+
+
+def refuse_host_command(command: str, arguments: Sequence[str]) -> None:
+    """Raise CommandError if `command` can't do its job in this container."""
+    names = [argument.partition("=")[0].removesuffix("+") for argument in arguments]
+    if command not in _REFUSALS or "--help" in names or "-h" in names:
+        return
+    if (command == "join" and "--files" in names) or (command == "gateway" and find_program("nft")):
+        return
+    variables = ", ".join(OPTIONS_BY_NAME[name].env_var for name in names if name in OPTIONS_BY_NAME)
+    raise CommandError(_REFUSALS[command].format(variables=variables or "a variable (docs/reference/options.md)"))
+
+
+def refuse_to_leave_while_running(daemon: Daemon) -> None:
+    """Raise CommandError if this container belongs to a running node. Any other may still unblock the addresses."""
+    if find_helper(daemon.interface) is not None or _is_listening(daemon):
+        raise CommandError(f"the container engine would restart this node, and it would rejoin; to leave, {_LEAVE}")
+
+
+def _is_listening(daemon: Daemon) -> bool:
+    try:
+        with suppress(ControlSocketError, CommandError):  # it is starting, or busy
+            daemon.get(NodeStatus)
+    except DaemonNotRunning:
+        return False
+    return True
