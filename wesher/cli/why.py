@@ -12,7 +12,7 @@ from wesher.cli.status import EXIT_DEGRADED, is_guest
 from wesher.cli.terminal import show_text, style_line
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.echo import measure_round_trip
+from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer
 from wesher.diagnosis.paths import describe_path, try_direct_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
@@ -89,7 +89,8 @@ def ping(node: str | None, daemon: Daemon) -> None:
     if wanted and peers[0].gossip_addr and not peers[0].is_hidden:
         outer = peers[0].gossip_addr.ip
         answer = Proof(measure_round_trip(outer) or peers[0].rtt_ms)
-        click.echo(f"{wanted} outside the tunnel ({outer}): {_describe_proof(answer)}")
+        result = _describe_proof(answer) if answer.works or can_ping(outer) else f"not tested: {describe_ping_ban()}"
+        click.echo(f"{wanted} outside the tunnel ({outer}): {result}")
     broken = [name for name, proof in proofs.items() if not proof.works]
     if broken:
         raise CommandError(

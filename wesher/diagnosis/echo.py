@@ -62,6 +62,19 @@ def measure_round_trip(
     return times_ms[-1] if times_ms else None
 
 
+def can_ping(address: Address) -> bool:
+    """Return whether this process may send echo requests. If not, silence says nothing about `address`."""
+    try:
+        _open_socket(_ICMP[address.version]).close()
+    except OSError:
+        return False
+    return True
+
+
+def describe_ping_ban() -> str:
+    return f"group {os.getegid()} may not send pings here (see net.ipv4.ping_group_range)"
+
+
 def _open_socket(icmp: _Icmp) -> socket.socket:
     """Open a ping socket if net.ipv4.ping_group_range allows it, or else a raw one, which takes CAP_NET_RAW."""
     try:

@@ -23,7 +23,7 @@ from wesher.control.answers import (
 )
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_contacts_as_agent
-from wesher.diagnosis.echo import measure_round_trip
+from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.health import (
     StatusFault,
@@ -197,6 +197,7 @@ class TunnelExaminer:
             return LocalTests(
                 route_source=find_source_address(overlay) if overlay else None,
                 proof=proofs[peer.name],
+                ping_ban=describe_ping_ban() if overlay and not can_ping(overlay) else "",
                 tunnel_ms=tunnel_ms,
                 full_size_ms=full_size_ms,
                 named_addr=resolve(peer.name.raw),

@@ -51,6 +51,7 @@ class LocalTests:
     answers_echo     whether the far end answers ping outside the tunnel
     route_source     the source address that this host picks for the far overlay address; None without a route
     proof            whether the tunnel works
+    ping_ban         why this process can't send pings, or empty if it can
     tunnel_ms        round-trip time of a ping through the tunnel; None without an answer
     full_size_ms     the same for a packet as large as the tunnel's MTU
     named_addr       what the far end's name resolves to on this host
@@ -60,6 +61,7 @@ class LocalTests:
     answers_echo: bool = False
     route_source: Address | None
     proof: Proof
+    ping_ban: str = ""
     tunnel_ms: float | None
     full_size_ms: float | None
     named_addr: str | None
@@ -271,6 +273,8 @@ def _check_tunnel(facts: TunnelFacts) -> Step:
         return broken(found, f"no response through {relay}: " if found is facts.relay_fault else "")
     if near.state == "failed":
         return unknown(f"no response through the tunnel because {far.name} has failed")
+    if local.proof.works and local.ping_ban:  # its firewall may be dropping nothing but gossip
+        return unknown(f"packets are arriving at both ends, but only a ping could show more, and {local.ping_ban}")
     if local.proof.works:
         return broken(Fault.TUNNELLED_DROPPED(name=far.name, interface=facts.interface))
     if local.outer is not None and local.outer.is_wireguard_port_closed:
@@ -305,6 +309,8 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
     local = facts.local
     if local is None:
         return unknown(f"only {facts.near.name} itself can test this")
+    if local.ping_ban:
+        return unknown(f"not tested because {local.ping_ban}")
     if local.tunnel_ms is None:
         reason = "" if local.proof.answer_ms is None else f"; its firewall may drop pings from {facts.interface}"
         return unknown(f"not tested because {facts.far.name} is not responding to ping{reason}")

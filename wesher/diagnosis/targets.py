@@ -24,10 +24,10 @@ from typing import Final
 
 from wesher.control.answers import ListedMember, ListedRoute, ListedSubnet, MemberList, NodeStatus
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.echo import measure_round_trip
+from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.examiner import TunnelExaminer, resolve
 from wesher.diagnosis.steps import Step, StepState, broken, find_cause, good, unknown
-from wesher.faults import Fault
+from wesher.faults import Diagnosis, Fault
 from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError
 from wesher.options import DISCARD_PORT, parse_join
@@ -126,7 +126,7 @@ def _examine_own_subnet(status: NodeStatus, route: ListedRoute, target: Endpoint
         steps["health check"] = good(f"{route.health_check} passes the health check")
     silence = Fault.HOST_SILENT(endpoint=target.ip, error=os.strerror(errno.ETIMEDOUT), name=target.ip)
     answer = _probe_host(target)
-    return steps | {"connection": answer or broken(silence)}
+    return steps | {"connection": answer or _judge_silence(target, silence)}
 
 
 def _examine_accepted_subnet(
@@ -163,8 +163,9 @@ def _examine_accepted_subnet(
         steps["route"] = broken(Fault.OTHER_ROUTE(address=target.ip, interface=status.node.interface, path=path))
     if answer is not None:
         return steps | {"connection": answer}
-    forbidden = examiner.find_forbidding_rule(gateway, target.port, str(target if target.port else target.ip))
-    return steps | {"connection": broken(forbidden or Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
+    if forbidden := examiner.find_forbidding_rule(gateway, target.port, str(target if target.port else target.ip)):
+        return steps | {"connection": broken(forbidden)}
+    return steps | {"connection": _judge_silence(target, Fault.NETWORK_HOST_SILENT(address=target.ip, name=gateway))}
 
 
 def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
@@ -174,6 +175,13 @@ def _summarize_tunnel(steps: Mapping[str, Step]) -> Step:
         cause = find_cause(steps)
         return tunnel or unknown("not tested") if cause is None else broken(cause)
     return size if size.state is StepState.BROKEN else tunnel
+
+
+def _judge_silence(target: Endpoint, fault: Diagnosis) -> Step:
+    """Return the step for a host that `_probe_host` got no answer from. Many hosts answer nothing but a ping."""
+    if target.port or can_ping(target.ip):
+        return broken(fault)
+    return unknown(f"not tested because {describe_ping_ban()}; add a TCP port to the address to test that instead")
 
 
 def _probe_host(target: Endpoint) -> Step | None:

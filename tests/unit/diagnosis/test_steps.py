@@ -223,6 +223,13 @@ def test_no_remedy_names_an_address_that_is_not_proven(facts):
     assert str(ROUTER) not in str(steps)
 
 
+def test_a_ping_that_could_not_be_sent_is_no_evidence_against_the_other_node():
+    """Its firewall may drop the gossip port in the tunnel and still answer pings."""
+    unanswered = {"proof": Proof(None, arrives=True, comes_back=True), "tunnel_ms": None, "full_size_ms": None}
+    assert find_cause(examine(change(**unanswered))).fault is Fault.TUNNELLED_DROPPED
+    assert find_cause(examine(change(**unanswered, ping_ban="no pings"))) is None
+
+
 @pytest.mark.guards("F-76")
 def test_a_name_in_a_command_is_one_argument_for_the_shell():
     """The user pastes the command."""
