@@ -47,6 +47,7 @@ services:
       - line:/run/wesher-priv:ro
       - run:/run/wesher
       - state:/var/lib/wesher
+      - { type: bind, source: /etc/hosts, target: /etc/hosts, read_only: true, bind: { create_host_path: false } }
 
   # Only needed if the kernel has no WireGuard. It drops NET_ADMIN once it has created the interface.
   # wireguard-go:

@@ -72,6 +72,7 @@ services:
       - line:/run/wesher-priv:ro
       - run:/run/wesher
       - state:/var/lib/wesher
+      - { type: bind, source: /etc/wesher/hosts, target: /etc/hosts, read_only: true, bind: { create_host_path: false } }
 
   # Your application, which can reach the other nodes by name.
   # application:

@@ -129,6 +129,7 @@ spec:
             - { name: line, mountPath: /run/wesher-priv, readOnly: true }
             - { name: run, mountPath: /run/wesher }
             - { name: state, mountPath: /var/lib/wesher }
+            - { name: hosts, mountPath: /etc/hosts, readOnly: true }
             - { name: cluster-key, mountPath: /run/secrets/wesher, readOnly: true }
       volumes:
         - { name: line, emptyDir: { medium: Memory, sizeLimit: 1Mi } }

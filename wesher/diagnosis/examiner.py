@@ -49,6 +49,8 @@ from wesher.diagnosis.steps import (
 from wesher.faults import Diagnosis, Fault
 from wesher.gateway.exits import read_exits
 from wesher.host.addresses import find_source_address
+from wesher.host.files import identify_file
+from wesher.host.release import is_in_container
 from wesher.host.users import Credentials
 from wesher.launcher.wireguard.link import find_rules_in_front
 from wesher.messages import CommandError, UserError
@@ -201,7 +203,13 @@ class TunnelExaminer:
                 tunnel_ms=tunnel_ms,
                 full_size_ms=full_size_ms,
                 named_addr=resolve(peer.name.raw),
+                has_other_hosts_file=self._has_other_hosts_file(),
             )
+
+    def _has_other_hosts_file(self) -> bool:
+        """Return whether this is a container that doesn't share the hosts file to which the helper writes."""
+        written = self._daemon.settings.find("hosts-file-id") if is_in_container() else None
+        return written not in (None, identify_file("/etc/hosts"))
 
     def _add_outer_probe(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
         """Probe the peer's gossip port outside the tunnel, and return a copy of `tests` with the results."""

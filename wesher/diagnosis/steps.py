@@ -55,6 +55,7 @@ class LocalTests:
     tunnel_ms        round-trip time of a ping through the tunnel; None without an answer
     full_size_ms     the same for a packet as large as the tunnel's MTU
     named_addr       what the far end's name resolves to on this host
+    has_other_hosts_file    whether that answer came from a container's own hosts file, and so means nothing
     """
 
     outer: EndpointResult | None = None
@@ -65,6 +66,7 @@ class LocalTests:
     tunnel_ms: float | None
     full_size_ms: float | None
     named_addr: str | None
+    has_other_hosts_file: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -331,6 +333,8 @@ def _check_name(facts: TunnelFacts) -> Step:
         return broken(facts.hosts_refusal, f"the hosts file has no entry for {far.name}: ")
     if local is None:
         return unknown(f"only {facts.near.name} itself can resolve the name")
+    if local.has_other_hosts_file:
+        return unknown("not tested because this container doesn't have the helper's hosts file mounted at /etc/hosts")
     if local.named_addr == str(facts.far_addr):
         return good(f"{far.name} resolves to {facts.far_addr}")
     return unknown(f"{far.name} resolves to {local.named_addr or 'nothing'} here, not to its overlay address")

@@ -14,6 +14,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
 
+def identify_file(path: str) -> str:
+    """Return a text that is the same for a file under all its paths and mounts, or "" if it is missing."""
+    try:
+        info = os.stat(path)
+    except OSError:
+        return ""
+    return f"{info.st_dev}:{info.st_ino}"
+
+
 def read_text(path: str) -> str:
     """Return the text of a file with its line endings untouched, or "" if there is no such file."""
     try:

@@ -19,6 +19,7 @@ from privhelper.protocol import Backend
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
 from wesher import messages
+from wesher.host.files import identify_file
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.running_helper import publish_settings
 from wesher.host.syscalls import make_memfd
@@ -193,6 +194,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
         "hosts-suffix": pinned.hosts_suffix,
         "key-dir": config.key_dir,
         "digest": config.digest,
+        "hosts-file-id": identify_file(pinned.hosts_file),
     }
     if pinned.accept_routes:
         settings["accept-routes"] = describe_value(pinned.accept_routes)
