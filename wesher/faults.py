@@ -75,7 +75,8 @@ class Fault(Enum):
         "run the same version of the Go wesher on all nodes, or replace it with this wesher")
     KERNEL_REFUSED = "the kernel refused the request {word}: {error}", "wesher retries every few seconds"
     HOSTS_NOT_WRITTEN = "the hosts file cannot be written: {error}", _MAKE_WRITABLE
-    HOSTS_REPLACED = "the hosts file has been replaced", "to write names to the new file, [restart]"
+    HOSTS_REPLACED = ("the hosts file has been replaced",
+        "to write names to the new file, [restart], and then restart any container that still mounts the old one")
     HOSTS_NOT_OPENED = ("node names are not being written because the hosts file could not be opened at startup",
         "fix the problem that `sudo wesher check` reports, then [restart]")
     STATE_NOT_WRITTEN = "state file {path} cannot be written: {error}", _MAKE_WRITABLE
@@ -395,6 +396,8 @@ class Fault(Enum):
     SAVED_ACCESS_RULES = (
         "{path} contains a copy of the access rules, which blocks newer nodes after a firewall reload",
         "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")
+    HOSTS_MOUNT_STALE = ("names are out of date in containers that mounted the hosts file before it was replaced",
+        "restart these containers: {containers}")
     ACCEPTS_UNSIGNED = ("unsigned=all admits anyone who has the cluster key, even without the owner's approval",
         "rerun the interrupted `wesher-owner init` or, if all nodes are approved, [without --unsigned]")
     FEW_ANSWERS = ("this node is receiving too few replies (health score {number})",
