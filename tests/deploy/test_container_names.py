@@ -34,11 +34,13 @@ tar -ch $programs $libraries | $0 import --change 'CMD ["/usr/bin/sleep", "1d"]'
 """
 
 
+@pytest.mark.cures("HOSTS_MOUNT_STALE")
 @pytest.mark.parametrize("engine", PACKAGES)
 def test_a_running_container_follows_the_names(
     engine: str, factory: MachineFactory, releases: Path, layers: Callable[..., Layers]
 ) -> None:
-    """It also keeps them through a restart of wesher. Without the option, a container knows no node that joins."""
+    """It also keeps them through a restart of wesher. Without the option, a container knows no node that joins.
+    Once the host's file has been replaced, `status --check` names the container that needs a restart."""
     command = pages.CONTAINERS.find("sudo docker run").replace("sudo docker", engine)
     with Lab(2) as lan, boot_with_packages(factory, releases, layers(RUN), PACKAGES[engine], NESTING) as machine:
         _, member = lan.nodes
@@ -65,5 +67,15 @@ def test_a_running_container_follows_the_names(
         assert look_up(following) == set()
         machine.run_ok("systemctl", "start", "wesher")
         until(lambda: look_up(following), 30, "the name is back")
+
+        machine.run_ok("sed", "-i", "1i # edited", "/etc/hosts")
+        machine.run_ok("systemctl", "restart", "wesher-privhelper")  # as it would by itself within 30 s
+        until(lambda: following[:12] in machine.run("wesher", "status", "--check").out, 30, "the container is named")
+        (line,) = machine.run("wesher", "status", "--check").out.splitlines()
+        assert plain[:12] not in line
+        machine.run_ok(engine, "restart", "--time=0", line.split()[-1])
+        machine.run_ok("wesher", "status", "--check")
+        assert look_up(following)
+
         member.wesher("leave")
         until(lambda: not look_up(following), 30, "the name has left with its node")

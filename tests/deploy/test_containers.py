@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import json
 import re
+import signal
+import subprocess
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +20,8 @@ from tests.e2e.mesh import (
     CLUSTER_KEY_TEXT,
     HELPER_UID,
     INTERFACE,
+    KEY_FILE,
+    USERS,
     closed_addresses,
     has_only_a_bare_link,
     managed_names,
@@ -28,6 +32,7 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Lab, Node, Pinging, pages, until
 from tests.lab.owner import Owner
+from tests.lab.until import bound
 
 pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the images
 
@@ -347,47 +352,128 @@ def split_commands(block: str) -> list[str]:
     return [line.removeprefix("sudo ") for line in block.replace("\\\n", "").splitlines()]
 
 
+def run(machine: Machine, commands: str) -> str:
+    """Run commands of the guide, and return their output."""
+    script = "\n".join(("export TMPDIR=/tmp", *split_commands(commands)))
+    return machine.node.run("sh", "-ec", script, timeout=bound(60)).stdout
+
+
+def start_as_documented(machine: Machine, helper_options: str = "", agent_options: str = "") -> None:
+    """Start the guide's containers, with wireguard-go, and wait until the agent answers."""
+    run(machine, pages.CONTAINERS.find("sudo podman run -d --name wesher-wireguard-go"))
+    until(lambda: INTERFACE in machine.node.links(), 20, "wireguard-go has made its link")
+    commands = split_commands(pages.CONTAINERS.find("sudo podman run -d --name wesher-helper"))
+    added = f"--volume wesher-wireguard:/run/wireguard {helper_options}", agent_options
+    for command, options in zip(commands, added, strict=True):
+        words, _, image = command.rpartition(" ")
+        run(machine, f"{words} {options} {image}")
+    until(lambda: wesher(machine, "status").returncode == 0, 20, "the agent answers")
+
+
+def wesher(machine: Machine, *words: str) -> subprocess.CompletedProcess[str]:
+    """Run a command in the guide's container for the agent."""
+    return machine.inside("wesher-agent", "wesher", *words)
+
+
 def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[int], list[Machine]]) -> None:
     """They are used as they are, except for wireguard-go. The second machine joins with a token."""
     first, second = machines(2)
-
-    def run(machine: Machine, command: str) -> str:
-        return machine.node.run("sh", "-c", f"TMPDIR=/tmp; export TMPDIR; {command}", timeout=60).stdout
-
-    (wireguard,) = split_commands(pages.CONTAINERS.find("sudo podman run -d --name wesher-wireguard-go"))
-    helper, agent = split_commands(pages.CONTAINERS.find("sudo podman run -d --name wesher-helper"))
-    helper = helper.replace(" --volume ", " --volume wesher-wireguard:/run/wireguard --volume ", 1)
-    (invite,) = split_commands(pages.CONTAINERS.find("sudo podman exec"))
+    start_as_documented(first)
+    first.podman("healthcheck", "run", "wesher-agent")
+    token = run(first, pages.CONTAINERS.find("sudo podman exec")).strip()
     mkdir, join = split_commands(pages.CONTAINERS.find("sudo mkdir -p /etc/wesher"))
-
-    def provide_wireguard(machine: Machine) -> None:
-        run(machine, wireguard)
-        until(lambda: INTERFACE in machine.node.links(), 20, "wireguard-go has made its link")
-
-    provide_wireguard(first)
-    for command in (helper, agent):
-        run(first, command)
-    until(lambda: run(first, "podman exec wesher-agent wesher status"), 20, "the first member is up")
-    token = run(first, invite).strip()
-    run(second, mkdir)
-    run(second, f"echo {token} | {join.replace(' -it ', ' -i ')}")
-    provide_wireguard(second)
-    for command, image in ((helper, "wesher-helper"), (agent, "wesher-agent")):
-        (options,) = re.findall(
-            rf"^\| {image.removeprefix('wesher-')} \| `(--env-file .*)` \|$", pages.CONTAINERS.read(), re.MULTILINE
-        )
-        run(second, f"{command.removesuffix(image)} {options} {image}")
+    run(second, f"{mkdir}; echo {token} | {join.replace(' -it ', ' -i ')}")
+    start_as_documented(second, *re.findall(r"(?m)^\| (?:helper|agent) \| `(.*)` \|$", pages.CONTAINERS.read()))
     await_mesh(first, second)
 
-    (leave,) = split_commands(pages.CONTAINERS.find("sudo podman stop"))
-    run(first, leave)
+    stop, remove = split_commands(pages.CONTAINERS.find("sudo podman stop"))
+    run(first, stop)
     until(lambda: not managed_names(second.node), 5, "the other node has removed its name")
     assert {} == managed_names(first.node)
     assert first.get_output("wesher-helper") == ""
+    run(first, remove)
+    assert first.podman("ps", "--all", "--format={{.Names}}").stdout.split() == ["wesher-wireguard-go"]
     assert closed_addresses(first.node) == 1
-    (open_addresses,) = split_commands(pages.CONTAINERS.find("sudo podman run --rm"))
-    assert "addresses are unblocked" in run(first, open_addresses)
+    assert "addresses are unblocked" in run(first, pages.CONTAINERS.find("sudo podman run --rm"))
     assert closed_addresses(first.node) == 0
+
+
+@pytest.fixture
+def documented(machines: Callable[[int], list[Machine]]) -> tuple[Machine, Node]:
+    """Return a machine with the guide's containers, and another node of its mesh that has no containers."""
+    machine, other = machines(2)
+    start_as_documented(machine)
+    other.node.write(KEY_FILE, wesher(machine, "key", "show").stdout.encode())
+    other.node.start("--user", USERS, "--cluster-key-file", KEY_FILE, "--join", machine.node.address)
+    await_mesh(machine, other)
+    return machine, other.node
+
+
+def explain(machine: Machine, target: str) -> dict[str, tuple[str, str]]:
+    """Return the state and the text of each step of `wesher why` that isn't ok."""
+    steps = json.loads(wesher(machine, "why", "--json", target).stdout)["steps"]
+    return {step["step"]: (step["state"], step["text"]) for step in steps if step["state"] != "ok"}
+
+
+def test_why_blames_no_other_node_for_what_its_container_cannot_do(documented: tuple[Machine, Node]) -> None:
+    """The other node has joined after the containers started, so only the host's file has its name."""
+    machine, other = documented
+    steps = explain(machine, other.name)
+    assert [*steps] == ["packet size"]
+    assert "ping_group_range" in steps["packet size"][1]
+    assert other.name not in steps["packet size"][1]
+    assert [wesher(machine, *words).returncode for words in (("ping", other.name), ("status", "--check"))] == [0, 0]
+
+    run(machine, pages.CONTAINERS.find("sudo sysctl"))
+    assert explain(machine, other.name) == {}
+
+    # The engine gives this container a copy of the host's file, which has the name now but won't follow the mesh.
+    volumes = ("--volume=wesher-line:/run/wesher-priv:ro", "--volume=wesher-run:/run/wesher")
+    answer = machine.podman("run", "--rm", "--network=host", *volumes, "wesher-agent", "why", "--json", other.name)
+    assert [step["step"] for step in json.loads(answer.stdout)["steps"] if step["state"] != "ok"] == ["name"]
+
+
+def test_why_calls_a_host_in_a_subnet_silent_only_after_a_ping(machines: Callable[[int], list[Machine]]) -> None:
+    (machine,) = machines(1)
+    machine.node.inside.ip("link add lan0 type bridge", "address add 172.20.7.1/24 dev lan0", "link set lan0 up")
+    start_as_documented(machine, agent_options="--env WESHER_ROUTES=172.20.7.0/24")
+    assert explain(machine, "172.20.7.9")["connection"][0] == "unknown"
+    run(machine, pages.CONTAINERS.find("sudo sysctl"))
+    assert explain(machine, "172.20.7.9")["connection"][0] == "broken"
+
+
+def test_a_command_for_hosts_changes_nothing_and_says_what_to_do(machines: Callable[[int], list[Machine]]) -> None:
+    """Neither sudo nor a writable file system would help, and after `leave` the engine would restart the node."""
+    (machine,) = machines(1)
+    start_as_documented(machine)
+    before = machine.pid("wesher-agent"), machine.pid("wesher-helper")
+    for container, command, advice in (
+        ("wesher-agent", "set mtu=1300", "WESHER_MTU"),
+        ("wesher-helper", "set accept-routes+=192.168.7.0/24", "WESHER_ACCEPT_ROUTES"),
+        ("wesher-agent", "set", "environment"),
+        ("wesher-agent", "leave", "#upgrade-or-leave"),
+        ("wesher-helper", "leave", "#upgrade-or-leave"),
+        ("wesher-helper", "uninstall", "#upgrade-or-leave"),
+        ("wesher-agent", "join", "--files"),
+        ("wesher-agent", "guest add phone", "host"),
+        ("wesher-agent", "gateway", "#as-a-gateway"),
+        ("wesher-helper", "status", "agent's container"),
+    ):
+        done = machine.inside(container, "wesher", *command.split())
+        assert (done.returncode != 0, done.stdout, advice in done.stderr) == (True, "", True), (command, done.stderr)
+        assert "sudo" not in done.stderr
+    assert wesher(machine, "set", "--help").returncode == 0
+    assert wesher(machine, "status").returncode == 0
+    assert before == (machine.pid("wesher-agent"), machine.pid("wesher-helper"))
+
+
+def test_a_restart_of_the_containers_takes_up_a_replaced_hosts_file(documented: tuple[Machine, Node]) -> None:
+    machine, other = documented
+    machine.node.run("sed", "-i", f"/\t{other.name}\t/d", "/etc/hosts")
+    until(lambda: "restart wesher's containers" in wesher(machine, "status", "--check").stdout, 40, "it is reported")
+    machine.podman("restart", "wesher-helper", "wesher-agent")
+    until(lambda: other.name in managed_names(machine.node), 30, "the new file has the name")
+    until(lambda: wesher(machine, "status", "--check").returncode == 0, 30, "nothing is reported any more")
 
 
 def quadlet(name: str) -> list[str]:
@@ -505,6 +591,63 @@ def test_one_container_can_run_the_launched_layout(machines: Callable[[int], lis
     first.node.run("kill", wireguard)
     assert first.wait_for_end("wesher", 15)[0] == 1
     assert "ERROR helper: wireguard-go has exited; stopping the helper" in first.get_output("wesher")
+
+
+# --- stopping during startup ------------------------------------------------------------------------------------------
+
+# Start the container $1, and send it its stop signal as soon as the file $2 of its process in /proc matches $3.
+STOP_AT = """
+export TMPDIR=/tmp
+podman init "$1"
+read -r pid signal <<<"$(podman inspect --format '{{.State.Pid}} {{.Config.StopSignal}}' "$1")"
+podman start "$1" &
+until grep -qzE -e "$3" "/proc/$pid/$2"; do test -e "/proc/$pid"; done
+kill -"$signal" "$pid"
+wait
+"""
+PHASES = {
+    "Python starts": ("cmdline", "/python$"),
+    "the launcher is loading": ("maps", "_prctl"),
+    "the launcher has made way": ("cmdline", "^(wesher.agent|privhelper)$"),
+}
+
+
+def stop_during(phase: str, machine: Machine, name: str) -> int:
+    """Start a stopped container, signal it in this phase, and return its exit status."""
+    machine.node.run("bash", "-ec", STOP_AT, "bash", name, *PHASES[phase], timeout=bound(30))
+    return machine.wait_for_end(name, 10)[0]
+
+
+@pytest.mark.parametrize("name", ["agent", "helper", "wesher"])
+def test_a_container_obeys_its_stop_signal_in_every_phase_of_its_start(
+    machines: Callable[[int], list[Machine]], name: str
+) -> None:
+    """Process 1 never gets a signal that it neither handles nor blocks, and the engine sends no second one."""
+    (machine,) = machines(1)
+    if name == "wesher":
+        start_single(machine)
+    else:
+        start_wireguard(machine, LIKE_DOCKER.user)
+        start_helper(machine, LIKE_DOCKER)
+    if name == "agent":
+        start_agent(machine)
+    machine.podman("stop", "--time=30", name)
+    assert machine.state(name) == "exited 0"
+    assert {phase: stop_during(phase, machine, name) for phase in PHASES} == dict.fromkeys(PHASES, 0)
+
+
+def test_the_other_containers_obey_their_stop_signal_too(machines: Callable[[int], list[Machine]]) -> None:
+    """The gateway's watcher has no handler of its own, however long it has been running."""
+    (machine,) = machines(1)
+    start_wireguard(machine, LIKE_DOCKER.user)
+    machine.podman("stop", "wireguard-go")
+    assert stop_during("Python starts", machine, "wireguard-go") == 0
+
+    watch = ("--name=gateway", "--privileged", "--network=host", "wesher-gateway", "--watch", "--routes=192.168.7.0/24")
+    machine.podman("run", "-d", *watch)
+    until(lambda: "may reach" in machine.get_output("gateway"), 20, "it has set up forwarding")
+    machine.podman("stop", "--time=30", "gateway")
+    assert machine.state("gateway") == f"exited {128 + signal.SIGTERM}"
 
 
 # --- errors for missing options ---------------------------------------------------------------------------------------
