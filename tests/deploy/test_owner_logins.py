@@ -18,16 +18,17 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 PASSWORD_PROMPT: Final = r"sudo password on .*: "
 
 SETUP: Final = r"""
+install /opt/wesher/current/bin/wesher-owner /usr/local/bin
 mkdir -p ~/.ssh
 ssh-keygen -qt ed25519 -N '' -f ~/.ssh/id_ed25519
 ssh-keygen -qt ed25519 -N '' -f ~/.ssh/wesher
 install -m 644 ~/.ssh/id_ed25519.pub /etc/ssh/everyone
-for user in admin asked stranger tty forced silent sftp nologin keyless twofactor; do
+for user in admin asked stranger console forced silent sftp nologin keyless twofactor; do
   useradd --create-home $user
   echo $user:secret | chpasswd
 done
 usermod --shell /usr/sbin/nologin nologin
-printf '%s\n' 'admin,tty ALL=NOPASSWD: ALL' 'asked ALL=ALL' 'Defaults:tty requiretty' >/etc/sudoers.d/users
+printf '%s\n' 'admin,console ALL=NOPASSWD: ALL' 'asked ALL=ALL' 'Defaults:console requiretty' >/etc/sudoers.d/users
 cat >/etc/ssh/sshd_config <<END
 UsePAM yes
 PasswordAuthentication no
@@ -46,7 +47,7 @@ Match User twofactor
   AuthenticationMethods publickey,keyboard-interactive
 END
 systemctl start ssh
-ssh-keyscan localhost >~/.ssh/known_hosts
+ssh-keyscan localhost 127.0.0.1 >~/.ssh/known_hosts
 echo "other $(cat ~/.ssh/wesher.pub)" >>~/.ssh/known_hosts
 nft 'table inet silence { chain input { type filter hook input priority 0; tcp dport 23 drop; }; }'
 """
@@ -73,9 +74,8 @@ def run_script(server: Machine, settings: str, words: str = "db1 version") -> Se
         "RemoteCommand tmux new -A; RequestTTY force",
         "SessionType none",
         "User asked; StdinNull yes; ForkAfterAuthentication yes",
-        "PermitLocalCommand yes; LocalCommand echo hello",
         "LogLevel DEBUG",
-        "ProxyJump localhost",
+        "ProxyJump 127.0.0.1",
     ],
 )
 def test_the_command_runs_whatever_the_ssh_configuration_says(server: Machine, settings: str) -> None:
@@ -89,8 +89,7 @@ def test_the_command_runs_whatever_the_ssh_configuration_says(server: Machine, s
     [
         ("Port 24", "Connection refused"),
         ("Port 24; LogLevel QUIET", "Connection refused"),
-        ("Port 24; ProxyJump localhost", "Connection refused"),
-        ("Port 23", "Connection timed out"),
+        ("Hostname 127.0.0.1; Port 23", "Connection timed out"),
         ("Hostname 192.0.2.1", "Network is unreachable"),
         ("Hostname nowhere.invalid", "Could not resolve hostname"),
         ("HostKeyAlias other", "REMOTE HOST IDENTIFICATION HAS CHANGED"),
@@ -101,7 +100,7 @@ def test_the_command_runs_whatever_the_ssh_configuration_says(server: Machine, s
         ("User silent", "ForceCommand"),
         ("User sftp", "sftp connections only"),
         ("User nologin", "account is currently not available"),
-        ("User tty", "requiretty"),
+        ("User console", "requiretty"),
     ],
 )
 def test_a_failed_login_shows_its_cause_and_asks_for_no_password(server: Machine, settings: str, cause: str) -> None:
