@@ -379,3 +379,21 @@ def test_add_takes_the_next_address_if_another_owner_has_given_the_first_away(ma
     )
     assert site.type("wesher-owner add db1 web1").status == 0
     assert status(site.servers["web1"])["node"]["overlay_addr"] == second
+
+
+@pytest.mark.parametrize(("is_running", "name"), [(True, "node1"), (False, "NAME")])
+def test_uninstalling_an_approved_node_says_to_revoke_it(
+    installed: Machine, way: Way, is_running: bool, name: str
+) -> None:
+    commands = """
+        ip link add host0 type veth peer name cable; ip link set cable up
+        ip address add 192.168.77.11/24 dev host0; ip link set host0 up
+        ssh-keygen -qt ed25519 -N '' -f /root/key
+        wesher set owner="$(cut -d ' ' -f 2 /root/key.pub)"
+        systemctl start wesher
+        wesher approve --owner-key /root/key
+    """
+    installed.run_ok("sh", "-ec", commands)
+    if not is_running:
+        installed.run_ok("systemctl", "stop", "wesher")
+    assert way.uninstall(installed).out.count(f"wesher-owner HOST revoke {name}\n") == 1
