@@ -46,7 +46,6 @@ def test_an_accepted_network_is_open_again_only_after_a_stop(layout: Layout, lab
     assert routes(node) == set()
 
 
-@pytest.mark.smoke
 def test_leave_opens_the_networks(lab: Lab) -> None:
     """Also after a crash, when no daemon answers."""
     node = lab.nodes[0]

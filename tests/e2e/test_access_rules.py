@@ -39,7 +39,6 @@ def find_open_ports(source: Node, target: Node) -> set[int]:
 
 
 @needs_lasting_tables
-@pytest.mark.smoke
 def test_the_rules_follow_a_join_raise_no_alarm_and_end_with_the_node(lab: Lab) -> None:
     database, web, other = lab.nodes
     for node, name in zip(lab.nodes, ("db1", "web1", "other1"), strict=True):

@@ -149,7 +149,6 @@ def test_a_node_that_finds_no_free_address_keeps_its_own_and_reports_the_problem
 STATIC = ("--overlay-net", str(IPV4), "--static-addresses")
 
 
-@pytest.mark.smoke
 def test_a_node_uses_the_address_that_the_operator_gives(make_lab: Callable[[int], Lab], layout: Layout) -> None:
     """All nodes have --static-addresses. A node without --address uses the address that follows from its name, or
     moves."""

@@ -63,7 +63,6 @@ def test_the_first_member_corrects_a_wrong_guess_of_the_first_node(make_lab: Cal
     assert "WARNING" not in again.stderr_text()
 
 
-@pytest.mark.smoke
 def test_a_node_announces_the_address_at_which_members_reach_it(
     make_lab: Callable[[int], Lab],
 ) -> None:

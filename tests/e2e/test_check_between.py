@@ -46,7 +46,6 @@ def test_a_check_names_the_port_that_a_contact_blocks(lab: Lab, begin: Begin) ->
     assert status(first)["mesh"]["size"] == 1
 
 
-@pytest.mark.smoke
 @with_and_without_owner
 def test_a_check_has_the_commands_that_open_the_ports_of_this_host(lab: Lab, begin: Begin) -> None:
     """A stateful firewall accepts answers, but drops the packets that a member sends first. After the commands, the

@@ -40,7 +40,6 @@ def test_a_machine_behind_a_router_needs_no_open_port(pair: tuple[Lab, Node, Nod
     assert check_join(machine, server).of("ok")["address"] == HIDDEN
 
 
-@pytest.mark.smoke
 def test_a_server_in_a_cloud_learns_its_public_address(pair: tuple[Lab, Node, Node]) -> None:
     """It sees only a private one. Its ports are open, and the check tests them at the public address."""
     lab, server, machine = pair

@@ -100,7 +100,6 @@ def test_a_check_reports_that_root_cannot_change_its_user(node: Node) -> None:
     assert last_words(node.start_program(*bare, wesher_command(), "--user", USERS)) == (1, checked.of("error")["users"])
 
 
-@pytest.mark.smoke
 def test_one_check_can_cover_helper_and_agent(node: Node) -> None:
     """For an installed service, the check gets these options."""
     node.write(KEY_FILE, CLUSTER_KEY_TEXT.encode())

@@ -34,7 +34,6 @@ def knows(node: Node, other: Node) -> bool:
     return f"{other.address}:7946" in [peer["gossip_addr"] for peer in status(node)["peers"]]
 
 
-@pytest.mark.smoke
 def test_servers_keep_their_private_ways_when_the_first_member_elsewhere_joins(lab: Lab) -> None:
     """They begin to announce public addresses, but this cloud drops packets from inside to these."""
     first, second, elsewhere = lab.nodes

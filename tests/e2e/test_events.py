@@ -72,7 +72,6 @@ def test_each_change_of_the_mesh_is_an_event(make_lab: Callable[[int], Lab]) -> 
         assert key not in watching.stdout_text()
 
 
-@pytest.mark.smoke
 def test_a_problem_is_an_event_and_the_command_ends_with_the_daemon(make_lab: Callable[[int], Lab]) -> None:
     """The state file cannot be written for a while. The node writes it when a member comes or goes."""
     first, second = make_lab(2).nodes

@@ -14,7 +14,6 @@ from wesher.control.answers import InvitationData
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 
-@pytest.mark.smoke
 @with_and_without_owner
 def test_a_neighbour_does_not_take_the_public_address_from_the_first_server(
     make_lab: Callable[[int], Lab], begin: Begin

@@ -116,7 +116,6 @@ def test_a_gateway_that_does_not_forward_withdraws_and_says_why(lab: Lab) -> Non
     until(lambda: not status(first)["problems"], 10, "the gateway is healthy again")
 
 
-@pytest.mark.smoke
 def test_restarts_lose_no_packet_for_a_network_and_change_no_gateway(lab: Lab) -> None:
     check_restarts(lab, start_split)
 

@@ -34,7 +34,6 @@ def rows(node: Node) -> dict[str, list[str | None] | None]:
     return {row["name"]: row["sees"] for row in graph(node)["observers"]}
 
 
-@pytest.mark.smoke
 def test_all_members_of_a_complete_mesh_see_each_other_and_have_had_handshakes(
     layout: Layout, make_lab: Callable[[int], Lab]
 ) -> None:

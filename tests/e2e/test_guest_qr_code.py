@@ -14,7 +14,6 @@ from tests.unit.cli.qr_reader import LIGHT, decode
 pytestmark = pytest.mark.root
 
 
-@pytest.mark.smoke
 def test_a_terminal_shows_the_settings_also_as_a_qr_code(make_lab: Callable[[int], Lab]) -> None:
     """If the terminal is too narrow for the code, nothing is changed."""
     (node,) = make_lab(1).nodes

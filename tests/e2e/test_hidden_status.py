@@ -22,7 +22,6 @@ def peer(node: Node, other: Node) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.smoke
 def test_a_firewall_that_lets_in_only_answers_lets_in_gossip_through_the_tunnels(lab: Lab) -> None:
     """Desktops often have such a firewall. It also looks at the packets that come out of the tunnels."""
     web1, web2, desk = lab.nodes

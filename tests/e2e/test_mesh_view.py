@@ -39,7 +39,6 @@ def list_contacts(found: dict[str, Any]) -> list[tuple[str, str]]:
     return [(contact["name"], contact["addr"]) for contact in found["contacts"]]
 
 
-@pytest.mark.smoke
 def test_a_machine_joins_at_the_first_address_that_accepts_a_connection(make_lab: Callable[[int], Lab]) -> None:
     """A token can have two addresses of one member. At home, the public one leads there. In this cloud, only the
     private one does. The member does not know its public address yet, and announces the other one."""

@@ -70,7 +70,6 @@ def ask(node: Node, address: str, path: str, method: str = "GET") -> tuple[str, 
 
 
 @pytest.mark.root
-@pytest.mark.smoke
 def test_the_port_serves_the_metrics_and_nothing_else(node: Node, layout: Layout) -> None:
     """Everyone who reaches it could otherwise read the cluster key."""
     layout.start(node, "--metrics", "[::1]:17946")

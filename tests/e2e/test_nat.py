@@ -42,7 +42,6 @@ def is_alive(node: Node, other: Node) -> bool:
     return states(node).get(other.name) == "alive"
 
 
-@pytest.mark.smoke
 def test_a_translated_node_is_a_normal_member_with_the_address_that_the_user_gives(
     make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:

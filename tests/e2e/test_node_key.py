@@ -67,7 +67,6 @@ def test_a_node_keeps_its_key_if_it_changes_to_the_other_layout_and_back(node: N
     assert node.run(*as_user(AGENT_UID), "cat", KEY, check=False).returncode != 0
 
 
-@pytest.mark.smoke
 def test_a_restarted_node_is_still_signed(make_lab: Callable[[int], Lab], layout: Layout) -> None:
     """Helper and agent check the signatures in their sandboxes."""
     nodes = first, second = make_lab(2).nodes

@@ -190,7 +190,6 @@ def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_p
     until(lambda: not managed_names(first), 10, "the tunnel is gone")
 
 
-@pytest.mark.smoke
 def test_a_node_with_a_new_key_replaces_the_former_one(make_lab: Callable[[int], Lab]) -> None:
     """The machine was installed again. The owner is asked, because an attacker could have the same wish."""
     first, second = nodes = make_lab(2).nodes

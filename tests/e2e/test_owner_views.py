@@ -71,7 +71,6 @@ def reports_nothing(node: Node) -> bool:
 
 
 @pytest.mark.cures("NOT_SIGNED_HERE", "NOT_SIGNED_YET", "NOT_SIGNED_UNPROVEN")
-@pytest.mark.smoke
 def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[[int], Lab]) -> None:
     """Its address is in the line, because it does not follow from the name."""
     first, new = make_lab(2).nodes

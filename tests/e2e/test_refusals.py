@@ -431,7 +431,6 @@ def test_an_existing_interface_is_never_taken_over(prepared: Node, command: tupl
     assert refusal(prepared, *command) == (1, expect(Fault.INTERFACE_EXISTS, name=INTERFACE))
 
 
-@pytest.mark.smoke
 def test_a_second_daemon_on_the_same_interface_is_refused(node: Node, layout: Layout) -> None:
     """The first daemon continues. Other ports and another runtime directory do not help the second."""
     layout.start(node)

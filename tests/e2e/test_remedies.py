@@ -31,7 +31,6 @@ def assert_whole(*machines: Machine) -> None:
 
 
 @pytest.mark.cures("INTERFACE_EXISTS", "CLUSTER_PORT_TAKEN")
-@pytest.mark.smoke
 def test_a_start_that_was_refused_works_after_the_remedy(make_lab: Callable[[int], Lab]) -> None:
     """A command removes the interface of another program. The other command shows the program that uses the port."""
     (node,) = make_lab(1).nodes

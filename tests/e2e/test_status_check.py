@@ -20,7 +20,6 @@ from wesher.faults import Fault
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
 
-@pytest.mark.smoke
 def test_a_node_reports_a_missing_hosts_file_and_a_contact_that_is_the_node_itself(
     make_lab: Callable[[int], Lab], layout: Layout
 ) -> None:

@@ -42,7 +42,6 @@ def name_with_address_of(name: str) -> str:
 
 
 @pytest.mark.guards("T-36", "C-83", "C-93")
-@pytest.mark.smoke
 def test_bad_members_harm_only_themselves(make_lab: Callable[[int], Lab]) -> None:
     """They have invalid metadata, an invalid key, a newline in the name, a taken address, or an address outside the
     net."""

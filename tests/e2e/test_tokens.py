@@ -100,7 +100,6 @@ def list_states(node: Node) -> dict[str, str]:
     return {member["name"]: member["state"] for member in ask(node, MemberList)["members"]}
 
 
-@pytest.mark.smoke
 @pytest.mark.cures("PEER_TOKEN_REVOKED")
 def test_a_token_admits_a_machine_until_it_is_revoked(make_lab: Callable[[int], Lab]) -> None:
     db1, web = nodes = make_lab(2).nodes

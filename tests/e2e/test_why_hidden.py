@@ -26,7 +26,6 @@ def homes(make_lab: Callable[[int], Lab]) -> tuple[Node, Node, Node, Router]:
     return server, laptop, desktop, router
 
 
-@pytest.mark.smoke
 def test_the_relay_of_a_healthy_tunnel_is_named(homes: tuple[Node, Node, Node, Router]) -> None:
     """No step is broken for any of them."""
     server, laptop, desktop, _ = homes
