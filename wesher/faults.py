@@ -239,6 +239,9 @@ class Fault(Enum):
     NO_WIREGUARD_GO = "wireguard-go is not running for interface {interface}", "[wireguard-go]"
     MODULES_REMOVED = "the modules for the running kernel are missing, probably because of an upgrade", "reboot"
     INTERFACE_EXISTS = "interface {name} already exists", "if no program needs it, run: sudo ip link del dev {name}"
+    INTERFACE_OF_SERVICE = ("interface {name} is reserved for the installed service, {unit}.service",
+        "use `sudo wesher join` to join a mesh, or `sudo systemctl enable --now {unit}` to start one; to run wesher by "
+        "hand instead, first run: sudo systemctl stop {provider}")
     INTERFACE_REFUSED = ("interface {name} cannot be created: Operation not permitted",
         "give this container its own network namespace, or start it as the host's root user")
     WIREGUARD_PORT_TAKEN = ("WireGuard's UDP port {port} cannot be used: {error}",

@@ -6,7 +6,7 @@ import pytest
 
 from tests.deploy.machine import Machine
 from tests.deploy.mesh import AGENT, HELPER, connect, main_pid, start_pair, start_peer, status
-from tests.deploy.releases import ROOT
+from tests.deploy.releases import ROOT, assert_one_error
 from tests.lab import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -149,3 +149,30 @@ def test_the_service_announces_the_address_at_which_others_reach_it(machine: Mac
     machine.run_ok("systemctl", "enable", "--now", "wesher")
     start_peer(machine)
     assert "192.168.77.1:7946" == status(machine)["node"]["gossip_addr"]
+
+
+def use_wireguard_go(machine: Machine) -> None:
+    """Start it as the installer does if the kernel has no WireGuard."""
+    connect(machine)
+    machine.run_ok("wesher", "set", "wireguard=userspace")
+    machine.run_ok("systemctl", "enable", "--now", "wesher-wireguard-go")
+
+
+@pytest.mark.cures("INTERFACE_OF_SERVICE")
+def test_a_bare_wesher_on_an_installed_host_points_to_the_service(machine: Machine) -> None:
+    use_wireguard_go(machine)
+    done = machine.run("wesher")
+    assert_one_error(done, "sudo wesher join")
+    assert "ip link" not in done.err
+    machine.run_ok("sh", "-ec", done.err.rpartition("run: sudo ")[2])
+    machine.run_ok("systemd-run", "wesher")
+    until(lambda: status(machine), 20, "it runs by hand")
+
+
+def test_the_service_still_starts_after_its_unused_interface_was_deleted(machine: Machine) -> None:
+    use_wireguard_go(machine)
+    machine.run_ok("ip", "link", "delete", "wgoverlay")
+    until(lambda: machine.run("systemctl", "is-active", "wesher-wireguard-go").status, 10, "wireguard-go has exited")
+    machine.run_ok("wesher", "check", "--unit", "wesher")  # as `wesher join` does
+    machine.run_ok("systemctl", "start", AGENT)
+    assert status(machine)

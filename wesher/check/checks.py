@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from wesher.check import machine, network
@@ -50,9 +51,9 @@ CHECKS: Final = (
 )
 
 
-def run_checks(options: StartOptions) -> list[Finding]:
+def run_checks(options: StartOptions, *, is_service: bool = False) -> list[Finding]:
     """Run the checks that apply to this start, and return their findings. Raises OptionConflict."""
-    start = plan_start(options)
+    start = replace(plan_start(options), is_service=is_service)
     rows = [row for row in CHECKS if row.components & start.components]
     return [
         Finding(level, row.name, qualify_commands(text)) for row in rows for level, text in run_check(row.run, start)

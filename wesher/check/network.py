@@ -133,7 +133,7 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
 
 def check_backend(start: PlannedStart) -> CheckOutput:
     """Report which WireGuard would be used, the kernel's or wireguard-go."""
-    if Component.HELPER in start.components:
+    if Component.HELPER in start.components and not _will_provide_wireguard(start):
         yield from _check_helper_backend(start)
         return
     kind = start.options.wireguard
@@ -147,6 +147,12 @@ def check_backend(start: PlannedStart) -> CheckOutput:
         raise make_no_wireguard_error(kind)
     if kind != "kernel":
         yield from _check_wireguard_go(start)
+
+
+def _will_provide_wireguard(start: PlannedStart) -> bool:
+    """Return whether a service's start will bring up wireguard-go, should the helper need it."""
+    with closing(links.open_rtnetlink()) as routing:
+        return start.is_service and links.find_link(routing, start.pinned.interface) is None
 
 
 def _check_helper_backend(start: PlannedStart) -> CheckOutput:

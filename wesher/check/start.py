@@ -124,6 +124,7 @@ class PlannedStart:
     key_warnings: Sequence[str]
     config: AgentConfig
     saved_state: SavedState | StartFailure
+    is_service: bool = False
 
     @property
     def known_state(self) -> SavedState:

@@ -12,6 +12,7 @@ import errno
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -226,6 +227,16 @@ def can_run_services() -> bool:
 def is_installed(name: str) -> bool:
     """Return whether systemd has the service `name`. Raises NoUnit."""
     return bool(_load_unit(name)["LoadState"] != "not-found")
+
+
+def find_instance_with_wireguard_go(interface: str) -> Instance | None:
+    """Return the installed instance whose wireguard-go service is running on `interface`, if there is one."""
+    with suppress(UserError):
+        for instance in (Instance(), Instance(interface)) if has_systemd() else ():
+            if instance.read_settings().get_text("interface") == interface:
+                state = show_unit(instance.get_unit("wireguard-go"), "ActiveState")["ActiveState"]
+                return instance if state == "active" else None
+    return None
 
 
 def describe_stopped_service(instance: str) -> str:

@@ -57,17 +57,16 @@ class Preflight:
         always the case without `in_kernel`."""
         name = self._pinned.interface
         with _convert_to_launch_error():
-            if in_kernel:
-                try:
-                    return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
-                except PermissionError:
-                    raise LaunchError(
-                        f"interface {name} already exists; use sudo to see whether it is wesher's"
-                    ) from None
-            # A TUN link disappears with its process, so this one can't be a leftover of ours.
-            if links.find_link(self.routing, name) is not None:
-                raise FileExistsError(errno.EEXIST, str(Fault.INTERFACE_EXISTS(name=name)))
-        return False
+            found = links.find_link(self.routing, name)
+            if found is None:
+                return False
+            # A TUN link disappears with its process, so it can't be a leftover of ours.
+            if not in_kernel or found.kind == links.TUN:
+                raise wireguard_go.make_taken_error(name)
+            try:
+                return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
+            except PermissionError:
+                raise LaunchError(f"interface {name} already exists; use sudo to see whether it is wesher's") from None
 
     def predict_helper_link_kind(self, wireguard_mode: str) -> str | None:
         """Return the kind of link that a separate helper would use, or None if only creating one would tell. Raises

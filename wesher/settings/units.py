@@ -6,6 +6,7 @@ Both run at every boot, so this module must stay cheap to import.
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +19,7 @@ from wesher.host.running_helper import find_helper, find_helper_of_service
 from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.start_options import StartOptions, build_pinned
+from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
 from wesher.launcher.wireguard.unblocking import unblock_as_root
 from wesher.options import OPTIONS_BY_NAME
@@ -47,7 +49,7 @@ def block_known_addresses() -> None:
 def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     """Restart the helper of `unit` if it has failed, its settings have changed or its key was deleted, and tell
     `report` about each step. If the interface has a new name, also move its files and blocking routes, even if no
-    helper is running. Raises UserError."""
+    helper is running. Start wireguard-go if it is needed. Raises UserError."""
     try:
         found = read_service(unit)
         for warning in describe_misplaced_settings(found):
@@ -68,8 +70,9 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
         former = find_former_interface(wanted.key_dir, interface)
         if former and find_helper(former) is None:
             _migrate_interface_state(former, wanted, found, report)
+        _provide_wireguard(helper_unit, wanted)
         if found.helper["SubState"] == "auto-restart" and found.helper["Result"] != "success":
-            _retry_helper(helper_unit)
+            _run_job("restart", helper_unit)
     elif not _is_current(running.settings, wanted):
         report(f"restarting {helper_unit}, because its settings have changed")
         if running.settings["interface"] == interface:
@@ -77,17 +80,32 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
         else:
             systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
             _migrate_interface_state(running.settings["interface"], wanted, found, report)
-            systemctl(_IGNORE_DEPENDENCIES, "try-restart", helper_unit.replace("-privhelper", "-wireguard-go", 1))
+            systemctl(_IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
 
 
-def _retry_helper(unit: str) -> None:
-    """Start a failed helper now, and raise UserError if it fails again.
+def _provide_wireguard(helper_unit: str, wanted: HelperArguments) -> None:
+    """Start wireguard-go if the helper would find no WireGuard. The installer can't settle that, because the host may
+    boot another kernel than it saw. Raises UserError."""
+    with suppress(OSError):
+        socket.if_nametoindex(wanted.pinned.interface)
+        return
+    if wanted.wireguard_mode == "kernel" or try_kernel_wireguard(wanted.wireguard_mode) or are_modules_removed():
+        return  # the helper reports whatever is wrong
+    _run_job("start", _name_wireguard_go_unit(helper_unit))
 
-    Each of systemd's own retries restarts the agent through PartOf=, so `systemctl start` would otherwise wait forever.
+
+def _name_wireguard_go_unit(helper_unit: str) -> str:
+    return helper_unit.replace("-privhelper", "-wireguard-go", 1)
+
+
+def _run_job(verb: str, unit: str) -> None:
+    """Start or restart a unit that the agent needs, and raise UserError if it fails.
+
+    Each of systemd's retries of the helper restarts the agent (PartOf=), so `systemctl start` would wait forever.
     JobRunningTimeoutSec= is no substitute: if it expires between the agent's stop and its start, the agent stays down.
     """
     try:
-        systemctl(_IGNORE_DEPENDENCIES, "restart", unit)
+        systemctl(_IGNORE_DEPENDENCIES, verb, unit)
     except messages.UserError:
         raise messages.UserError(f"{unit}.service cannot start; see: sudo journalctl -u {unit}") from None
 

@@ -206,11 +206,22 @@ def _create_tun(interface: str, flags: int) -> int:
         fcntl.ioctl(fd, _TUNSETIFF, request)
     except OSError as error:
         if error.errno in (errno.EBUSY, errno.EEXIST, errno.EINVAL):
-            raise LaunchError(str(Fault.INTERFACE_EXISTS(name=interface))) from None
+            raise make_taken_error(interface) from None
         if error.errno == errno.EPERM:
             raise LaunchError(str(Fault.INTERFACE_REFUSED(name=interface))) from None
         raise LaunchError(f"interface {interface} cannot be created: {error.strerror}") from None
     return fd
+
+
+def make_taken_error(interface: str) -> LaunchError:
+    """Return the error for a link that is in the way. The installer may have started the wireguard-go that has it."""
+    from wesher.host.systemd import find_instance_with_wireguard_go  # noqa: PLC0415 - a good start doesn't need it
+
+    instance = find_instance_with_wireguard_go(interface)
+    if instance is None:
+        return LaunchError(str(Fault.INTERFACE_EXISTS(name=interface)))
+    unit, provider = instance.get_unit(), instance.get_unit("wireguard-go")
+    return LaunchError(str(Fault.INTERFACE_OF_SERVICE(name=interface, unit=unit, provider=provider)))
 
 
 def _open_uapi(interface: str, helper: Credentials) -> tuple[int, int]:
