@@ -57,6 +57,7 @@ _ENABLE_NAT_TRAVERSAL: Final = (
     "replaced"
 )
 
+_MAY_HAVE_LEAKED: Final = "so packets for other nodes may have been sent unencrypted until wesher started"
 _NOT_APPROVED: Final = "the other nodes are ignoring this node because no owner has approved it"
 _ASK_OWNER: Final = "have the owner run `wesher-owner HOST approve` for this host"
 _REVOKED: Final = "an owner has revoked this node's key"
@@ -396,6 +397,10 @@ class Fault(Enum):
         "on both nodes, [--mtu {mtu}]")
 
     # `wesher status --check`
+    NOT_BLOCKED_AT_BOOT = (f"blocking failed at boot, {_MAY_HAVE_LEAKED}",
+        "`sudo journalctl -b -u {unit}` shows why; once that is fixed, reboot or run: sudo rm {path}")
+    MOUNTED_TOO_LATE = (f"blocking failed at boot because {{directory}} is mounted too late, {_MAY_HAVE_LEAKED}",
+        "move wesher's files there to a local disk; to dismiss this until the next boot, run: sudo rm {path}")
     SAVED_ACCESS_RULES = (
         "{path} contains a copy of the access rules, which blocks newer nodes after a firewall reload",
         "run: sudo sed -i '/^table inet {table} /,/^}}/d' {path} && sudo nft destroy table inet {table}")

@@ -20,6 +20,7 @@ MAX_EXPOSURE = {
     "wesher": 1.1,
     "wesher-privhelper": 1.3,
     "wesher-block": 1.5,
+    "wesher-mounts": 1.5,
     "wesher-wireguard-go": 1.9,
     "wesher-gateway": 1.9,
     "wesher-gateway-watch": 1.9,

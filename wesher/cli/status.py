@@ -186,6 +186,7 @@ def _read_status(daemon: Daemon) -> NodeStatus:
 
 def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
     """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
+    from wesher.diagnosis.boot import find_blocking_failure  # noqa: PLC0415
     from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
     from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
     from wesher.diagnosis.stale_mounts import find_stale_mounts  # noqa: PLC0415
@@ -202,6 +203,7 @@ def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> N
         findings += map(qualify_commands, find_problems(text))
     findings += map(str, find_saved_access_rules(daemon.interface))
     findings += map(str, find_stale_mounts(answer, daemon.interface))
+    findings += map(str, find_blocking_failure(daemon.interface))
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:

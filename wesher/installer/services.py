@@ -23,6 +23,7 @@ _OTHERS: Final = (
     "wesher@*",
     "wesher-wireguard-go*",
     "wesher-block*",
+    "wesher-mounts*",
     "wesher-gateway*",
     "wesher-names*",
     "wg-quick@wesher-guests.*",

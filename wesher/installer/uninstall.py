@@ -6,6 +6,7 @@ import os
 import shutil
 import sys
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from wesher.host.files import read_text
@@ -40,6 +41,8 @@ def shut_down(release: str) -> None:
     selinux.remove_drop_ins()
     for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway"):
         shutil.rmtree(directory, ignore_errors=True)
+    for note in Path("/run").glob("wesher-block*.failed"):
+        note.unlink()
     with suppress(OSError):  # other tunnels may have their sockets here
         os.chmod("/run/wireguard", 0o755)  # noqa: S103 - as wireguard-go creates it
         os.rmdir("/run/wireguard")

@@ -1,0 +1,139 @@
+"""Hosts whose disks and boots differ from ours: late and remote mounts, symbolic links, and images."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.disks import NEEDS_NETWORK, move_to_late_volume
+from tests.deploy.machine import Machine, MachineFactory, differences
+from tests.deploy.mesh import AGENT, connect, status
+from tests.deploy.releases import DEB, LATER, NOW, ROOT, RUN, Way, on_each_debian
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
+
+KNOWN_NODE = "10.9.8.7"
+FIRST_BOOT = "uninitialized\n"
+"""With this machine ID, systemd applies the presets. With an empty one, it doesn't."""
+
+# It stands for the network's configuration, and notes what was blocked when it came up.
+NETWORK = """
+[Unit]
+DefaultDependencies=no
+After=network-pre.target
+Wants=network.target
+Before=network.target
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -ec 'ip route show type unreachable >/run/blocked; ip link add eth0 type veth peer name eth1; \
+  ip address add 192.168.77.1/24 dev eth0; ip link set eth1 up; ip link set eth0 up'
+[Install]
+WantedBy=multi-user.target
+"""
+
+Reboot = Callable[[Machine], Machine]
+
+
+@pytest.fixture
+def reboot(factory: MachineFactory, releases: Path) -> Iterator[Reboot]:
+    """Return a function that cuts a machine's power, and returns it after the next boot."""
+    with ExitStack() as stack:
+        yield lambda machine: stack.enter_context(factory.machine(releases, machine.layer()))
+
+
+def add_network(machine: Machine) -> None:
+    machine.write("/etc/systemd/system/network.service", NETWORK)
+    machine.run_ok("systemctl", "enable", "network")
+
+
+def prepare_node(machine: Machine, known_node: str = KNOWN_NODE) -> None:
+    """Have wesher start at the next boot, with a node in its record."""
+    add_network(machine)
+    machine.run_ok("systemctl", "enable", "wesher")
+    machine.write("/var/lib/wesher-priv/wgoverlay.blocked", f"{known_node:63}\n", "600")
+    machine.run_ok("chown", "-R", "wesher-priv:", "/var/lib/wesher-priv")
+
+
+def assert_smooth_start(machine: Machine) -> None:
+    """wesher runs, and neither it nor any mount had to try twice or time out."""
+    assert status(machine)
+    journal = machine.run_ok("journalctl", "--boot", "--output=cat")
+    assert not re.findall(r".*ordering cycle.*|(?:wesher\S*|\S*mount): (?:Failed|.*timed out).*", journal)
+
+
+def link_to_late_volume(machine: Machine, path: str) -> None:
+    machine.run_ok("sh", "-ec", f"mkdir /data; mv {path} /data/moved; ln -sr /data/moved {path}")
+    move_to_late_volume(machine, "/data")
+
+
+LOCAL_LAYOUTS: dict[str, Callable[[Machine], None]] = {
+    "opt": lambda machine: move_to_late_volume(machine, "/opt", "defaults"),
+    "opt-nofail": lambda machine: move_to_late_volume(machine, "/opt"),
+    "var-lib-nofail": lambda machine: move_to_late_volume(machine, "/var/lib"),
+    "opt-link": lambda machine: link_to_late_volume(machine, "/opt"),
+    "opt-wesher-link": lambda machine: link_to_late_volume(machine, ROOT),
+    "var-lib-link": lambda machine: link_to_late_volume(machine, "/var/lib"),
+}
+
+
+@pytest.mark.parametrize(
+    ("factory", "layout"),
+    [*(("bookworm", layout) for layout in LOCAL_LAYOUTS), ("bullseye", "opt-link"), ("trixie", "opt-link")],
+    indirect=["factory"],
+)
+def test_the_network_waits_for_blocking_however_late_a_local_disk_is(
+    machine: Machine, reboot: Reboot, layout: str
+) -> None:
+    prepare_node(machine)
+    LOCAL_LAYOUTS[layout](machine)
+    machine = reboot(machine)
+    assert KNOWN_NODE in machine.run_ok("cat", "/run/blocked")
+    assert_smooth_start(machine)
+    assert "blocking" not in machine.run("wesher", "status", "--check").out
+
+
+def check_and_dismiss_complaint(machine: Machine, cause: str) -> None:
+    """The complaint outlasts a restart, which runs the blocking unit again."""
+    machine.run_ok("systemctl", "restart", AGENT)
+    done = machine.run("wesher", "status", "--check")
+    (complaint,) = [line for line in done.out.splitlines() if "blocking" in line]
+    assert (done.status, cause in complaint) == (4, True), done
+    machine.run_ok("sh", "-ec", complaint.rpartition("run: sudo ")[2])
+    assert "blocking" not in machine.run("wesher", "status", "--check").out
+
+
+@pytest.mark.cures("MOUNTED_TOO_LATE")
+@pytest.mark.parametrize(
+    ("directory", "options"), [("/opt", "_netdev"), ("/opt", "nofail"), ("/var/lib/wesher-priv", "_netdev")]
+)
+def test_a_mount_that_needs_the_network_does_not_hold_up_the_boot_and_is_reported(
+    machine: Machine, reboot: Reboot, directory: str, options: str
+) -> None:
+    prepare_node(machine)
+    move_to_late_volume(machine, directory, options, NEEDS_NETWORK)
+    machine = reboot(machine)
+    assert_smooth_start(machine)
+    assert KNOWN_NODE in machine.run_ok("ip", "route", "show", "type", "unreachable")
+    check_and_dismiss_complaint(machine, f" {directory} ")
+
+
+@pytest.mark.cures("NOT_BLOCKED_AT_BOOT")
+def test_any_other_failure_to_block_at_boot_is_reported(machine: Machine, reboot: Reboot) -> None:
+    """The record has the wrong owner, as after restoring a backup. The helper's start corrects that."""
+    prepare_node(machine)
+    machine.run_ok("chown", "-R", "root:", "/var/lib/wesher-priv")
+    check_and_dismiss_complaint(reboot(machine), "-u wesher-block")
+
+
+def test_nodes_are_blocked_at_boot_even_if_the_overlay_net_is_in_a_drop_in(machine: Machine, reboot: Reboot) -> None:
+    prepare_node(machine, "100.64.8.7")
+    drop_in = "[Service]\nEnvironment=WESHER_OVERLAY_NET=100.64.0.0/16\n"
+    machine.write("/etc/systemd/system/wesher-privhelper.service.d/net.conf", drop_in)
+    machine = reboot(machine)
+    assert "100.64.8.7" in machine.run_ok("cat", "/run/blocked")
+    assert "WESHER_OVERLAY_NET=100.64.0.0/16 in /etc/default/wesher" in machine.run_ok("journalctl", "-u", AGENT)
