@@ -313,9 +313,12 @@ TEXT
   script() { printf '#!/bin/sh\nset -e\n%s\n' "$2" | install /dev/stdin "DEBIAN/$1"; }
   script preinst "$(sed s/@FORMAT@/deb/ "$checkout/dist/release/preinst.sh")"
   script postinst "[ \$1 != configure ] || $home/bin/wesher service install --package"
-  script prerm "[ \$1 != remove ] || [ ! -e $home/bin/wesher ] || $home/bin/wesher service remove"
-  # No package owns /opt, so dpkg deletes it along with the last file there.
-  script postrm "mkdir -p /opt
+  # If no other package owns /opt, dpkg deletes it along with the last file there, and a symbolic link in any case.
+  script prerm "[ \$1 = remove ] || exit 0
+[ ! -e $home/bin/wesher ] || $home/bin/wesher service remove
+[ ! -L /opt ] || cp -PT /opt /.opt.wesher"
+  script postrm "[ ! -L /.opt.wesher ] || mv -T /.opt.wesher /opt
+mkdir -p /opt
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 [ \$1 = purge ] || exit 0
 $(<"$checkout/dist/release/purge.sh")"

@@ -42,7 +42,7 @@ unpack() {
       *) fail "the installer is incomplete or damaged; copy it again" ;;
     esac
   fi
-  [ -x "$new/bin/python" ] || fail "/opt is mounted noexec; remount it with exec and try again"
+  [ -x "$new/bin/python" ] || fail "/opt is mounted noexec; remove that option from /etc/fstab, remount it and try again"
   if [ ! -e "$home/build-id" ]; then
     rm -rf "$home" # left over from an interrupted removal
     sync -f "$new" 2>/dev/null || sync

@@ -13,3 +13,11 @@ if [ "$(cat /opt/wesher/package 2>/dev/null)" != @FORMAT@ ]; then
       refuse "this package would overwrite $file; move it to /usr/local/sbin (program) or /etc/systemd/system (unit)"
   done
 fi
+for directory in /opt/wesher /opt; do [ ! -d $directory ] || break; done
+if probe=$(mktemp $directory/.wesher.XXXXXX 2>/dev/null); then
+  chmod 700 "$probe"
+  [ -x "$probe" ] || probe_failed=yes
+  rm "$probe"
+  [ -z "${probe_failed-}" ] ||
+    refuse "$directory is mounted noexec; remove that option from /etc/fstab, remount it and try again"
+fi

@@ -137,3 +137,79 @@ def test_nodes_are_blocked_at_boot_even_if_the_overlay_net_is_in_a_drop_in(machi
     machine = reboot(machine)
     assert "100.64.8.7" in machine.run_ok("cat", "/run/blocked")
     assert "WESHER_OVERLAY_NET=100.64.0.0/16 in /etc/default/wesher" in machine.run_ok("journalctl", "-u", AGENT)
+
+
+def build_image(machine: Machine, commands: str, machine_id: str = FIRST_BOOT) -> str:
+    """Run commands in a chroot of the machine's own disk, which has no /proc and an empty /run, and return their
+    output."""
+    enter = "mount --bind / /mnt; mount --rbind /dev /mnt/dev; mount --bind /srv /mnt/srv; chroot /mnt sh -e"
+    output = machine.run_ok("unshare", "--mount", "sh", "-ec", enter, stdin=commands)
+    machine.write("/etc/machine-id", machine_id)
+    return output
+
+
+@pytest.mark.parametrize(("way", "machine_id"), [(RUN, ""), (DEB, FIRST_BOOT)], ids=["run", "deb"])
+def test_an_image_with_the_service_enabled_starts_it_with_or_without_the_kernels_wireguard(
+    fresh: Machine, reboot: Reboot, way: Way, machine_id: str
+) -> None:
+    add_network(fresh)
+    build_image(fresh, f"{way.installer} {way.locate()}; wesher set mtu=1300; systemctl enable wesher", machine_id)
+    assert_smooth_start(reboot(fresh))
+
+
+@on_each_debian
+def test_the_first_boot_of_an_image_does_not_enable_the_service(fresh: Machine, reboot: Reboot) -> None:
+    """Every instance would begin a mesh of its own."""
+    assert "wesher join" in build_image(fresh, f"sh {RUN.locate()}")
+    fresh.write(
+        "/etc/systemd/system/witness.service", "[Service]\nExecStart=true\n[Install]\nWantedBy=default.target\n"
+    )
+    machine = reboot(fresh)
+    assert machine.run("systemctl", "is-enabled", "witness").out == "enabled\n", "this was a first boot"
+    assert machine.run_ok("find", "/etc/systemd/system", "-name", "wesher*") == ""
+    connect(machine)
+    machine.run_ok("wesher", "check", "--unit", "wesher")  # as `wesher join` does
+
+
+def test_installing_in_a_chroot_that_shares_run_leaves_the_builders_systemd_alone(fresh: Machine) -> None:
+    mounts = "mount -t overlay -o lowerdir=/,upperdir=/tmp/u,workdir=/tmp/w image /mnt"
+    shared = "for shared in dev proc run srv; do mount --rbind /$shared /mnt/$shared; done"
+    script = f"mount -t tmpfs tmp /tmp; mkdir /tmp/u /tmp/w; {mounts}; {shared}; chroot /mnt sh -e"
+    commands = f"sh {RUN.locate()}; wesher set mtu=1300; grep MTU=1300 /etc/default/wesher"
+    done = fresh.run("unshare", "--mount", "sh", "-ec", script, stdin=commands)
+    assert (done.status, done.err, "systemd isn't running" in done.out) == (0, "", True), done
+
+
+def test_removing_the_package_keeps_an_opt_that_is_a_link(fresh: Machine) -> None:
+    fresh.run_ok("sh", "-ec", "mkdir -p /data/opt/other; rmdir /opt; ln -s /data/opt /opt")
+    before = fresh.snapshot()
+    assert DEB.install(fresh).status == 0
+    fresh.run_ok("dpkg", "--purge", "wesher")
+    assert {} == differences(before, fresh.snapshot())
+
+
+def test_an_upgrade_behind_a_link_keeps_a_version_that_is_still_running(fresh: Machine) -> None:
+    fresh.run_ok("sh", "-ec", f"mkdir /data; rmdir /opt; ln -s /data /opt; sh {RUN.locate()}")
+    fresh.run_ok(
+        "systemd-run", "--service-type=exec", f"{ROOT}/current/bin/python", "-c", "import os; os.read(os.pipe()[0], 1)"
+    )
+    assert RUN.install(fresh, LATER).status == 0
+    fresh.run_ok("test", "-d", f"{ROOT}/{NOW}-1")
+
+
+def test_a_package_refuses_an_opt_that_is_mounted_noexec(fresh: Machine) -> None:
+    fresh.run_ok("mount", "-t", "tmpfs", "-o", "noexec", "opt", "/opt")
+    assert "/opt is mounted noexec" in DEB.install(fresh).err
+    assert fresh.run_ok("ls", "-A", "/opt") == ""
+
+
+@pytest.mark.parametrize(
+    ("entry", "warning"),
+    [("opt /opt tmpfs noexec 0 0", "mounts /opt noexec"), ("opt /opt tmpfs defaults 0 0", "mount /opt over")],
+)
+def test_the_installer_warns_if_the_next_boot_will_take_the_program_away(
+    fresh: Machine, entry: str, warning: str
+) -> None:
+    fresh.write("/etc/fstab", f"{entry}\n")
+    done = RUN.install(fresh)
+    assert (done.status, warning in done.err) == (0, True), done

@@ -41,6 +41,12 @@ REFUSALS = {
     "/opt is full": (FILL.format("/opt"), f"sh {FILE}", "the disk is full"),
     "/opt is read-only": ("mount -t tmpfs -o ro opt /opt", f"sh {FILE}", "/opt is read-only"),
     "/opt is noexec": ("mount -t tmpfs -o noexec opt /opt", f"sh {FILE}", "/opt is mounted noexec"),
+    "/opt is in /home": (
+        "mv /opt /home; ln -s /home/opt /",
+        f"sh {FILE}",
+        "replace the symbolic link with a bind mount",
+    ),
+    "/opt is private": ("chmod 750 /opt", f"sh {FILE}", "sudo chmod o+x /opt"),
     "/usr is full": (FILL.format("/usr/share/man"), f"sh {FILE}", "No space left on device"),
     "pip": ("touch /usr/local/bin/wesher", f"sh {FILE}", "another wesher is installed (/usr/local/bin/wesher)"),
     "locked": ("", f"flock /run/wesher-install.lock sh {FILE}", "already being installed"),

@@ -214,8 +214,16 @@ def _find_key_credential(settings: _Settings) -> str | None:
 
 
 def has_systemd() -> bool:
-    """Return whether this host was booted with systemd (sd_booted(3))."""
+    """Return whether this host was booted with systemd (sd_booted(3)). A chroot wasn't, even if it shares /run."""
+    with suppress(OSError):  # only root may look
+        if not os.path.samefile("/", "/proc/1/root"):
+            return False
     return os.path.isdir("/run/systemd/system")
+
+
+def is_unbooted_image() -> bool:
+    """Return whether systemd is installed but not running, as in a chroot or while a container image is built."""
+    return not has_systemd() and any(map(os.path.exists, ("/usr/lib/systemd/systemd", "/lib/systemd/systemd")))
 
 
 def can_run_services() -> bool:

@@ -15,8 +15,8 @@ from wesher.host.files import prepare_file, read_text, umask
 from wesher.host.instance import SETTINGS_FILE, read_variables
 from wesher.host.programs import make_start_command, run_program
 from wesher.host.release import ROOT
-from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services, systemctl
-from wesher.installer import layout, selinux, services
+from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services, is_unbooted_image, systemctl
+from wesher.installer import layout, location, selinux, services
 from wesher.installer.accounts import create_users
 from wesher.installer.take_over import run_take_over
 from wesher.launcher.sandbox import landlock
@@ -34,6 +34,7 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     """
     with layout.lock(), umask(0o022):
         go_files = _check_for_others(release, is_packaged=is_packaged, take_over=take_over)
+        _check_location(release, is_packaged=is_packaged)
         outdated = services.find_outdated(release) if can_run_services() else {}
         if mistake := services.find_mistake_in_settings(outdated):
             if not is_packaged:
@@ -60,6 +61,11 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
 def list_next_steps() -> list[str]:
     """Return the commands that put this node into a mesh, or nothing if it is running or enabled."""
     start = "sudo systemctl enable --now wesher"
+    if is_unbooted_image():
+        return [
+            "systemd isn't running. If this is an image, boot it and then run:  sudo wesher join",
+            f"To run wesher without systemd:  {make_start_command(SETTINGS_FILE)}",
+        ]
     if not can_run_services():
         start = f"{make_start_command(SETTINGS_FILE)}  # the services need systemd {MIN_SYSTEMD_VERSION} or newer"
     elif services.is_in_use():
@@ -71,6 +77,17 @@ def list_next_steps() -> list[str]:
         "To start a new one:  sudo wesher set overlay-net=10.70.0.0/16  # or any range that you don't use",
         f"                     {start}",
     ]
+
+
+def _check_location(release: str, *, is_packaged: bool) -> None:
+    """Raise UserError if the services couldn't run `release`. For a package, that is only a warning (see `install`)."""
+    if not can_run_services() and not is_unbooted_image():
+        return
+    obstacle = location.find_obstacle(release)
+    if obstacle and not is_packaged:
+        raise UserError(f"{obstacle}, and try again; nothing was changed")
+    if obstacle := obstacle or location.find_obstacle_after_boot(release):
+        warn(obstacle)
 
 
 def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> list[str]:

@@ -97,7 +97,7 @@ def remove_old_releases() -> None:
         with suppress(OSError):
             mapped += "".join(line for line in read_text(str(maps)).splitlines() if "/bin/python" in line)
     for release in _list_releases():
-        if not os.path.samefile(release, CURRENT) and f"{release}/" not in mapped:
+        if not os.path.samefile(release, CURRENT) and f"{os.path.realpath(release)}/" not in mapped:
             _delete_release(release)
 
 

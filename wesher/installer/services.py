@@ -14,7 +14,7 @@ from wesher.host.files import read_text
 from wesher.host.instance import Instance
 from wesher.host.programs import find_program, run_program
 from wesher.host.release import ROOT
-from wesher.host.systemd import NoUnit, has_systemd, read_service, show_unit, systemctl
+from wesher.host.systemd import NoUnit, has_systemd, is_unbooted_image, read_service, show_unit, systemctl
 from wesher.settings.changes import check_settings
 
 _AGENT: Final = re.compile(r"wesher(@.+)?\.service")
@@ -89,6 +89,10 @@ def stop_everything() -> None:
             run_program("systemctl", "reset-failed", pattern)
             for link in Path("/etc/systemd/system").glob(f"*.wants/{pattern}"):
                 run_program("systemctl", "disable", link.name)
+    elif is_unbooted_image():
+        for pattern in (*_HELPERS, *_OTHERS, "wesher.service"):
+            for link in Path("/etc/systemd/system").glob(f"*.wants/{pattern}"):
+                link.unlink()
     if os.path.exists("/sys/class/net/wesher-guests") and find_program("wg-quick"):
         run_program("wg-quick", "down", "wesher-guests")
     if os.path.isdir("/run/wesher.gateway"):
