@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from tests.deploy.disks import move_to_late_volume
 from tests.deploy.releases import LATER
 from tests.lab import pages, until
 from tests.matrix.checks import Checks
@@ -43,6 +44,14 @@ def boot_with_late_link(world: World, computer: Computer, checks: Checks) -> flo
     computer.shut_down()
     computer.boot(LINK_DELAY_S)
     return computer.linked_at
+
+
+def boot_with_late_opt(world: World, computer: Computer, checks: Checks) -> float:
+    """/opt moves to a volume that nothing else waits for, and stays there for the following rows."""
+    move_to_late_volume(computer.machine, "/opt")
+    ended_at = reboot(world, computer, checks)
+    computer.run("mountpoint /opt; ! journalctl --boot --unit='wesher*' --unit='wg-quick*' | grep 'Failed with result'")
+    return ended_at
 
 
 def upgrade(world: World, computer: Computer, checks: Checks) -> float:
@@ -163,7 +172,8 @@ EVENTS: Final[dict[str, Event]] = {
 }
 """Each of these happens to each machine in turn."""
 
-OWNER_EVENTS: Final[dict[str, Event]] = {
+GUIDE_EVENTS: Final[dict[str, Event]] = {
+    "late-opt": boot_with_late_opt,
     "revocation": revoke,
     "missed-revocation": miss_revocation,
     "replacement": replace_instance,
@@ -171,7 +181,7 @@ OWNER_EVENTS: Final[dict[str, Event]] = {
     "helper-crash": crash_helper,
     "saved-ruleset": save_ruleset,
 }
-"""These need an owner, and happen only where a guide lists them."""
+"""These happen only where a guide lists them. Most need an owner."""
 
 MESH_EVENTS: Final[dict[str, Callable[[World], float]]] = {"reboot": reboot_all}
 """These happen to all machines at once, after the others."""

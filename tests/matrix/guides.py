@@ -16,7 +16,7 @@ from tests.matrix.world import Layout, World
 @dataclass(frozen=True)
 class Guide:
     """`follow` sets up the machines of `layout`, and tells the world who must reach whom. The first machine is the one
-    that starts the mesh. `own_events` names rows of `OWNER_EVENTS`, each with the machines that it happens to.
+    that starts the mesh. `own_events` names rows of `GUIDE_EVENTS`, each with the machines that it happens to.
     The two machines of `direct_pair` are the only nodes behind their routers, and must have a direct path."""
 
     follow: Callable[[World], None]
@@ -125,7 +125,11 @@ def _add_subnet(world: World, subnet: str, host: str) -> None:
 
 
 GUIDES: Final = {
-    "office": Guide(follow_office_page, {("server",): DataCenter, ("gw1", "gw2"): Office, ("laptop",): Cafe}),
+    "office": Guide(
+        follow_office_page,
+        {("server",): DataCenter, ("gw1", "gw2"): Office, ("laptop",): Cafe},
+        {"late-opt": ["gw1", "laptop"]},
+    ),
     "quick-start": Guide(
         follow_quick_start,
         {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home},
@@ -150,6 +154,6 @@ GUIDES: Final = {
         {("db1",): CloudRegion, ("web1",): Home, ("admin1",): Cafe},
         {"helper-crash": ["db1"], "saved-ruleset": ["db1"]},
     ),
-    "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}),
+    "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}, {"late-opt": ["server"]}),
 }
 """The guides that take longest come first."""

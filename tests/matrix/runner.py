@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stdout
 
 from tests.matrix.checks import Checks
-from tests.matrix.events import EVENTS, MESH_EVENTS, OWNER_EVENTS
+from tests.matrix.events import EVENTS, GUIDE_EVENTS, MESH_EVENTS
 from tests.matrix.guides import GUIDES, Guide
 from tests.matrix.image import Image
 from tests.matrix.rows import ALL_MACHINES, Result, Results, Row
@@ -61,6 +61,6 @@ def _run_row(world: World, row: Row) -> Result:
     if row.machine == ALL_MACHINES:
         ended_at = MESH_EVENTS[row.event](world)
     else:
-        ended_at = (EVENTS | OWNER_EVENTS)[row.event](world, world.computers[row.machine], checks)
+        ended_at = (EVENTS | GUIDE_EVENTS)[row.event](world, world.computers[row.machine], checks)
     checks.check_recovery(ended_at)
     return Result(checks.heal_s if checks.has_healed else None, checks.violations)
