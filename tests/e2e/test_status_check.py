@@ -13,7 +13,7 @@ from tests.e2e.firewall import dropping, rules
 from tests.e2e.layouts import Layout
 from tests.e2e.mesh import await_direct_paths, await_mesh, start, start_mesh, states, status
 from tests.lab import Lab, Router, make_public, until
-from tests.lab.faults import expect, expect_fix
+from tests.lab.faults import expect, expect_cause, expect_fix
 from wesher.diagnosis.health import MIN_MISSED_PINGS
 from wesher.faults import Fault
 
@@ -64,8 +64,11 @@ def test_two_members_that_announce_one_private_address_connect_without_this_opti
     daemons = [start(home, "--join", cloud.address, "--advertise-addr", home.address) for home in homes]
     for node in lab.nodes:
         until(lambda n=node: expect(Fault.SHARED_ADDRESS) in findings(n), 60, f"{node.name} names the option")
+    unreached = expect_cause(Fault.NOT_REACHED)
     for home in homes:
-        until(lambda n=home: expect(Fault.NOT_REACHED) in findings(n), 60, f"{home.name} knows that it is not reached")
+        until(
+            lambda n=home: any(map(unreached.is_start_of, findings(n))), 60, f"{home.name} knows that it is not reached"
+        )
 
     for home, daemon in zip(homes, daemons, strict=True):
         daemon.signal(signal.SIGTERM)
@@ -86,7 +89,7 @@ def test_a_running_node_names_the_blocked_port(lab: Lab) -> None:
         dropping(node, f"ip saddr {other.address} udp dport 7946")
     dropping(third, "udp dport 51820")
 
-    gossip = expect(Fault.GOSSIP_SILENT, name="node2", protocol="UDP")
+    gossip = expect_cause(Fault.GOSSIP_SILENT, name="node2", protocol="UDP") + ": " + expect(Fault.UDP_CLOSED)
     tunnel = expect(Fault.NOTHING_ARRIVES_THERE, names="node3", port=51820)
     until(lambda: findings(first) == [gossip, tunnel], 60, f"{MIN_MISSED_PINGS} pings are missed")
 

@@ -271,4 +271,4 @@ def test_routes_that_do_not_fit_next_to_a_token_are_refused(make_lab: Callable[[
     assert_refused(web.wesher("set", *settings, check=False), "keep only the first 4 subnets")
     daemon = start(web, *mesh.options, "--routes", routes)
     assert daemon.wait(10) == 1
-    assert ("wesher: error: " + expect_cause(Fault.TOO_MANY_ROUTES)).is_in(daemon.stderr_text())
+    assert "wesher: error: --routes does not fit" in daemon.stderr_text()
