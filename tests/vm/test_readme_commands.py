@@ -1,13 +1,17 @@
 """The README's demo and live tests, on a machine whose kernel has WireGuard. The scripts in dist/ would install
 packages, and the guest has no network, so this runs what they run."""
 
+import shlex
+
 import pytest
 
 from tests.lab.ci import skip_but_in_ci
-from tests.vm.guest import Guest, find_missing_requirement
+from tests.vm.guest import CHECKOUT, Guest, find_missing_requirement
 from tests.vm.marker import ENVIRONMENT, LONGEST_SILENCE_S, PYTEST
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(0)]  # the guest ends when it is silent
+
+LIVE_TIERS = "e2e", "hostile", "contract"
 
 
 def run_in_guest(command: str) -> str:
@@ -25,4 +29,8 @@ def test_the_demo_passes_on_the_kernels_wireguard() -> None:
 
 
 def test_the_live_tests_of_the_readmes_command_pass_on_the_kernels_wireguard() -> None:
-    run_in_guest(f"{PYTEST} --level smoke tests/e2e tests/hostile tests/contract")
+    """The guest is slow to collect tests, and lacks some of their libraries, so it is only given the right files."""
+    files = [path for tier in LIVE_TIERS for path in sorted((CHECKOUT / "tests" / tier).glob("test_*.py"))]
+    chosen = [str(path.relative_to(CHECKOUT)) for path in files if "mark.smoke" in path.read_text()]
+    assert chosen
+    run_in_guest(f"{PYTEST} --level smoke {shlex.join(chosen)}")
