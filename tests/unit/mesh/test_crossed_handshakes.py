@@ -30,12 +30,14 @@ def list_resets(*readings: PeerStatus, key: bytes = LOWER, reach: Reach = ANSWER
     paths, waiting, resets = Paths(key), list(readings), []
     paths.choose([PEER], {"peer": reach}, NO_RELAYS, 0.0, is_hidden=False)
     paths.on_applied(0.0)
-    while (now := paths.check_at) < inf:
+    for _ in range(100):
+        if (now := paths.check_at) == inf:
+            return resets
         if paths.observe([waiting.pop(0) if len(waiting) > 1 else waiting[0]], now)[0]:
             (peer,) = paths.choose([PEER], {"peer": reach}, NO_RELAYS, now, is_hidden=False)
             is_sent = paths.on_applied(now) == {PEER.public_key}
             resets += [(now, is_sent)] * peer.is_reset
-    return resets
+    raise AssertionError("the readings never end")
 
 
 @pytest.mark.parametrize(("key", "wait_s"), [(LOWER, CONFIRMATION_S), (HIGHER, SECOND_CONFIRMATION_S)])
