@@ -100,6 +100,16 @@ class Fault(Enum):
         "if this host is replacing that node, stop the old node; otherwise rename this host (or change its node-name, "
         "if set) and join with the token again")
     NAME_SHARED = "another host in the mesh keeps claiming this node's name, {name}", _RENAME_ONE
+    KEY_SHARED = ("another host keeps claiming to be this node, {name}, so one of the two is probably a copy",
+        "on the copy, set another host name if it has the same one, and run `sudo wesher join` with a token")
+    SEEKING_ORIGINAL = (
+        "not joined yet: the host name has changed, so this node is checking that {name} isn't running elsewhere",
+        "wait a minute; if this persists, check that this host can reach a public node")
+    IS_COPY = ("not joined: this host is a copy of {name}, which is running elsewhere with the same key",
+        "to make it a node of its own, run `sudo wesher join` with a token; to replace {name}, stop that node and "
+        "[restart] here")
+    APPROVED_AS_OTHER = ("not joined: this node's key was approved for another name, {name}",
+        "to become a new node, run `sudo wesher join` with a token; to remain {name}, [--node-name {name}]")
     GIVEN_ADDRESS_TAKEN = (
         "overlay address {address} belongs to {name}, which claimed it first, but --address assigns it to this node",
         "choose another ADDRESS for one of the two nodes, then [--address ADDRESS] on that node")
@@ -278,9 +288,9 @@ class Fault(Enum):
         "on that node, [--accept-routes LIST], using the same LIST as on this node, so that it picks another address")
     PEER_ENDPOINT_TUNNELLED = "endpoint is routed through the overlay interface itself", "remove that route"
     COPIED_KEY = ("{name} already uses this key",
-        f"{_NEW_KEY}; if the host was renamed, do the same and then revoke {{name}}")
+        f"{_NEW_KEY}; if the node was renamed, do the same and then revoke {{name}}")
     COPIED_KEY_HERE = ("{name} already uses this key, so this host is a clone of that node or was renamed",
-        "on this host, run `sudo rm {file}`, then [restart] and approve the node again; if the host was renamed, "
+        "on this host, run `sudo rm {file}`, then [restart] and approve the node again; if it was renamed, "
         "finish with: wesher-owner HOST revoke {name.argument}")
     BAD_NAME = "name is not 1 to 64 printable ASCII characters", _RENAME
     NO_METADATA = "no metadata", "wait a minute; if this persists, wesher is not running on that node"

@@ -434,7 +434,7 @@ def _parse_port_range(text: str) -> tuple[int, int]:
 # The formatter would write each argument on its own line.
 # fmt: off
 NODE_NAME_OPTION: Final = Option("node-name", "NAME", "", parse_node_name, OptionGroup.NAMES,
-    "The node's name in the mesh. Default: the host name.")
+    "The node's name in the mesh. Default: the host name, or the name that an owner has approved.")
 
 OWNER_OPTION: Final = Option("owner", "KEY,...", "", parse_owners, OptionGroup.OWNER,
     f"Accept only nodes that one of these owners has approved. List up to {MAX_OWNERS}, each as the second word of an "

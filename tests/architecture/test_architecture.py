@@ -91,6 +91,7 @@ HOMES = {  # a library, and the only modules that may import it
     "nacl": {
         "privhelper.signatures",
         "wesher.wire.envelope",
+        "wesher.launcher.approved_name",
         "wesher.launcher.wireguard.link_setup",
         "wesher.owner.tokens",
     },

@@ -138,7 +138,7 @@ def test_two_owners_approve_one_address_and_another_approval_parts_the_nodes(mak
 
 
 @pytest.mark.cures("COPIED_KEY_HERE")
-def test_a_renamed_node_gets_back_in_as_approve_says(make_lab: Callable[[int], Lab]) -> None:
+def test_a_key_under_another_name_is_replaced_as_approve_says(make_lab: Callable[[int], Lab]) -> None:
     first, second = nodes = make_lab(2).nodes
     _, daemon = start_unsigned(*nodes)
     for path in (KEY, f"{KEY}.pub"):
@@ -154,6 +154,7 @@ def test_a_renamed_node_gets_back_in_as_approve_says(make_lab: Callable[[int], L
         return restarted
 
     rename(second, "renamed")
+    second.run("rm", "-r", "/var/lib/wesher", "/var/lib/wesher-priv/wgoverlay.name")  # only the key is left
     daemon = restart(daemon)
     code, _, err = sign(second, "approve")
     assert code == 1

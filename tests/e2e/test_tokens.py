@@ -178,12 +178,17 @@ def test_a_token_without_a_contact_that_answers_is_replaced_by_the_owner(make_la
 
 
 @pytest.mark.cures("NEEDS_TOKEN")
-def test_a_renamed_node_asks_for_its_token_and_not_for_the_owner(make_lab: Callable[[int], Lab]) -> None:
+def test_a_renamed_node_keeps_its_name_and_with_a_new_key_asks_for_its_token(make_lab: Callable[[int], Lab]) -> None:
     db1, web = make_lab(2).nodes
     mesh = Mesh.found(db1)
     token = mesh.invite()
     mesh.admit(web, "web-a", token).kill()
     rename(web, "web-b")
+    daemon = mesh.start(web)
+    assert "web-a is in the mesh" in join(web, token).stdout
+
+    daemon.kill()
+    web.run("rm", "/var/lib/wesher-priv/wgoverlay.key")
     mesh.start(web)
     assert check(web).splitlines()[-1] == expect(Fault.NEEDS_TOKEN)
     assert "web-b is in the mesh" in join(web, token).stdout

@@ -57,6 +57,7 @@ class Computer:
 
     def __init__(self, bench: Bench, name: str, number: int, uplink: Uplink) -> None:
         self.name, self.port, self.uplink = name, f"port{number}", uplink
+        self.host_name = name
         self.linked_at = 0.0
         """When its link last came up, by the monotonic clock."""
         self._bench, self._number, self._boots = bench, number, 0
@@ -92,7 +93,7 @@ class Computer:
         """Switch it on, and wait until it has booted. Its cable has no carrier for the first `link_delay_s`."""
         self._boots += 1
         directory = self._bench.factory.directory(f"{self.name}-{self._boots}")
-        options = [f"--hostname={self.name}"]
+        options = [f"--hostname={self.host_name}"]
         plug_in = partial(self._plug_in, link_delay_s)
         self._machine = Machine(directory, self._layers, self._bench.image.srv, options, plug_in)
         self._layers = (self._machine.written_files, *self._layers)
@@ -123,6 +124,11 @@ class Computer:
     def wipe(self) -> None:
         """Give it the disk that it had before its first boot. It must be off."""
         self._layers = self._fresh_layers
+
+    def rename_host(self, host_name: str) -> None:
+        """Replace its host name, now and for later boots."""
+        self.host_name = host_name
+        self.run(f"echo {host_name} >/etc/hostname; hostname {host_name}")
 
     def reconfigure(self, uplink: Uplink) -> None:
         """Replace its address, now and for later boots."""

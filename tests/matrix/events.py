@@ -139,6 +139,18 @@ def revoke_token(world: World, computer: Computer, checks: Checks) -> float:
     return time.monotonic()
 
 
+def rename_host(world: World, computer: Computer, checks: Checks) -> float:
+    """An unrelated setting restarts the node under one new host name, and it then reboots under another."""
+    computer.rename_host(f"{computer.name}.example.com")
+    computer.run("wesher set log-level=warn")
+    checks.check_recovery(time.monotonic())
+    computer.run("wesher set log-level=")
+    computer.rename_host("from-dhcp")
+    ended_at = reboot(world, computer, checks)
+    computer.rename_host(computer.name)  # a later row may give it a new key, which takes the host name
+    return ended_at
+
+
 def crash_helper(world: World, computer: Computer, checks: Checks) -> float:
     """The firewall is reloaded before systemd has started the next helper."""
     computer.run("systemctl kill --signal=KILL wesher-privhelper; sleep 0.5; nft -f /etc/nftables.conf")
@@ -178,6 +190,7 @@ GUIDE_EVENTS: Final[dict[str, Event]] = {
     "missed-revocation": miss_revocation,
     "replacement": replace_instance,
     "token-revocation": revoke_token,
+    "new-host-name": rename_host,
     "helper-crash": crash_helper,
     "saved-ruleset": save_ruleset,
 }

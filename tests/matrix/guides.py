@@ -141,13 +141,13 @@ GUIDES: Final = {
     "owner": Guide(
         follow_owner_page,
         {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office},
-        {"revocation": ["web1", "web2"], "missed-revocation": ["web2"]},
+        {"revocation": ["web1", "web2"], "missed-revocation": ["web2"], "new-host-name": ["db1", "web1"]},
         direct_pair=("web1", "web2"),
     ),
     "autoscaling": Guide(
         follow_autoscaling_page,
         {("db1", "web-a"): CloudWithDns, ("web-b",): Office},
-        {"replacement": ["web-a", "web-b"], "token-revocation": ["db1"]},
+        {"replacement": ["web-a", "web-b"], "token-revocation": ["db1"], "new-host-name": ["web-b"]},
     ),
     "access-rules": Guide(
         follow_access_rules_page,

@@ -336,7 +336,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:
         """Open a stream through the simulated network."""
         assert self.network is not None
-        await self.network.connect(protocol_factory, host, port)
+        return await self.network.connect(protocol_factory, host, port)
 
 
 class _Server:

@@ -126,7 +126,7 @@ class Machine:
         can_handshake: Callable[[Machine, bytes], bool] = lambda *_: False,
         owner: Owner | None = None,
     ) -> None:
-        self.name = name
+        self.name = self.host_name = name
         self.at = self._first_at = at
         self.follows_addresses = False
         """Whether gossip listens on all addresses, so that the agent announces a new address of the machine."""
@@ -427,13 +427,14 @@ class Machine:
             watchdog_interval=0.0,
             expected_pinned_options=(),
             routes=tuple(self.routes),
+            host_name=self.host_name,
         )
 
     async def _run(self, config: AgentConfig, life: Life) -> int:
         """Do the same as `_run` in wesher/agent/process.py does after it has opened everything."""
         line: Any = life.line
         disk: Any = self.disk
-        sockets: Any = (life.ports.udp, None)
+        sockets: Any = (life.ports.udp, SimpleNamespace(close=lambda: None))
         interfaces: Any = SimpleNamespace(read=self._list_interfaces)
         signals = Signals()
         helper = HelperClient(line, signals.on_helper_event)

@@ -63,11 +63,12 @@ class Ports:
         self.loop.wake()
 
     def _input(self, event: StreamInput) -> None:
-        if self._factory is None:  # bound, but not served yet: the kernel accepts streams and keeps their data
+        is_dialled = event.stream in self._dials or event.stream in self._transports
+        if self._factory is None and not is_dialled:  # until they are served, the kernel keeps streams and their data
             self._backlog.append(event)
             return
         match event:
-            case StreamAccepted(number, source, local_ip):
+            case StreamAccepted(number, source, local_ip) if self._factory is not None:
                 here = (str(local_ip), 0) if self.udp.notes_destinations else None
                 self._open(number, self._factory, (str(source), 0), here)
             case StreamConnected(number):
@@ -118,8 +119,8 @@ class Ports:
         """Return False, because tunnels carry no packets on the flat network."""
         return False
 
-    async def connect(self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> None:
-        """Open a stream. Raise OSError if that fails."""
+    async def connect(self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int) -> tuple[Any, Any]:
+        """Open a stream, and return its transport and protocol. Raise OSError if that fails."""
         self._last_dialled += 2
         number = self._last_dialled
         dial = self._dials[number] = self.loop.create_future()
@@ -130,8 +131,10 @@ class Ports:
             del self._dials[number]
             if dial.cancelled():
                 self.hang_up(number)
-        if not self.loop.is_dead and number in self.streams:
-            self._open(number, factory)
+        if self.loop.is_dead or number not in self.streams:
+            raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
+        self._open(number, factory)
+        return self._transports[number], self._transports[number].protocol
 
     def write(self, number: int, data: bytes) -> None:
         """Send data on a stream."""
@@ -222,6 +225,9 @@ class _Transport(asyncio.Transport):
         if not self._is_lost:
             self._ports.hang_up(self._number)
             self.lose(None)
+
+    def is_closing(self) -> bool:
+        return self._is_lost
 
     def get_write_buffer_size(self) -> int:
         """Return 0, because data is sent at once."""

@@ -86,10 +86,14 @@ def test_a_server_and_its_clone_both_report_that_they_share_a_name():
         clone = world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=server.name)
         clone.copy_disk_from(server)
         clone.power_on()
-        cluster.run(30)
+
+        def is_reported() -> bool:
+            return all(f"KEY_SHARED {server.name}" in one.list_problems() for one in (server, clone))
+
+        cluster.until(is_reported, within=120, what="three refutations each, which may take a push/pull apiece")
         for _ in range(5):
             cluster.run(10)
-            assert all(f"NAME_SHARED {server.name}" in one.list_problems() for one in (server, clone))
+            assert is_reported()
         world.terminate(clone)
         world.expect_healing()
         cluster.end()

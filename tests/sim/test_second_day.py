@@ -265,7 +265,7 @@ def test_two_laptops_with_one_name_say_so(cluster: Cluster) -> None:
     world = start(cluster, Kind.PUBLIC, Kind.HOME)
     laptop, twin = world.computers[1], world.add_computer(world.add_site(Kind.HOME, IPV4))
     world.stop(laptop)
-    twin.name = laptop.name
+    twin.name = twin.host_name = laptop.name
     world.join(twin)
     cluster.run(20)
     assert twin.list_problems() == []

@@ -27,6 +27,7 @@ from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
+from wesher.agent.keys.original import OriginalSearch
 from wesher.agent.leave import LeaveCommand
 from wesher.agent.problems import ProblemMonitor
 from wesher.agent.signals import Signals
@@ -50,6 +51,7 @@ JOIN_TIMEOUT_S: Final = 10.0
 
 _JOIN_POLL_INTERVAL_S: Final = 0.05
 
+_Task = Coroutine[Any, Any, None]
 
 log = logging.getLogger("agent")
 
@@ -86,6 +88,7 @@ class Agent:
         self.subnets = Subnets(core, history)
         self.tunnels = Tunnels(core, helper, saved.nodes, self.subnets.gateways, self._explain_absence)
         self.keys = Keys(core, helper, self.member_log, log_limit, self._on_statements_applied)
+        self.original = OriginalSearch(core, helper, self._saved_own)
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
         self.discovery = MemberDiscovery.from_core(core, self.addresses.outer.ask_before_join)
         self.leave = LeaveCommand(core.node, core.gossip, helper, signals)
@@ -101,8 +104,12 @@ class Agent:
         Raise HelperGone if the helper exits, and AddressGone if the host loses the address that gossip is bound to.
         """
         try:
-            await self._start_gossip()
-            has_left = await self._run_tasks_then_stop_gossip()
+            self.addresses.outer.restore(self._saved_own)
+            if await self._wait_until_admissible():
+                await self._start_gossip()
+                has_left = await self._run_tasks_then_stop_gossip()
+            else:
+                has_left = await self._should_leave()
             await self.core.local_node.save()
             if has_left:
                 await self.leave.take_down_tunnels()
@@ -112,13 +119,23 @@ class Agent:
         finally:
             self.leave.on_agent_stopped()
 
+    async def _wait_until_admissible(self) -> bool:
+        """Stay out of the mesh while this node's key may be another node's. Return False if a stop request comes."""
+        if self.original.problem:
+            self.core.gossip.start_dialling()
+            await self._run_until_stopped(self._report_ready_while_out(), until=self.original.run())
+            if self._signals.stop_requested.is_set():
+                self._service_manager.send("STOPPING=1")
+                self.core.gossip.stop()
+                return False
+        return True
+
     async def _start_gossip(self) -> None:
         """Get ready to join: resume relaying, save the claim, check the subnets, start gossip and detect NAT."""
         core = self.core
         if self._config.is_relay:
             self.tunnels.start_relay()
-        self.addresses.outer.restore(self._saved_own)
-        await core.save_new_claim()
+        await core.save_new_identity()
         await self.subnets.probe.check_all()  # so that the first message already advertises the subnets
         # Members ping a hidden node through its tunnels, but one that has lost its state doesn't know yet that it is
         # hidden. If it answered, they would see its underlay address and take it for another node with the same name.
@@ -154,13 +171,14 @@ class Agent:
             self.core.gossip.stop()
         return is_leaving
 
-    async def _run_until_stopped(self, *coroutines: Coroutine[Any, Any, None]) -> None:
-        """Run `coroutines` until a stop request or an error. If the helper exits, save state and raise HelperGone."""
+    async def _run_until_stopped(self, *coroutines: _Task, until: _Task | None = None) -> None:
+        """Run `coroutines` until a stop request, an error, or the return of `until`. If the helper exits, save state
+        and raise HelperGone."""
         tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-        stopping = asyncio.create_task(self._signals.stop_requested.wait())
-        waiting: set[asyncio.Future[Any]] = {*tasks, stopping, self._helper.gone}
+        ends = [asyncio.create_task(one) for one in (self._signals.stop_requested.wait(), until) if one is not None]
+        waiting: set[asyncio.Future[Any]] = {*tasks, *ends, self._helper.gone}
         try:
-            while not stopping.done():
+            while not any(end.done() for end in ends):
                 done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
                 if self._helper.gone in done:
                     await self.core.local_node.save()  # the next helper keeps the tunnels of the saved members
@@ -168,7 +186,7 @@ class Agent:
                 for task in done:
                     task.result()  # raises the task's error; a task with nothing to do simply returns
         finally:
-            for task in (*tasks, stopping):
+            for task in (*tasks, *ends):
                 task.cancel()
 
     async def _should_leave(self) -> bool:
@@ -186,15 +204,24 @@ class Agent:
 
     # --- the service manager, signals and the helper
 
-    async def _report_ready_and_feed_watchdog(self) -> None:
-        """Report readiness after the first peer sync, then feed the watchdog while gossip's timer keeps firing.
+    async def _report_ready_while_out(self) -> None:
+        """Let the boot go on. A service that failed instead would be restarted, and would forget that it is a copy."""
+        await wait_for_event(self.original.is_settled, JOIN_TIMEOUT_S)
+        if self.original.problem:
+            self._service_manager.ready("running; see wesher status")
+            await self._feed_watchdog()
 
-        Where the helper is the service's main process, it feeds the watchdog, and needs a request as a sign of life.
-        """
+    async def _report_ready_and_feed_watchdog(self) -> None:
+        """Report readiness after the first peer sync."""
         await self.tunnels.peer_sync.synced.wait()
         if self._config.is_service and not self.core.local_node.session.active_peers:
             await self._wait_for_first_tunnel()
         self._service_manager.ready("in the mesh")
+        await self._feed_watchdog()
+
+    async def _feed_watchdog(self) -> None:
+        """Feed it for as long as gossip's timer keeps firing. Where the helper is the service's main process, it does
+        so instead, and needs a request as a sign of life."""
         while self._config.watchdog_interval:
             await self.core.gossip.wait_for_timer()
             self._service_manager.alive()
@@ -241,6 +268,8 @@ class Agent:
 
     def list_problems(self) -> list[str]:
         """Return the encoded faults that `wesher status` lists as problems, in the order in which it shows them."""
+        if self.original.problem:
+            return [self.original.problem]
         monitor, tunnels, keys = self.monitor, self.tunnels, self.keys
         peer_sync, owner_problems = tunnels.peer_sync, keys.statements.problems
         is_refusal_explained = bool(monitor.name_problem or monitor.clock_skew_problem or owner_problems)

@@ -61,6 +61,7 @@ class AgentConfig:
     """Helper options that were also passed to the agent, as (name, value). The helper's values must match."""
     has_owner: bool = False
     """Whether the mesh has an owner. If so, the agent must load PyNaCl before it enters its sandbox."""
+    host_name: str = ""
     is_service: bool = False
     """Whether the agent is a service of its own, whose readiness other units may be waiting for."""
     no_address_error: str = ""

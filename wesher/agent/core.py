@@ -126,12 +126,17 @@ class Core:
             ownership,
             KnownDoors(saved.doors),
             chosen,
+            "" if own is None else own.host_name,
         )
 
-    async def save_new_claim(self) -> None:
-        """Save the claim to the overlay address if it is new. It must be on disk before gossip advertises it."""
-        if not self._is_claim_saved:
-            await self.local_node.save()
+    async def save_new_identity(self) -> None:
+        """Save the host name, and the claim to the overlay address, if either is new. The claim must be on disk before
+        gossip advertises it."""
+        local_node, host_name = self.local_node, self.config.host_name
+        former = local_node.host_name
+        local_node.host_name = host_name if local_node.ownership.has_owner and host_name != self.node.me.name else ""
+        if not self._is_claim_saved or local_node.host_name != former:
+            await local_node.save()
 
     def on_event(self, event: Event) -> None:
         """Update the known nodes, and schedule a save and a check of the metadata format where `event` needs them."""

@@ -88,6 +88,7 @@ class LocalNode:
     ownership    this node's certificate, and the owners' statements
     doors        where members have answered it, in a mesh with an owner
     subnets      the subnets that this node is a gateway for
+    host_name    see SavedLocalNode; a copy of the disk never gets to update it (keys/original.py)
 
     While an option sets the advertised address, `chosen_address` is the one that the node last chose by itself, or "".
     That stays in the state file, so that removing the option also undoes its effect.
@@ -105,7 +106,9 @@ class LocalNode:
         ownership: Ownership,
         doors: KnownDoors,
         chosen_address: str | None = None,
+        host_name: str = "",
     ) -> None:
+        self.host_name = host_name
         self.session = session
         self.ownership = ownership
         self.doors = doors
@@ -194,7 +197,14 @@ class LocalNode:
             address = self._chosen_address
         translated = "" if identity.local_ip is None or identity.is_hidden else str(identity.endpoint.ip)
         own = SavedLocalNode(
-            me.name, me.incarnation, claim.attempt, claim.claim_time, address, translated, identity.is_hidden
+            me.name,
+            me.incarnation,
+            claim.attempt,
+            claim.claim_time,
+            address,
+            translated,
+            identity.is_hidden,
+            self.host_name,
         )
         state = SavedState(
             cluster_key=keys.primary.key,

@@ -93,7 +93,7 @@ class ProblemMonitor:
         identity, members = self._node.identity, self._node.members()
         neighbours = [member.name for member in members if self._node.locate(member) != member.endpoint]
         return [
-            self._reachability.describe_problem(identity, monotonic()),
+            self._reachability.describe_problem(identity, monotonic(), is_approved=bool(self._ownership.chain)),
             describe_missing_relay(identity, members, neighbours, monotonic()),
         ]
 
@@ -126,7 +126,7 @@ class ProblemMonitor:
     def _update_name_problem(self, holder: Endpoint | None) -> None:
         """Set and log the problem if `holder` has this node's name. Carry on, as it may be this node's old address."""
         name = escape_name(self._node.identity.name)
-        fault = Fault.TOKEN_NAME_TAKEN if self._ownership.has_token else Fault.NAME_TAKEN
+        fault = Fault.TOKEN_NAME_TAKEN if self._ownership.chain else Fault.NAME_TAKEN
         self.name_problem = "" if holder is None else fault.encode(holder.ip, name)
         if self.name_problem and self._take_log_slot(self.name_problem):
             log.error("%s", read_fault(self.name_problem))
@@ -153,10 +153,10 @@ class ReachabilityMonitor:
         """Record that this node has refuted gossip that came from another node with its name."""
         self._namesakes_at = _with_occurrence(self._namesakes_at, now)
 
-    def describe_problem(self, identity: Identity, now: float) -> str:
+    def describe_problem(self, identity: Identity, now: float, *, is_approved: bool = False) -> str:
         """Return the encoded fault if this node is persistently unreachable or shares its name, else ""."""
         if _is_recurring(self._namesakes_at, now):
-            return Fault.NAME_SHARED.encode(escape_name(identity.name))
+            return (Fault.KEY_SHARED if is_approved else Fault.NAME_SHARED).encode(escape_name(identity.name))
         if not _is_recurring(self._suspected_at, now) or identity.endpoint != self._endpoint:
             return ""
         if identity.is_hidden:

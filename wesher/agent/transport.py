@@ -123,6 +123,10 @@ class GossipTransport:
         """Start receiving, and send whatever the node has queued."""
         self._loop.add_reader(self._udp, self._on_readable)
         self._server = await self._loop.create_server(self._create_accepted_stream, sock=self._tcp)
+        self.start_dialling()
+
+    def start_dialling(self) -> None:
+        """Carry out the node's own requests. Until `start`, whatever other nodes send goes unread."""
         self._is_running = True
         self.process_output()
 
@@ -152,7 +156,7 @@ class GossipTransport:
 
     def process_output(self) -> None:
         """Perform the node's actions, pass on its events and reset its timer. Call this after every input to the node.
-        It does nothing before `start` or after `stop`."""
+        It does nothing before `start_dialling` or after `stop`."""
         if not self._is_running:
             return
         try:
@@ -242,7 +246,7 @@ class GossipTransport:
         try:
             self._node.set_wall_clock(seconds_since_2020(), monotonic())
             for _ in range(_MAX_DRAINS_BEFORE_TIMER):  # an ack may be queued behind many other datagrams
-                if not self._drain_datagrams():
+                if self._server is None or not self._drain_datagrams():
                     break
             self._node.handle_timer(monotonic())
         finally:

@@ -6,14 +6,15 @@
     4   Wait until another node answers through its tunnel.
 
 The first step changes nothing, and the second is all or nothing. A host that has already joined skips the first two.
-A host that can't run the systemd units stops after writing the files.
+A host that can't run the systemd units stops after writing the files. On a copy of another node's disk, the second step
+also deletes the node key (joining/identity.py).
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -31,6 +32,7 @@ from wesher.host.files import read_text
 from wesher.host.instance import read_variables
 from wesher.host.programs import make_start_command
 from wesher.joining.containers import write_container_files
+from wesher.joining.identity import FOREIGN_KEY_FAULTS, choose_node, delete_node_key, list_faults, read_settled_status
 from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
 from wesher.joining.self_signing import SelfSigning, settle_owners
 from wesher.joining.service import Finding, InstalledService, ManualService, find_service
@@ -51,6 +53,10 @@ _STATUS_INTERVAL_S: Final = 0.2  # between two queries to the new daemon
 _MAX_TESTED_TUNNELS: Final = 5
 
 _NO_CONTACT: Final = (Fault.NO_ANSWER, Fault.OTHER_KEY)
+
+
+class _ForeignKey(CommandError):
+    """The daemon has found that its key is another node's."""
 
 
 @click.command()
@@ -77,6 +83,9 @@ def join(target: str | None, unit: str, files: str | None, owner: str) -> None:
     and exits with status 0 without waiting. A token from `wesher invite --for` needs no approval: the command signs
     this node with it, and stores nothing that could sign another. The node then obeys only the owner who signed the
     token, or those in --owner, one of whom must have signed it.
+
+    An approved node keeps its name and key, even if its host has been renamed. But if `wesher status` reports that this
+    host is a copy of another node, it gets a new key and joins under its own name.
 
     On a host that can't run the systemd units, it writes the settings and the key, and prints the command to run.
 
@@ -113,7 +122,7 @@ def _read_invitation(token: str | None) -> Invitation:
 def _join(service: InstalledService, host: str | None, token: str | None, owners: tuple[bytes, ...]) -> None:
     """Run the steps above, with `token` or a secret from the prompt. Raises UserError or ValueError."""
     use_interface(service.interface)
-    name, signing = service.get_option("WESHER_NODE_NAME") or os.uname().nodename, None
+    invitation = None
     if host:
         port = service.unit.options.parse("cluster-port")
         contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
@@ -122,25 +131,49 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
         invitation = settle_owners(_read_invitation(token), owners)
         contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
-        signing = SelfSigning.prepare(service, invitation, name)
+    try:
+        _join_mesh(service, contacts, key, variables, invitation)
+    except _ForeignKey:  # only a running daemon can tell, and now there is one
+        _join_mesh(service, contacts, key, variables, invitation)
+
+
+def _join_mesh(
+    service: InstalledService,
+    contacts: Sequence[Contact],
+    key: bytes,
+    variables: Mapping[str, str],
+    invitation: Invitation | None,
+) -> None:
+    """`variables` are the mesh's settings, and `invitation` is None if the user has entered the cluster key."""
     saved, former = service.load_state(), read_text(service.settings_file)
-    if not host:
+    if invitation is not None:
         binding = strip_join_settings(former) if saved.cluster_key is None else former  # leaving releases the owner
         check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
-    if not host and service.find_setting("WESHER_JOIN", strip_join_settings(former)):
-        variables["WESHER_JOIN"] = ""  # the administrator's own contacts take precedence over a token's
+        if service.find_setting("WESHER_JOIN", strip_join_settings(former)):
+            variables = {**variables, "WESHER_JOIN": ""}  # the administrator's own contacts take precedence
+
+    is_same_mesh = has_held_key(saved, key)
+    status = read_settled_status(service) if is_same_mesh else None
+    prefix = "" if invitation is None or invitation.grant is None else invitation.grant.prefix
+    name, needs_new_key = choose_node(service, former, status, prefix, has_joined=is_same_mesh)
+    signing = None if invitation is None else SelfSigning.prepare(service, invitation, name)
+    if needs_new_key and status is not None and isinstance(service, ManualService):
+        delete_node_key(service)
+        click.echo(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
+        return
+    if needs_new_key:
+        status = None  # it describes the node that this host is about to stop being
 
     # A host that has already joined is left alone, unless the token has something new to offer.
-    is_same_mesh = has_held_key(saved, key)
-    has_new_names = not host and variables["WESHER_JOIN"] not in ("", read_variables(former).get("WESHER_JOIN"))
-    status = service.read_status() if is_same_mesh else None
+    known_names = "", read_variables(former).get("WESHER_JOIN")
+    has_new_names = invitation is not None and variables["WESHER_JOIN"] not in known_names
     if signing is not None and signing.sign(status) and isinstance(service, ManualService):
         _wait_for_tunnel(service, WAIT_S)
         return
     is_split = status is not None and is_partitioned(service, status, contacts, key)
     if (
         is_same_mesh
-        and not (has_new_names or is_split)
+        and not (has_new_names or is_split or needs_new_key)
         and ((signing is None and _report_if_awaiting_approval(service)) or _test_tunnels_and_report_success(service))
     ):
         return
@@ -162,6 +195,8 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
 
     record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
+    if needs_new_key:
+        delete_node_key(service)
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
@@ -191,6 +226,8 @@ def _wait_for_tunnel(service: InstalledService, wait_s: float) -> None:
     while time.monotonic() < deadline:
         if _report_if_awaiting_approval(service) or _test_tunnels_and_report_success(service):
             return
+        if FOREIGN_KEY_FAULTS & list_faults(service.read_status()):
+            raise _ForeignKey("this host still has another node's key; see: sudo wesher status")
         time.sleep(_STATUS_INTERVAL_S)
     try:
         examiner = TunnelExaminer(service.daemon)

@@ -59,6 +59,9 @@ _ADMISSION_FAULTS: Final = frozenset(
         Fault.OWNER_MISSING,
         Fault.NAME_TAKEN,
         Fault.TOKEN_NAME_TAKEN,
+        Fault.SEEKING_ORIGINAL,
+        Fault.IS_COPY,
+        Fault.APPROVED_AS_OTHER,
     )
 )
 

@@ -228,7 +228,7 @@ def _is_state_file_name(name: str) -> bool:
 
 
 def _is_key_file_name(name: str) -> bool:
-    return name.endswith((".key", ".key.new", ".revoked", ".blocked"))
+    return name.endswith((".key", ".key.new", ".name", ".name.new", ".revoked", ".blocked"))
 
 
 def _is_socket_name(name: str) -> bool:

@@ -20,6 +20,7 @@ from typing import Any, Final
 from privhelper.log import printable
 from privhelper.policy import Pinned
 from wesher import messages
+from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.options import (
     HELPER_OPTIONS,
@@ -79,7 +80,8 @@ def parse_arguments(argv: Sequence[str], environment: Mapping[str, str]) -> Help
         _add_option(parser, groups[option.group].add_argument, option, environment)
     options = StartOptions.from_values(vars(parser.parse_args(argv)))
     try:
-        pinned = build_pinned(options.node_name or NODE_NAME_OPTION.parse(socket.gethostname()), options)
+        kept_name = read_recorded_name(options.key_dir, options.interface) if options.owner else ""
+        pinned = build_pinned(options.node_name or kept_name or NODE_NAME_OPTION.parse(socket.gethostname()), options)
         cluster_port = environment.get("WESHER_CLUSTER_PORT", "") if pinned.allow else ""
         if cluster_port:  # the rules keep it open
             parse_port(cluster_port)

@@ -4,6 +4,7 @@ The cluster key comes from a file that the operator names. In a mesh with an own
 that lasts, because that is what the owner approves. Its files belong to the helper's user, out of the agent's reach:
 
     INTERFACE.key        the node key: the private WireGuard key in base64, as `wg genkey` writes it
+    INTERFACE.name       the name that goes with it (node_name.py)
     INTERFACE.revoked    a revoked key and the owner's signature on each line, in hex; the helper appends to it
 
 A revocation counts only while its signer is an owner, as it does in gossip, so replacing a stolen owner key also undoes
@@ -34,6 +35,7 @@ from wesher import messages
 from wesher.host.files import write_file
 from wesher.host.users import Credentials, act_as
 from wesher.launcher.directories import hand_over_keys, has_permission
+from wesher.launcher.node_name import read_recorded_name, record_name
 from wesher.launcher.spawn import LaunchError
 from wesher.messages import UserError
 from wesher.options import parse_cluster_key
@@ -101,9 +103,12 @@ def open_node_keys(pinned: Pinned, directory: str, helper: Credentials, link_key
         path = locate_node_key(directory, pinned.interface)
         revoked = f"{directory}/{pinned.interface}.revoked"
         # After the first start, a missing file means that the operator wants a new key, not the link's old one.
-        private_key = read_node_key(path, helper) or _create_node_key(
-            path, b"" if os.path.lexists(revoked) else link_key
-        )
+        private_key = read_node_key(path, helper)
+        if private_key is None:
+            record_name(directory, pinned.interface, "")  # first, or a crash could leave it to the new key
+            private_key = _create_node_key(path, b"" if os.path.lexists(revoked) else link_key)
+        if not read_recorded_name(directory, pinned.interface):
+            record_name(directory, pinned.interface, pinned.node_name)
         return NodeKeys(private_key, *_open_revoked_keys(revoked, pinned), path)
 
 

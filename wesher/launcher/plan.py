@@ -130,6 +130,7 @@ def make_agent_config(options: StartOptions, bind_address: BindAddress, key: byt
         watchdog_interval=ServiceManager(os.environ).interval,
         expected_pinned_options=_list_expected_options(options) if options.has_separate_helper else (),
         has_owner=bool(options.owner),
+        host_name=socket.gethostname(),
         routes=options.routes,
     )
 
@@ -187,9 +188,19 @@ def pin_options(options: StartOptions, bind_address: BindAddress) -> Pinned:
         address = bind_address.public if bind_address.bind.is_unspecified else bind_address.bind
         is_named = options.ip_as_name and address is not None
         check_subnets("routes", [route.network for route in options.routes], options.overlay_net)
-        return build_pinned(NODE_NAME_OPTION.parse(str(address) if is_named else socket.gethostname()), options)
+        name = _find_kept_name(options) or NODE_NAME_OPTION.parse(str(address) if is_named else socket.gethostname())
+        return build_pinned(name, options)
     except ValueError as error:
         raise OptionConflict(str(error)) from None
+
+
+def _find_kept_name(options: StartOptions) -> str:
+    if not options.owner:
+        return ""
+    from wesher.launcher.approved_name import find_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+
+    state_file = locate_state_file(options.state_dir, options.interface)
+    return find_kept_name(options.key_dir, options.interface, state_file, options.owner, options.overlay_net)
 
 
 def choose_bind_address(options: StartOptions) -> BindAddress:

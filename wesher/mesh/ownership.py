@@ -13,6 +13,7 @@ certificates. A node that is revoked itself admits nobody, so it removes its tun
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
@@ -58,6 +59,19 @@ def has_token_certificate(saved: Sequence[SignedStatement], net: Network) -> boo
     statements = Statements(saved)
     keys = tuple(token.public_key for token in statements.tokens)
     return any(is_signed(keys, net, one.chain[0].statement, one.chain[0].signature) for one in statements.certificates)
+
+
+def find_approved_name(
+    saved: Sequence[SignedStatement], public_key: bytes, owners: tuple[bytes, ...], net: Network
+) -> str:
+    """Return the name for which an owner, or else a token, has signed this WireGuard key, or "". The `saved` statements
+    come from the agent, so their signatures are checked."""
+    decoded = {signed: read_statement(signed) for signed in saved}
+    own = [one for one in decoded.values() if isinstance(one, Certificate) and one.public_key == public_key]
+    tokens = [signed for signed, one in decoded.items() if isinstance(one, Token)]
+    chains = (read_chain((*one.chain, token)) for one in own for token in tokens)
+    offered = itertools.islice(filter(None, itertools.chain(own, chains)), MAX_WRONG_SIGNATURES)
+    return next((one.name for one in offered if is_certified(owners, net, one.as_peer())), "")
 
 
 class Ownership:
@@ -126,6 +140,11 @@ class Ownership:
     def is_refused(self) -> bool:
         """Whether the other members ignore this node."""
         return self.is_evicted or self.needs_approval
+
+    def find_other_name(self) -> str:
+        """Return the name for which this node's key was approved, if that isn't the node's present name."""
+        name = find_approved_name(self.saved_statements, self.public_key, self._pinned.owners, self._pinned.overlay_net)
+        return "" if name == self._pinned.node_name else name
 
     def set_address(self, address: Address) -> None:
         """Record that this node has moved to another overlay address."""

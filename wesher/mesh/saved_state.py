@@ -124,6 +124,7 @@ class SavedLocalNode:
                              member has reached this node
     translated_addr          the public address that NAT translates to this host's; empty if none
     is_hidden                whether members could not open connections to this node
+    host_name                in a mesh with an owner, the host's name if it is not the node's; otherwise empty
     """
 
     node_name: str
@@ -133,6 +134,7 @@ class SavedLocalNode:
     gossip_addr: str = ""
     translated_addr: str = ""
     is_hidden: bool = False
+    host_name: str = ""
 
     def __post_init__(self) -> None:
         _check_name(self.node_name)
@@ -231,6 +233,7 @@ def _render_local_node(own: SavedLocalNode) -> dict[str, str | int]:
         **({"Addr": own.gossip_addr} if own.gossip_addr else {}),
         **({"Translated": own.translated_addr} if own.translated_addr else {}),
         **({"Hidden": True} if own.is_hidden else {}),
+        **({"HostName": own.host_name} if own.host_name else {}),
     }
 
 
@@ -400,7 +403,9 @@ def _parse_local_node(entry: Any) -> SavedLocalNode:
     fields = _read_fields(entry, nodename=str, incarnation=int, attempt=int, claimtime=int)
     name, incarnation, attempt, claim_time = fields
     own, translated = _parse_address(entry.get("addr")), _parse_address(entry.get("translated"))
-    return SavedLocalNode(name, incarnation, attempt, claim_time, own, translated, entry.get("hidden") is True)
+    is_hidden, host_name = entry.get("hidden") is True, entry.get("hostname")
+    host_name = host_name if isinstance(host_name, str) else ""
+    return SavedLocalNode(name, incarnation, attempt, claim_time, own, translated, is_hidden, host_name)
 
 
 def _parse_address(value: object) -> str:

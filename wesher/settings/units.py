@@ -18,6 +18,7 @@ from wesher.host.instance import Settings
 from wesher.host.running_helper import find_helper, find_helper_of_service
 from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
+from wesher.launcher.node_name import record_name
 from wesher.launcher.start_options import StartOptions, build_pinned
 from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wireguard
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
@@ -64,6 +65,7 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
     running = find_helper_of_service(helper_unit)
     if running is not None and found.settings["NRestarts"]:  # a crash is no time to adopt a new host name
         variables = {"WESHER_NODE_NAME": running.settings.get("node-name", "")} | variables
+    _update_recorded_name(found.options)
     wanted = parse_arguments(words, variables)
     interface = wanted.pinned.interface
     if running is None:
@@ -81,6 +83,17 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
             systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
             _migrate_interface_state(running.settings["interface"], wanted, found, report)
             systemctl(_IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
+
+
+def _update_recorded_name(settings: Settings) -> None:
+    """Tell the helper, which can't read the state file, whether the node has been approved and under which name."""
+    owners, net, key_dir, interface = (
+        _parse_if_valid(name, settings.get_text(name)) for name in ("owner", "overlay-net", "key-dir", "interface")
+    )
+    if owners and net and key_dir and interface:
+        from wesher.launcher.approved_name import find_kept_name  # noqa: PLC0415 - only an owner needs PyNaCl
+
+        record_name(key_dir, interface, find_kept_name(key_dir, interface, settings.state_file, owners, net))
 
 
 def _provide_wireguard(helper_unit: str, wanted: HelperArguments) -> None:
@@ -133,7 +146,7 @@ def _migrate_interface_state(
     report(f"interface {former} is now called {interface}")
     # The record comes last, because after a power cut it is what shows that the rename is unfinished.
     files = [(agent.options.get_text("state-dir"), suffix) for suffix in ("json", "json.relay")]
-    files += [(wanted.key_dir, suffix) for suffix in ("key", "revoked", "blocked")]
+    files += [(wanted.key_dir, suffix) for suffix in ("key", "name", "revoked", "blocked")]
     for directory, suffix in files:
         old, new = f"{directory}/{former}.{suffix}", f"{directory}/{interface}.{suffix}"
         try:

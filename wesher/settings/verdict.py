@@ -23,7 +23,7 @@ from wesher.messages import UserError
 from wesher.settings.clients import Client, find_route
 from wesher.swim.io import Endpoint
 
-NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fault.NAME_SHARED))
+NAMESAKE_FAULTS: Final = frozenset((Fault.NAME_TAKEN, Fault.TOKEN_NAME_TAKEN, Fault.NAME_SHARED, Fault.KEY_SHARED))
 """What a node reports while the others still know it at its previous address."""
 
 _TOLERATED_FAULTS: Final = frozenset((Fault.GATEWAY_BLOCKED,))

@@ -74,8 +74,8 @@ class LocalNodeSuspected:
 
 @dataclass(frozen=True, slots=True)
 class NamesakeRefuted:
-    """This node has refuted an announcement with its name and address, but another key. That is normal once after a
-    crash. Two hidden nodes with one name keep doing it to each other, because both advertise one overlay address."""
+    """This node has refuted an announcement with its name and address, but not from itself. That is normal once after
+    a crash. Two hidden nodes with one name keep doing it to each other, because both advertise one overlay address."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +111,7 @@ class TurnedAway(StrEnum):
     NOT_ACCEPTED = "it does not accept this node"
     NOT_APPROVED = "none of this node's owners has approved it"
     HAS_OWNER = "it has an owner, and this node has none"
+    SAME_KEY = "it shows this node's own certificate"
 
 
 @dataclass(frozen=True, slots=True)

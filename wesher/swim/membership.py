@@ -339,7 +339,8 @@ class Membership:
                 self._events.append(NameConflictDetected(known, make_endpoint(message.addr, message.port)))
                 self._name_takeovers.add_waiting(message, now)
             case Decision.REFUTE:
-                if not self._is_same_node(self.me.meta, message.meta):
+                is_from_copy = is_certified and message.incarnation > self.me.incarnation
+                if is_from_copy or not self._is_same_node(self.me.meta, message.meta):
                     self._events.append(NamesakeRefuted())
                 self._refute(message.incarnation)
             case Decision.REPLY_DEAD:

@@ -72,7 +72,9 @@ _REPORTED_PURPOSES: Final = (StreamPurpose.JOIN, StreamPurpose.PUSH_PULL, Stream
 
 @dataclass(eq=False, repr=False)
 class Streams:
-    """Reads all streams, and carries out this node's requests. Those of other nodes go to the `_server`."""
+    """Reads all streams, and carries out this node's requests. Those of other nodes go to the `_server`.
+
+    `_is_rival` says whether the node with a given name and metadata could keep that name from this one."""
 
     _config: SwimConfig
     _identity: Identity
@@ -80,7 +82,7 @@ class Streams:
     _stream_table: StreamTable
     _server: StreamServer
     _counters: Counter[str]
-    _is_admitted: Callable[[str, bytes], bool]
+    _is_rival: Callable[[str, bytes], bool]
     _door: Door | None = None
 
     @property
@@ -277,6 +279,8 @@ class Streams:
         """Repeat a push/pull or view query once, in an envelope for the node that has answered. If this node has no
         certificate, knock instead, which may bring it one."""
         theirs, has_certificate = door.authority.authenticate(answer.chain), bool(door.authority.chain)
+        if theirs is not None and theirs == door.authority.authenticate(door.authority.chain):
+            return self._finish(stream, TurnedAway.SAME_KEY)
         is_worth_it = theirs not in (None, exchange.gossip_key) if has_certificate else not exchange.is_knock
         is_repeatable = exchange.purpose in _REPORTED_PURPOSES and not exchange.is_repeated
         if is_worth_it and is_repeatable and exchange.dialled is not None:
@@ -300,10 +304,10 @@ class Streams:
 
     def _find_namesake(self, answer: PushPull) -> Endpoint | None:
         """Return the endpoint of another node that holds this node's name in `answer`, or None. A name is free again
-        once its holder has left, or has died and been forgotten. A node that isn't admitted holds no name."""
+        once its holder has left, or has died and been forgotten."""
         for entry in answer.nodes:
             is_there = entry.name == self._identity.name and entry.state is not NodeState.LEFT
-            if is_there and self._is_admitted(entry.name, entry.meta):
+            if is_there and self._is_rival(entry.name, entry.meta):
                 other = make_endpoint(entry.addr, entry.port or self._identity.port)
                 return None if other == self._identity.endpoint or other in self._identity.former_endpoints else other
         return None

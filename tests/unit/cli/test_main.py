@@ -245,6 +245,7 @@ def test_without_options_the_defaults_are_those_of_the_original(run, plans):
         has_separate_helper=False,
         watchdog_interval=0.0,
         expected_pinned_options=(),
+        host_name="node-a",
     )
 
 

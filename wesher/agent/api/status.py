@@ -20,6 +20,7 @@ from typing import Any, Final
 from privhelper.certificates import get_prefix_length
 from privhelper.protocol import Peer, PeerStatus
 from wesher.agent.tunnels.session import HelperSession
+from wesher.faults import Fault, read_fault
 from wesher.host.bind_address import is_private
 from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length
 from wesher.mesh.ownership import Ownership
@@ -40,6 +41,9 @@ STATE_NAMES: Final[Mapping[NodeState, str]] = {
 
 _REVOKED: Final = "revoked"  # an owner has revoked the node's key, so gossip ignores it
 _ABSENT: Final = "absent"  # an owner has approved the node, but it has never joined or has been forgotten
+
+_NOT_TRYING: Final = (Fault.SEEKING_ORIGINAL, Fault.IS_COPY, Fault.APPROVED_AS_OTHER)
+"""With these problems, a node doesn't try to reach the others, so it can't say that they have failed."""
 
 _PEER_FIELDS: Final = (
     "name",
@@ -87,10 +91,11 @@ def build_status(
     traversals       the result of `HolePuncher.explain`
     """
     gateways = {subnet["gateway"] for subnet in subnets}
+    is_staying_out = any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
 
     def is_listed(entry: Mapping[str, Any]) -> bool:
         if entry["state"] == "failed":
-            return entry["token"] is None or entry["name"] in gateways
+            return not is_staying_out and (entry["token"] is None or entry["name"] in gateways)
         return bool(entry["in_gossip"])
 
     entries = [*filter(is_listed, members)]

@@ -127,7 +127,8 @@ class StatementExchange:
         or why this one is alone. Any other host is a stranger, and a revoked node is expected to disagree."""
         ip, revoked, now = str(endpoint.ip), self._ownership.statements.revoked, monotonic()
         there = [node for node in self._known_nodes.nodes if ip in (node.gossip_addr, node.proven_addr)]
-        if reason is TurnedAway.NOT_ACCEPTED or any(is_revoked(node.meta, revoked) for node in there):
+        is_same_owner = reason in (TurnedAway.NOT_ACCEPTED, TurnedAway.SAME_KEY)
+        if is_same_owner or any(is_revoked(node.meta, revoked) for node in there):
             return
         live = {member.name for member in self._node.get_live_others()}
         missing = [node.name for node in there if node.meta and node.name not in live and not is_transient(node.meta)]

@@ -123,7 +123,7 @@ def _describe_hello_refusal(refusal: HelperRefused, config: AgentConfig) -> str:
 
 def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
     """Raise SessionError if an option that was passed to the agent has a different value in the helper. A node name
-    that differs from the host name only gets a warning."""
+    that differs from the host name only gets a warning, unless an owner makes that normal."""
     theirs = {
         "interface": pinned.interface,
         "overlay-net": pinned.overlay_net,
@@ -141,7 +141,7 @@ def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:
     for name, ours in config.expected_pinned_options:
         if ours != (value := describe_value(theirs[name])):
             raise SessionError(_describe_difference(name, ours, value), is_usage_error=True)
-    if config.has_separate_helper and socket.gethostname() != pinned.node_name:
+    if config.has_separate_helper and not pinned.owners and socket.gethostname() != pinned.node_name:
         log.warning(
             "this node is named %s in the mesh, not %s, because the helper sets the name; see its --node-name",
             pinned.node_name,

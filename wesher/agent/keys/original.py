@@ -1,0 +1,168 @@
+"""The search for an original, which keeps a copy of a node's disk from disturbing that node.
+
+With an owner, a node keeps its key and its name when its host gets a new name (launcher/node_name.py). A copy of the
+disk looks exactly the same from the inside, and its first handshake would take over the original's tunnels. So under a
+new host name, the agent sets no peers and answers nobody until it has asked where else its key is in use:
+
+    the members that answer                      this node
+    don't list the key as live                   is the original, and carries on
+    list it, but there is no proof of life       asks again, since that may be its own last run, which ended in a crash
+    list it, and there is proof                  is a copy, and stays out for the rest of this run
+    nobody answers                               asks again, and eventually carries on
+
+The proof is that a member keeps receiving tunnel traffic with this key, or that a door shows this node's certificate at
+an address where the original would be. It takes two rounds, by which time any door that has answered has also told this
+node whose word no longer counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable, Mapping
+from ipaddress import ip_address
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.agent.address.advertised import resolve_contacts
+from wesher.agent.address.members import MemberAddresses
+from wesher.agent.core import Core
+from wesher.agent.tunnels.helper_client import HelperClient
+from wesher.faults import Fault, read_fault
+from wesher.host.addresses import is_of_this_host
+from wesher.host.clock import monotonic
+from wesher.mesh.metadata import is_hidden, read_public_key
+from wesher.mesh.saved_state import LastState, SavedLocalNode
+from wesher.swim.event import TurnedAway, ViewQueryFinished
+from wesher.swim.io import Endpoint, make_endpoint
+from wesher.swim.member import Member
+from wesher.text import escape_name
+from wesher.wire.extensions import TunnelRequest
+
+MAX_ASKED: Final = 8  # addresses of remembered nodes per round
+
+ROUND_TIMEOUT_S: Final = 4.0
+"""Enough for a knock, and for a member to give up on dialling the original."""
+
+ROUND_INTERVAL_S: Final = 1.5
+"""Longer than a member caches the counters of its tunnels."""
+
+PUBLIC_PATIENCE_S: Final = 10.0
+"""How long a public node waits for any answer. The others may be unable to find each other without it."""
+
+HIDDEN_PATIENCE_S: Final = 300.0
+"""The same for a hidden node, which loses little by waiting, because it needs a public one anyway."""
+
+log = logging.getLogger("agent")
+
+_Answers = Mapping[Address, ViewQueryFinished]
+
+
+class OriginalSearch:
+    """Decides whether this node may use its key. `saved` is what the last run knew about this node.
+
+    `problem` is the encoded fault that keeps the node out of the mesh for now, and is empty once it may take part.
+    """
+
+    def __init__(self, core: Core, helper: HelperClient, saved: SavedLocalNode | None) -> None:
+        self._core = core
+        self._helper = helper
+        self._saved = saved
+        self._name = core.node.identity.name
+        self._ownership = core.local_node.ownership
+        self._addresses = MemberAddresses(core.node.identity, core.local_node.session.pinned.accepted_subnets)
+        self._original_addresses = self._list_former_addresses()
+        self.is_settled = asyncio.Event()  # set once asking again would change nothing
+        self.problem = self._describe_doubt()
+
+    def _describe_doubt(self) -> str:
+        """Return the problem to start with. A node without saved state may yet be handed its certificate."""
+        ownership, local_node = self._ownership, self._core.local_node
+        if ownership.needs_approval and (other := ownership.find_other_name()):
+            return Fault.APPROVED_AS_OTHER.encode(escape_name(other))
+        is_renamed = self._core.config.host_name != (local_node.host_name or self._name)
+        may_be_approved = bool(ownership.chain) or (ownership.has_owner and self._saved is None)
+        return Fault.SEEKING_ORIGINAL.encode(escape_name(self._name)) if is_renamed and may_be_approved else ""
+
+    async def run(self) -> None:
+        """Search if there is any doubt. Return once this node may take part, which for a copy is never."""
+        if read_fault(self.problem).fault is Fault.SEEKING_ORIGINAL:
+            self.problem = Fault.IS_COPY.encode(escape_name(self._name)) if await self._find_original() else ""
+        self.is_settled.set()
+        if self.problem:
+            log.error("%s", read_fault(self.problem))
+            await asyncio.Future()
+
+    async def _find_original(self) -> bool:
+        """Return whether the original is alive, by the table above. Tunnels that have outlived the last run settle
+        that at once, because a copy would have had to boot. Their traffic would also pass for proof of life."""
+        if await self._helper.read_status():
+            return False
+        log.info("%s", read_fault(self.problem).cause)
+        is_hidden_node = self._saved is not None and self._saved.is_hidden
+        patience_s = HIDDEN_PATIENCE_S if is_hidden_node else PUBLIC_PATIENCE_S
+        answered_at = monotonic()
+        previous: _Answers = {}
+        while self._core.config.join or self._core.known_nodes.nodes:
+            chain = self._ownership.chain
+            answers = await self._ask(previous)
+            if any(self._proves_life(ip, previous[ip], answers[ip]) for ip in answers.keys() & previous.keys()):
+                return True
+            listed = [member for view in answers.values() for member in self._list_key_holders(view)]
+            for member in listed:
+                self._original_addresses.update(self._addresses.list(member.endpoint.ip, member.meta, None))
+            if listed or chain != self._ownership.chain or any(map(self._shows_original, answers, answers.values())):
+                answered_at = monotonic()
+            elif answers or monotonic() >= answered_at + patience_s:
+                break
+            previous = answers
+            await asyncio.sleep(ROUND_INTERVAL_S)
+        return False
+
+    async def _ask(self, previous: Collection[Address]) -> _Answers:
+        """Ask for the members and for the tunnel to this node's name. Return the answers, including refusals."""
+        config, request = self._core.config, TunnelRequest(self._name)
+        contacts = [contact.ip for contact in await resolve_contacts(config)]
+        addresses = dict.fromkeys((*previous, *self._original_addresses, *contacts, *self._sample_remembered()))
+        queries = {
+            ip: asyncio.create_task(self._core.gossip.query_view(Endpoint(ip, config.cluster_port), request))
+            for ip in addresses
+            if not is_of_this_host(ip)
+        }
+        if not queries:
+            return {}
+        try:
+            await asyncio.wait(queries.values(), timeout=ROUND_TIMEOUT_S)
+            views = {ip: query.result() for ip, query in queries.items() if query.done()}
+        finally:
+            for query in queries.values():
+                query.cancel()
+        return {ip: view for ip, view in views.items() if not view.failure or isinstance(view.failure, TurnedAway)}
+
+    def _sample_remembered(self) -> list[Address]:
+        """Return some addresses of remembered nodes, preferring the public ones that were alive."""
+        nodes = [node for node in self._core.known_nodes.nodes if node.last_state is not LastState.EVICTED]
+        self._core.rng.shuffle(nodes)
+        nodes.sort(key=lambda node: node.last_state is not LastState.ALIVE)
+        nodes.sort(key=lambda node: is_hidden(ip_address(node.gossip_addr), node.meta))
+        lists = (self._addresses.list(ip_address(node.gossip_addr), node.meta, node.proven_ip) for node in nodes)
+        return [ip for found in lists for ip in found][:MAX_ASKED]
+
+    def _list_former_addresses(self) -> set[Address]:
+        """Return where this node was public. If all the others are hidden, there is nowhere else to ask."""
+        saved = self._saved
+        texts = () if saved is None else (saved.gossip_addr, saved.translated_addr)
+        return {make_endpoint(self._core.config.advertised_addr, 0).ip, *map(ip_address, filter(None, texts))}
+
+    def _list_key_holders(self, view: ViewQueryFinished) -> Iterable[Member]:
+        members = (Member.from_push_pull_entry(entry) for entry in view.nodes if entry.name == self._name)
+        return (one for one in members if one.is_live and read_public_key(one.meta) == self._ownership.public_key)
+
+    def _shows_original(self, ip: Address, view: ViewQueryFinished) -> bool:
+        """Anybody with the cluster key can show a certificate, so that only counts where the original would be."""
+        return view.failure is TurnedAway.SAME_KEY and ip in self._original_addresses
+
+    def _proves_life(self, ip: Address, earlier: ViewQueryFinished, later: ViewQueryFinished) -> bool:
+        if earlier.tunnel is None or later.tunnel is None:
+            return self._shows_original(ip, earlier) and self._shows_original(ip, later)
+        return any(self._list_key_holders(later)) and later.tunnel.rx_bytes > earlier.tunnel.rx_bytes

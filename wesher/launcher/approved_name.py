@@ -1,0 +1,42 @@
+"""Which name a node with an owner keeps, for a process that can read both its key and the agent's state file.
+
+    the state file                               the node's name, unless --node-name is set
+    has a valid certificate for the key          the one in the certificate
+    has none at all, so it was never approved    the host name
+    is missing, or the owner has changed         the recorded one (node_name.py)
+
+The agent may be compromised, so only an owner's or a token's signature can change the recorded name to another.
+"""
+
+from __future__ import annotations
+
+import os
+
+from nacl.bindings import crypto_scalarmult_base
+
+from privhelper.addressing import Network
+from wesher.agent.state import StateFile
+from wesher.host.users import Credentials
+from wesher.launcher.keys import locate_node_key, read_node_key
+from wesher.launcher.node_name import act_as_owner, read_recorded_name
+from wesher.launcher.spawn import LaunchError
+from wesher.mesh.ownership import find_approved_name
+from wesher.mesh.saved_state import StateError
+
+
+def find_kept_name(key_dir: str, interface: str, state_file: str, owners: tuple[bytes, ...], net: Network) -> str:
+    """Return the name by the table above, or "" for the host name."""
+    recorded = read_recorded_name(key_dir, interface)
+    try:
+        with act_as_owner(key_dir):
+            key = read_node_key(locate_node_key(key_dir, interface), Credentials(os.geteuid(), os.getegid()))
+        with act_as_owner(os.path.dirname(state_file)):
+            saved = StateFile(state_file).load()
+    except (OSError, LaunchError, StateError):  # the start reports these
+        return recorded
+    if key is None or saved is None or saved.local_node is None:
+        return recorded
+    public_key = crypto_scalarmult_base(key)
+    if not any(public_key in signed.statement for signed in saved.statements):
+        return ""
+    return find_approved_name(saved.statements, public_key, owners, net) or recorded

@@ -1,0 +1,50 @@
+"""The name that goes with the node key. In a mesh with an owner, an approved node keeps it whatever its host is called.
+
+The certificate in the agent's state file says which name was approved (approved_name.py). A separate helper can't read
+that file, so the name is also recorded next to the key, and `wesher service refresh` brings the record up to date.
+Where nothing does, as between two containers, a node keeps the name with which it first used its key.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import AbstractContextManager, suppress
+
+from wesher import messages
+from wesher.host.files import write_file
+from wesher.host.users import Credentials, act_as
+from wesher.options import parse_node_name
+
+
+def read_recorded_name(key_dir: str, interface: str) -> str:
+    """Return the recorded name, or "" if there is none or its key has been deleted."""
+    with suppress(OSError, ValueError), act_as_owner(key_dir):
+        os.lstat(f"{key_dir}/{interface}.key")
+        with open(os.open(_locate(key_dir, interface), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            return parse_node_name(os.read(file.fileno(), 100).decode("ascii").removesuffix("\n"))
+    return ""
+
+
+def record_name(key_dir: str, interface: str, name: str) -> None:
+    """Record `name`, or with "" remove the record. A failure is only a warning, because the node runs anyway."""
+    path = _locate(key_dir, interface)
+    try:
+        with suppress(FileNotFoundError), act_as_owner(key_dir):
+            if not name:
+                os.unlink(path)
+            elif name != read_recorded_name(key_dir, interface):
+                write_file(path, f"{name}\n".encode("ascii"))
+    except OSError as error:
+        messages.warn(
+            f"cannot record this node's name in {path}: {error.strerror}; fix that before you rename the host"
+        )
+
+
+def _locate(key_dir: str, interface: str) -> str:
+    return f"{key_dir}/{interface}.name"
+
+
+def act_as_owner(directory: str) -> AbstractContextManager[None]:
+    """Root may lack the capability to enter another user's directory, and mustn't leave files of its own there."""
+    info = os.lstat(directory)
+    return act_as(Credentials(info.st_uid, info.st_gid))
