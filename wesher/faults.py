@@ -299,6 +299,7 @@ class Fault(Enum):
     KEY_CONFLICT = "public key belongs to {name}", _NEW_KEY
     NAME_CONFLICT = "name (ignoring case) belongs to {name}", _RENAME_ONE
     NOT_A_MEMBER = "it is not in this node's member list", "check the status of both nodes again in a moment"
+    PEER_LEFT = "it has left the mesh (incarnation {number})", ""
     CLOCK = "its clock is more than a day ahead", "compare `date` on both hosts, and correct whichever clock is wrong"
     METADATA_UNREAD = ("it cannot read this node's metadata",
         "[without --meta-format]; if the Go nodes run different versions, install the same version on all of them")

@@ -67,6 +67,7 @@ _SENT_FAULTS: Final = (
     Fault.NO_METADATA,
     Fault.NO_TUNNEL_YET,
     Fault.NOT_A_MEMBER,
+    Fault.PEER_LEFT,
     Fault.PEER_TOKEN_REVOKED,
 )
 """What `TunnelReport.refusal` can carry to another node, apart from the helper's verdicts."""

@@ -25,6 +25,7 @@ from wesher.agent.api.handlers import ControlApi
 from wesher.agent.config import AgentConfig
 from wesher.agent.core import Core
 from wesher.agent.discovery.discovery import MemberDiscovery
+from wesher.agent.discovery.missed_leaves import MissedLeaves
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
 from wesher.agent.keys.original import OriginalSearch
@@ -91,6 +92,7 @@ class Agent:
         self.original = OriginalSearch(core, helper, self._saved_own)
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
         self.discovery = MemberDiscovery.from_core(core, self.addresses.outer.ask_before_join)
+        self.missed_leaves = MissedLeaves(core, self.tunnels.release)
         self.leave = LeaveCommand(core.node, core.gossip, helper, signals)
         self.api = ControlApi(
             core, helper, self.tunnels, self.keys, self.subnets, self.leave, history, self.list_problems
@@ -153,6 +155,7 @@ class Agent:
                 *self.keys.tasks(),
                 self.core.local_node.keep_saving(),
                 self.discovery.run(),
+                self.missed_leaves.run(),
                 *self.addresses.tasks(),
                 self.subnets.probe.run(),
                 self._report_ready_and_feed_watchdog(),
@@ -261,7 +264,7 @@ class Agent:
     def _on_event(self, event: Event) -> None:
         """Pass a gossip event to every part, and after a push/pull record changed problems in the history."""
         parts = self.member_log, self.core, self.monitor, self.tunnels, self.keys, self.addresses, self.discovery
-        for part in (*parts, self.leave):
+        for part in (*parts, self.missed_leaves, self.leave):
             part.on_event(event)
         if isinstance(event, PushPullFinished) and not event.failure:
             self.history.record_problem_changes()
@@ -291,10 +294,10 @@ class Agent:
         return [problem for problem in problems if problem]
 
     def _explain_absence(self, name: str) -> str:
-        """Return the encoded fault that explains why gossip ignores the node `name`, or an empty string."""
+        """Return the encoded fault that explains why the node `name` isn't a member, or an empty string."""
         if name in self.monitor.clock_skew.list_names(monotonic()):
             return Fault.CLOCK.encode()
-        return self.keys.statements.explain_absence(name)
+        return self.keys.statements.explain_absence(name) or self.missed_leaves.describe_leave(name)
 
     def _on_statements_applied(self) -> None:
         """Resync the peers, since one without a member can be revoked too. If this node has just been admitted, join

@@ -110,6 +110,11 @@ class KnownNodes:
             if node is not None and ip != read_overlay_addr(node.meta) and node.proven_addr != str(ip):
                 self._nodes[name] = replace(node, proven_addr=str(ip))
 
+    def record_leave(self, name: str) -> None:
+        """Record that a missing node has left, which only other members have witnessed."""
+        if (node := self._nodes.get(name)) is not None:
+            self._nodes[name] = replace(node, last_state=LastState.LEFT)
+
     def get(self, name: str) -> SavedNode | None:
         return self._nodes.get(name)
 
@@ -168,7 +173,8 @@ def _make_saved_node(member: Member, known: SavedNode | None, now: int, key: byt
     name = fingerprint(key) if key else known.working_key if known is not None else b""
     # `wesher join` saves a contact without metadata, at the address at which it has answered.
     proven = "" if known is None else known.proven_addr or (known.gossip_addr if known.meta is None else "")
-    state = _LAST_STATES[member.state]
+    has_left = member.state is NodeState.DEAD and known is not None and known.last_state is LastState.LEFT
+    state = LastState.LEFT if has_left else _LAST_STATES[member.state]  # see `record_leave`
     return SavedNode(member.name, str(member.endpoint.ip), meta, seen, state, answered, name, proven)
 
 

@@ -181,7 +181,8 @@ def build_members(
         has_left = peer is None and node is not None and node.last_state is LastState.LEFT
         state, meta, endpoint = NodeState.LEFT if has_left else NodeState.DEAD, None, None
         if member is not None:
-            state, meta, endpoint = member.state, member.meta, member.endpoint
+            meta, endpoint = member.meta, member.endpoint
+            state = state if member.state is NodeState.DEAD else member.state
         elif node is not None:
             meta, endpoint = node.meta, make_endpoint(ip_address(node.gossip_addr).packed, me.port)
         found = decode_or_none(meta)

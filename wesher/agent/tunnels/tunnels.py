@@ -109,8 +109,7 @@ class Tunnels:
                 if isinstance(event, MemberJoined):
                     paths.doubt(event.member.name)
             case MemberForgotten(name):
-                self._retained.forget(name)
-                peer_sync.request_sync()
+                self.release(name)
             case MemberSuspected(member):
                 peer_sync.on_member_suspected(member)
             case LocalNodeSuspected():
@@ -133,6 +132,11 @@ class Tunnels:
         self.puncher.on_message(message, source)
         if self._rendezvous is not None:
             self._rendezvous.on_message(message, source)
+
+    def release(self, name: str) -> None:
+        """Stop keeping the tunnel to a missing node, because it isn't expected back."""
+        self._retained.forget(name)
+        self.peer_sync.request_sync()
 
     def on_host_moved(self) -> None:
         """Choose the paths again, because this host has a new address."""

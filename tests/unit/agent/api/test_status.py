@@ -331,7 +331,7 @@ def test_a_node_that_has_only_a_certificate_is_listed_as_absent_until_it_is_revo
 
 def test_the_data_of_gossip_have_priority_over_the_remembered_ones():
     """For a failed member, only the time when it was last alive comes from memory."""
-    nodes = [SavedNode(name, "192.0.2.77", None, TODAY - 7, LastState.LEFT) for name in ("dead", "live")]
+    nodes = [SavedNode(name, "192.0.2.77", None, TODAY - 7, LastState.FAILED) for name in ("dead", "live")]
     dead, live = list_members(member("dead", NodeState.DEAD), member("live"), known_nodes=nodes)
     assert (dead["state"], dead["last_seen_s"], dead["gossip_addr"]) == ("failed", 7.0, "192.0.2.9:7946")
     assert (live["state"], live["last_seen_s"]) == ("alive", 0.0)

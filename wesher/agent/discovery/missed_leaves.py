@@ -1,0 +1,110 @@
+"""Learning of the leaves that this node has missed, which it would otherwise report as failures.
+
+Gossip forgets a leave after a minute, so a node that was off, asleep or cut off for longer never hears of it. The other
+nodes do remember. For a while after such an absence, this node therefore asks a few of them about each node that it
+finds missing, with the request that `wesher why` uses. A leave counts unless this node knows of a later incarnation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from wesher.agent.core import Core
+from wesher.faults import Fault, read_fault
+from wesher.host.clock import monotonic
+from wesher.mesh.metadata import has_claim, is_hidden, is_transient
+from wesher.mesh.saved_state import LastState
+from wesher.swim.event import Event, LocalNodeSuspected, LocalNodeUpdated, MemberGone, MemberJoined
+from wesher.swim.member import Member
+from wesher.wire.extensions import TunnelRequest
+
+CATCH_UP_S: Final = 120.0
+"""How long after an absence this node asks. It may take most of that to notice that a member no longer answers."""
+
+QUERY_INTERVAL_S: Final = 1.0  # each answer lists all members
+
+MAX_WITNESSES: Final = 3  # the first may have been away too
+
+
+class MissedLeaves:
+    """Corrects the known nodes, and then calls `on_left` with the name."""
+
+    def __init__(self, core: Core, on_left: Callable[[str], None]) -> None:
+        self._core = core
+        self._on_left = on_left
+        self._is_alone = True
+        self._returned_at = monotonic()
+        self._asked_at: dict[str, float] = {}
+        self._changed = asyncio.Event()
+
+    def describe_leave(self, name: str) -> str:
+        """Return the encoded fault that tells another node that `name` has left, or "" if it hasn't."""
+        node = self._core.known_nodes.get(name)
+        if node is None or node.last_state is not LastState.LEFT:
+            return ""
+        incarnation = self._get_last_incarnation(name)
+        return Fault.PEER_LEFT.encode(incarnation) if incarnation else ""
+
+    def on_event(self, event: Event) -> None:
+        """A node may have been away if it has to announce itself again, or if it has just found its first member."""
+        is_announced = isinstance(event, LocalNodeSuspected | LocalNodeUpdated)
+        if is_announced or (isinstance(event, MemberJoined) and self._is_alone):
+            self._returned_at = monotonic()
+        if isinstance(event, MemberJoined):
+            self._is_alone = False
+            self._asked_at.pop(event.member.name, None)
+        elif isinstance(event, MemberGone):
+            self._is_alone = not self._core.node.get_live_others()
+        if (is_announced or isinstance(event, MemberJoined | MemberGone)) and self._is_catching_up:
+            self._changed.set()
+
+    async def run(self) -> None:
+        """Ask about one missing node at a time. Never return."""
+        while True:
+            await self._changed.wait()
+            await asyncio.sleep(QUERY_INTERVAL_S)  # by then, a join has brought in the members that are alive
+            self._changed.clear()
+            name = self._find_unexplained() if self._is_catching_up else None
+            if name is not None and (witnesses := self._choose_witnesses()):
+                await self._ask(name, witnesses)
+                self._changed.set()
+
+    @property
+    def _is_catching_up(self) -> bool:
+        return monotonic() < self._returned_at + CATCH_UP_S
+
+    def _find_unexplained(self) -> str | None:
+        """Return a node that seems to have failed, and that no member has been asked about lately."""
+        self._asked_at = {name: at for name, at in self._asked_at.items() if monotonic() < at + CATCH_UP_S}
+        explained = {*self._asked_at, *(member.name for member in self._core.node.get_live_others())}
+        nodes = (node for node in self._core.known_nodes.nodes if node.meta and not is_transient(node.meta))
+        missing = (node.name for node in nodes if node.last_state in (LastState.ALIVE, LastState.FAILED))
+        return next((name for name in missing if name not in explained), None)
+
+    def _choose_witnesses(self) -> list[Member]:
+        """Go nodes can't answer, and hidden ones only once their tunnels are up."""
+        members = [member for member in self._core.node.get_live_others() if has_claim(member.meta)]
+        self._core.rng.shuffle(members)
+        return sorted(members, key=lambda member: is_hidden(member.endpoint.ip, member.meta))[:MAX_WITNESSES]
+
+    async def _ask(self, name: str, witnesses: list[Member]) -> None:
+        for witness in witnesses:
+            report = (await self._core.gossip.query_view(witness.endpoint, TunnelRequest(name))).tunnel
+            if report is None:
+                continue
+            self._asked_at[name] = monotonic()
+            fault, values = read_fault(report.refusal)
+            if fault is Fault.PEER_LEFT and int(str(values["number"])) >= self._get_last_incarnation(name):
+                self._record_leave(name)
+                return
+
+    def _record_leave(self, name: str) -> None:
+        if all(member.name != name for member in self._core.node.get_live_others()):  # it may be back by now
+            self._core.known_nodes.record_leave(name)
+            self._core.local_node.save_soon()
+            self._on_left(name)
+
+    def _get_last_incarnation(self, name: str) -> int:
+        return dict(self._core.node.get_ended_incarnations()).get(name, 0)
