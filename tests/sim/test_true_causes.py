@@ -72,3 +72,26 @@ def test_a_leave_does_not_hide_a_later_failure(cluster: Cluster):
     hub.power_on()
     cluster.run(60)
     assert witness.check_status() == [expect(Fault.FAILED, name=crashed.name)]
+
+
+def count_conflict_warnings(world: World) -> int:
+    lines = (line for computer in world.computers for loop in computer.loops for line in loop.log_lines)
+    return sum("two nodes have the name" in line.text for line in lines)
+
+
+def test_a_node_that_crashes_and_returns_at_another_address_is_no_namesake(cluster: Cluster):
+    world = start(cluster, Kind.PUBLIC, Kind.PUBLIC)
+    moved = world.computers[1]
+    for number in (20, 21, 20):
+        moved.power_off()
+        world.add_site(Kind.PUBLIC, IPV4).plug_in(moved.host, number)
+        moved.power_on()
+        cluster.run(90)
+    world.expect_healing()
+    assert count_conflict_warnings(world) == 0
+
+
+def test_two_running_nodes_with_one_name_are_logged(cluster: Cluster):
+    world = start(cluster, Kind.PUBLIC)
+    world.join(world.add_computer(world.add_site(Kind.PUBLIC, IPV4), name=world.computers[1].name))
+    cluster.until(lambda: count_conflict_warnings(world) > 0, within=300, what="a warning")

@@ -28,6 +28,8 @@ from wesher.swim.event import (
     ClockSkewDetected,
     Event,
     LocalNodeSuspected,
+    MemberGone,
+    MemberJoined,
     MemberSuspected,
     NameConflictDetected,
     NamesakeRefuted,
@@ -61,6 +63,15 @@ MAX_NAMES: Final = 3
 MIN_LAG_MINUTES: Final = 2
 """A shorter lag would be over before anyone had read about it."""
 
+MIN_CONFLICT_S: Final = 60.0
+"""How long two addresses must keep claiming a name before that is logged. A node that crashes and returns at another
+address contradicts its last run until the members have given that up, and old gossip can do so a little longer."""
+
+CONFLICT_EXPIRY_S: Final = 600.0
+"""A rival repeats its claim with each push/pull, but only to one member at a time."""
+
+MAX_CONFLICTS: Final = 64  # a member can invent addresses forever
+
 log = logging.getLogger("agent")
 
 
@@ -78,6 +89,7 @@ class ProblemMonitor:
         self._ownership = core.local_node.ownership
         self._pinned = core.local_node.session.pinned
         self._last_run = find_last_run(saved) if self._pinned.owners else 0  # without an owner, each run has a new key
+        self._conflicts: dict[tuple[str, Endpoint], float] = {}  # when each rival first claimed a member's name
         self._log_limit = log_limit
 
     @property
@@ -106,13 +118,10 @@ class ProblemMonitor:
                 self._reachability.on_local_node_suspected(self._node.identity.endpoint, monotonic())
             case NamesakeRefuted():
                 self._reachability.on_namesake_refuted(monotonic())
-            case NameConflictDetected(member, rival) if self._take_log_slot(("conflict", member.name)):
-                log.warning(
-                    "two nodes have the name %s, at %s and at %s; rename one of them",
-                    ascii(member.name),
-                    member.endpoint,
-                    rival,
-                )
+            case NameConflictDetected(member, rival):
+                self._on_name_conflict(member, rival)
+            case MemberJoined(member) | MemberGone(member):
+                self._conflicts = {claim: at for claim, at in self._conflicts.items() if claim[0] != member.name}
             case PushPullFinished() if not event.failure:
                 self._update_name_problem(event.name_owner)
             case ClockSkewDetected(name):
@@ -122,6 +131,20 @@ class ProblemMonitor:
                         "ignoring node %s, whose clock is more than a day ahead; correct whichever clock is wrong",
                         ascii(name),
                     )
+
+    def _on_name_conflict(self, member: Member, rival: Endpoint) -> None:
+        """Log the conflict if it has lasted, while the name's holder has stayed alive."""
+        now, claim = monotonic(), (member.name, rival)
+        self._conflicts = {known: at for known, at in self._conflicts.items() if now - at < CONFLICT_EXPIRY_S}
+        if member.state is NodeState.ALIVE and len(self._conflicts) < MAX_CONFLICTS:
+            self._conflicts.setdefault(claim, now)
+        if now - self._conflicts.get(claim, now) >= MIN_CONFLICT_S and self._take_log_slot(("conflict", member.name)):
+            log.warning(
+                "two nodes have the name %s, at %s and at %s; rename one of them",
+                ascii(member.name),
+                member.endpoint,
+                rival,
+            )
 
     def _update_name_problem(self, holder: Endpoint | None) -> None:
         """Set and log the problem if `holder` has this node's name. Carry on, as it may be this node's old address."""
