@@ -87,7 +87,7 @@ class Fault(Enum):
         "if this network is legitimate, set its route's protocol to static or choose another --overlay-net")
     NOT_ACCEPTED = ("not joined: this node and {names} do not accept each other",
         "run `sudo wesher status --check` on both to see why")
-    OTHER_KEY = "not joined: a host in --join has a different cluster key ({names})", _TAKE_KEY
+    OTHER_KEY = "not joined: another host has a different cluster key ({names})", _TAKE_KEY
     NO_ANSWER = "not joined: no response yet from {names}", "to see why, run `sudo wesher why` with that name"
     JOINS_ITSELF = ("not joined: --join points to this node itself because this host has the address of {names}",
         "use an address that belongs only to another node, or start the other nodes")
@@ -430,6 +430,8 @@ class Fault(Enum):
         "if it is still running, run `sudo wesher status --check` on it; otherwise there is nothing to clean up")
     FAILED_TOGETHER = ("{names} failed at the same time{since}",
         "{cure}; if their addresses have changed, look up the new ADDRESS of one of them, then [--join ADDRESS]")
+    PUBLIC_FAILED = ("{names} failed{since}, and this node is behind NAT and has no other public node",
+        f"{{cure}}; if it has a new ADDRESS, {_JOIN_AGAIN}")
     HIDDEN_FAILED_TOGETHER = ("{names} failed at the same time{since}",
         "{cure}; they are behind NAT, so also check that this host's ports are open and that its address has not "
         "changed")

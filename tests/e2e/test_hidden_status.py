@@ -10,7 +10,7 @@ from tests.e2e.diagnosis import assert_blocked, find, findings
 from tests.e2e.firewall import dropping, rules
 from tests.e2e.mesh import await_mesh, start, start_mesh, status
 from tests.lab import Kind, Lab, Node, Router, close_firewall, make_public, until
-from tests.lab.faults import Wording, assert_reports, expect, expect_cause, expect_fix
+from tests.lab.faults import assert_reports, expect, expect_cause, expect_fix
 from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -36,7 +36,7 @@ def test_a_firewall_that_lets_in_only_answers_lets_in_gossip_through_the_tunnels
         until(lambda w=web: peer(w, desk)["rtt_ms"] is not None, 20, f"{desk.name} answers the pings of {web.name}")
 
 
-@pytest.mark.cures("NO_RELAY", "NO_PUBLIC_MEMBER")
+@pytest.mark.cures("NO_RELAY", "NO_PUBLIC_MEMBER", "PUBLIC_FAILED")
 def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab) -> None:
     """At first, the only public member does not relay. Then it does not run. The hidden ones do not report each other
     as failed, and name no port."""
@@ -55,8 +55,8 @@ def test_hidden_nodes_report_that_they_need_a_public_member_that_relays(lab: Lab
     assert found.remedy == expect_fix(Fault.NO_RELAY)
 
     frugal.kill()
-    begins = [expect(Fault.NO_PUBLIC_MEMBER), expect_cause(Fault.FAILED, name=web.name)]
-    until(lambda: [*map(Wording.is_start_of, begins, findings(desk))] == [True, True], 60, "the public member is gone")
+    gone = expect_cause(Fault.PUBLIC_FAILED, names=web.name) + ": " + expect_cause(Fault.NOT_RUNNING)
+    until(lambda: [*map(gone.is_start_of, findings(desk))] == [True], 60, "the public member is gone")
     assert find(desk, laptop, expect_cause(Fault.NO_PUBLIC_MEMBER)).remedy == expect_fix(Fault.NO_PUBLIC_MEMBER)
 
     start(web)

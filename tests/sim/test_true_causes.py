@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
-from tests.lab.faults import expect
+from tests.lab.faults import expect, expect_cause
 from tests.sim.cluster import Cluster
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
+from tests.sim.world.owned import OwnedWorld
 from tests.sim.world.second_day import World
 from wesher.faults import Fault
 
@@ -95,3 +97,41 @@ def test_two_running_nodes_with_one_name_are_logged(cluster: Cluster):
     world = start(cluster, Kind.PUBLIC)
     world.join(world.add_computer(world.add_site(Kind.PUBLIC, IPV4), name=world.computers[1].name))
     cluster.until(lambda: count_conflict_warnings(world) > 0, within=300, what="a warning")
+
+
+def test_a_revoked_laptop_reports_only_its_revocation(cluster: Cluster):
+    world = start(cluster, Kind.HOME, make=OwnedWorld)
+    hub, laptop = world.computers
+    assert cluster.owner is not None
+    cluster.publish(hub, cluster.owner.revoke(laptop.node_key))
+    cluster.run(60)
+    assert laptop.list_problems() == ["EVICTED_HERE"]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+def test_a_laptop_whose_server_is_gone_reports_that_once(cluster: Cluster, is_restarted: bool):
+    world = start(cluster, Kind.HOME)
+    hub, laptop = world.computers
+    hub.power_off()
+    if is_restarted:
+        laptop.power_off()
+        laptop.power_on()
+    cluster.run(60)
+    assert len(laptop.list_problems()) == 1
+    assert laptop.check_status() == [expect(Fault.PUBLIC_FAILED, names=hub.name)]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["running", "restarted"])
+def test_a_laptop_with_an_old_cluster_key_blames_the_key(cluster: Cluster, is_restarted: bool):
+    world = start(cluster, Kind.HOME)
+    hub, laptop = world.computers
+    hub.power_off()
+    configure = hub._config
+    hub._config = lambda contacts: replace(configure(contacts), cluster_key=bytes(32))  # type: ignore[method-assign]
+    hub.disk.content = None
+    hub.power_on()
+    if is_restarted:
+        laptop.power_off()
+        laptop.power_on()
+    cluster.run(60)
+    assert [*map(expect_cause(Fault.OTHER_KEY).is_start_of, laptop.check_status())] == [True]

@@ -30,7 +30,7 @@ from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
 from wesher.agent.keys.original import OriginalSearch
 from wesher.agent.leave import LeaveCommand
-from wesher.agent.problems import ProblemMonitor
+from wesher.agent.problems import ProblemMonitor, put_causes_first
 from wesher.agent.signals import Signals
 from wesher.agent.state import StateFile
 from wesher.agent.subnets import Subnets
@@ -289,9 +289,9 @@ class Agent:
             *peer_sync.problems,
             *self.subnets.report.problems,
             *self._helper.problems,
-            *self.discovery.list_problems(is_refusal_explained=is_refusal_explained),
+            *(self.discovery.list_problems(is_refusal_explained=is_refusal_explained) or [monitor.other_key_problem]),
         ]
-        return [problem for problem in problems if problem]
+        return put_causes_first(filter(None, problems), is_alone=not self.core.node.get_live_others())
 
     def _explain_absence(self, name: str) -> str:
         """Return the encoded fault that explains why the node `name` isn't a member, or an empty string."""

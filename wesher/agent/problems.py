@@ -72,7 +72,58 @@ CONFLICT_EXPIRY_S: Final = 600.0
 
 MAX_CONFLICTS: Final = 64  # a member can invent addresses forever
 
+OTHER_KEY_EXPIRY_S: Final = 90.0  # a missing member is tried more often than that
+
+_EXCLUSIONS: Final = frozenset(
+    (
+        Fault.NAME_TAKEN,
+        Fault.TOKEN_NAME_TAKEN,
+        Fault.NAME_SHARED,
+        Fault.KEY_SHARED,
+        Fault.EVICTED_HERE,
+        Fault.TOKEN_REVOKED_HERE,
+        Fault.NOT_SIGNED_HERE,
+        Fault.NEEDS_TOKEN,
+        Fault.ADDRESS_LOST,
+    )
+)
+"""Each of these keeps a node out of the mesh."""
+
+_REASONS_FOR_ISOLATION: Final = _EXCLUSIONS | {
+    Fault.OWNER_MISSING,
+    Fault.UNSIGNED_IGNORED,
+    Fault.CLOCK_AHEAD,
+    Fault.OTHER_KEY,
+    Fault.NOT_ACCEPTED,
+    Fault.JOINS_ITSELF,
+    Fault.NO_ANSWER,
+}
+"""These explain why a node is cut off, if it is. Otherwise they only concern some of the other nodes."""
+
+_SYMPTOMS: Final = frozenset(
+    (
+        Fault.NO_PUBLIC_MEMBER,
+        Fault.NO_RELAY,
+        Fault.NOT_REACHED,
+        Fault.TUNNELS_SILENT,
+        Fault.NETWORK_MISSING,
+        Fault.NETWORK_GATEWAY_DOWN,
+        Fault.NETWORK_WITHOUT_TUNNEL,
+    )
+)
+"""What a node that is out of the mesh notices next."""
+
 log = logging.getLogger("agent")
+
+
+def put_causes_first(problems: Iterable[str], *, is_alone: bool) -> list[str]:
+    """Return the encoded faults that keep this node out of the mesh, then those that don't merely follow from that."""
+    faults = {problem: read_fault(problem).fault for problem in problems}
+    is_cut_off = is_alone or Fault.NO_PUBLIC_MEMBER in faults.values()
+    causes = [one for one, fault in faults.items() if fault in (_REASONS_FOR_ISOLATION if is_cut_off else _EXCLUSIONS)]
+    causes = causes or [one for one, fault in faults.items() if fault is Fault.NO_PUBLIC_MEMBER]
+    others = [one for one, fault in faults.items() if one not in causes and not (causes and fault in _SYMPTOMS)]
+    return [*causes, *others]
 
 
 class ProblemMonitor:
@@ -90,6 +141,7 @@ class ProblemMonitor:
         self._pinned = core.local_node.session.pinned
         self._last_run = find_last_run(saved) if self._pinned.owners else 0  # without an owner, each run has a new key
         self._conflicts: dict[tuple[str, Endpoint], float] = {}  # when each rival first claimed a member's name
+        self._other_key: tuple[Endpoint, float] | None = None  # where and when a node last had another cluster key
         self._log_limit = log_limit
 
     @property
@@ -109,6 +161,14 @@ class ProblemMonitor:
             describe_missing_relay(identity, members, neighbours, monotonic()),
         ]
 
+    @property
+    def other_key_problem(self) -> str:
+        """Why the public nodes seem gone to a hidden one that has slept through a change of the cluster key."""
+        if self._other_key is None or Fault.NO_PUBLIC_MEMBER.encode() not in self.list_reachability_problems():
+            return ""
+        endpoint, at = self._other_key
+        return Fault.OTHER_KEY.encode(encode_names([str(endpoint.ip)])) if monotonic() - at < OTHER_KEY_EXPIRY_S else ""
+
     def on_event(self, event: Event) -> None:
         """Track and log the suspicions, name conflicts and clock skew that `event` reveals."""
         match event:
@@ -122,6 +182,8 @@ class ProblemMonitor:
                 self._on_name_conflict(member, rival)
             case MemberJoined(member) | MemberGone(member):
                 self._conflicts = {claim: at for claim, at in self._conflicts.items() if claim[0] != member.name}
+            case PushPullFinished(endpoint, has_other_key=True):
+                self._other_key = endpoint, monotonic()
             case PushPullFinished() if not event.failure:
                 self._update_name_problem(event.name_owner)
             case ClockSkewDetected(name):

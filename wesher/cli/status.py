@@ -33,7 +33,7 @@ from wesher.control.answers import (
 )
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.health import is_peer_degraded, list_stale_tunnels
+from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.host.release import is_in_container
@@ -353,7 +353,7 @@ def format_status(status: NodeStatus, max_width: int | None = None, *, access_ru
     yield f"mesh of {mesh.size}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     if access_rules:
         yield f"access rules: {access_rules}"
-    stale = list_stale_tunnels(status)
+    stale = [] if find_admission_fault(status) else list_stale_tunnels(status)
     for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
         yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
     for text in _describe_refusals(status, max_names=None if max_width is None else 8):

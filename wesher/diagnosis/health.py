@@ -9,7 +9,7 @@ non-default port is the daemon, the fix names the option instead of the number.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -66,6 +66,10 @@ _ADMISSION_FAULTS: Final = frozenset(
 )
 
 
+_REFUSALS: Final = (Fault.OTHER_KEY, Fault.NOT_ACCEPTED, Fault.ADDRESS_LOST)
+"""The other nodes look failed from here, but starting them would not help."""
+
+
 class StatusFault(NamedTuple):
     """A line of `status --check`. `subject` is its prefix, and examining the node `examined` may reveal the cause."""
 
@@ -93,9 +97,14 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
     status = _without_former_name(status)
     alive = next((peer.name for peer in status.peers if peer.state == "alive" and not peer.is_hidden), None)
     failed_names = {str(peer.name) for peer in status.peers if peer.state == "failed"}
+    lost = _list_lost_public_nodes(status)
     for problem in status.problems:
         if problem.fault is Fault.NETWORK_GATEWAY_DOWN and str(problem.values["name"]) in failed_names:
             continue  # the failure itself is listed below
+        if _follows_from_loss(problem, lost):
+            names, since = abbreviate_list(sorted(peer.name for peer in lost)), _format_since(lost[0])
+            yield StatusFault(Fault.PUBLIC_FAILED(names=names, since=since, cure="start it"), examined=lost[0].name)
+            continue
         examined = alive if problem.fault in (Fault.NOT_REACHED, Fault.TUNNELS_SILENT) else None
         if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
             examined = Name(contacts.names[0])
@@ -115,6 +124,8 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             names = abbreviate_list([member.name for member in sharing])
             yield StatusFault(Fault.SHARED_ADDRESS(names=names, endpoint=sharing[0].gossip_addr))
     explained = renamed | _list_unapproved_names(status) | _list_names_without_relay(status)
+    if any(problem.fault in _REFUSALS or _follows_from_loss(problem, lost) for problem in status.problems):
+        explained |= {peer.name for peer in status.peers}
     failed = [peer for peer in status.peers if peer.state == "failed" and peer.name not in explained]
     for group in _group_by_failure_time(failed):
         since = _format_since(group[0])
@@ -133,6 +144,21 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
             yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ")
         elif refusal.hosts_reason.fault is not Fault.HOSTS_DISABLED:
             yield StatusFault(refusal.hosts_reason, f"no hosts line for {refusal.name}: ")
+
+
+def _list_lost_public_nodes(status: NodeStatus) -> list[ListedPeer]:
+    """If this node is behind NAT and has no live public node, return the ones that have failed, the latest first."""
+    public = [peer for peer in status.peers if status.node.hidden and not peer.is_hidden]
+    if any(peer.state in ("alive", "suspect") for peer in public):
+        return []
+    return sorted((peer for peer in public if peer.state == "failed"), key=lambda peer: peer.since_s or inf)
+
+
+def _follows_from_loss(problem: Diagnosis, lost: Sequence[ListedPeer]) -> bool:
+    """Return whether the problem only says that the `lost` nodes don't answer."""
+    if problem.fault is Fault.NO_ANSWER and isinstance(contacts := problem.values["names"], NameList):
+        return any(str(peer.gossip_addr.ip) in contacts.names for peer in lost if peer.gossip_addr is not None)
+    return bool(lost) and problem.fault is Fault.NO_PUBLIC_MEMBER
 
 
 def _without_former_name(status: NodeStatus) -> NodeStatus:

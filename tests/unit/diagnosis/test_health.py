@@ -156,9 +156,7 @@ def test_hidden_members_that_only_lack_a_relay_are_not_reported_as_failed():
     gone = [peer(name="web", state="failed", since_s=60.0), peer(**DESK, state="failed", since_s=60.0)]
     answer = make_hidden(status(*gone, problems=("NO_PUBLIC_MEMBER",), health_score=7))
     answer["mesh"]["size"] = 1
-    alone, web = find_degraded(answer)
-    assert alone == str(Fault.NO_PUBLIC_MEMBER())
-    assert web.startswith("web failed 60s ago; ")
+    assert find_degraded(answer) == [str(Fault.PUBLIC_FAILED(names="web", since=" 60s ago", cure="start it"))]
 
     answer = make_hidden(status(peer(name="web"), peer(**DESK), problems=("NO_RELAY desk node-a",)))
     (found,) = find_degraded(answer)
