@@ -31,6 +31,7 @@ from tests.e2e.mesh import (
 )
 from tests.e2e.split import as_user, helper_socket, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.backends import USERSPACE
 from tests.lab.faults import assert_reports
 from tests.lab.helper_protocol import Bye, Hello, encode_request
 from tests.lab.lab import wesher_command
@@ -269,6 +270,8 @@ def _delete_link(pair: Pair, running: Daemon) -> None:
 
 def _kill_all(pair: Pair, running: Daemon) -> None:
     running.kill()
+    if pair.sender.backend != USERSPACE:  # the kernel's link outlives the processes, and its tunnels with it
+        pair.sender.run("ip", "link", "del", INTERFACE, check=False)
 
 
 @pytest.mark.parametrize("ends", [_kill_all, _delete_link])

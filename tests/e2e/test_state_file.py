@@ -18,6 +18,7 @@ import pytest
 
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, INTERFACE, USERS, start, status
 from tests.lab import Daemon, Lab, Node, until
+from tests.lab.backends import USERSPACE
 from tests.lab.ci import skip_but_in_ci
 
 pytestmark = pytest.mark.root
@@ -521,4 +522,5 @@ def test_a_killed_daemon_returns_with_its_key_and_its_members(node: Node) -> Non
         daemon.wait(15)
         assert json.loads(node.read(FILE))["ClusterKey"] == KEY_TEXT
         assert saved_nodes(node) == NODES
-        until(lambda: INTERFACE not in node.links(), 10, "the link is gone")
+        if node.backend == USERSPACE:  # the kernel's link stays until the next start replaces it
+            until(lambda: INTERFACE not in node.links(), 10, "the link is gone")
