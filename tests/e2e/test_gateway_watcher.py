@@ -19,7 +19,6 @@ pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its
 OFFICE = "172.20.7.0/24"
 UNIT = Path(__file__).parents[2] / "dist/systemd/wesher-gateway-watch.service"
 
-RECORDING_NFT = b'#!/bin/sh\necho "$*" >>/run/nft-calls\nexec /usr/sbin/nft "$@"\n'
 FOREIGN_TABLES = """
 table ip nat { chain services { type nat hook prerouting priority dstnat; }; }
 table ip bans { set banned { type ipv4_addr; }; chain in { type filter hook input priority 0; }; }
@@ -39,6 +38,12 @@ def read_verdict(gateway: Node, later_s: float = 0) -> Fault:
     return find_verdict(
         gateway.read(VERDICTS_FILE).decode(), "wgoverlay", ip_network(OFFICE), time.monotonic() + later_s
     )
+
+
+def replace_nft(gateway: Node, first: str) -> None:
+    """Have the shell command `first` run before each call of nft."""
+    gateway.run("mount", "-t", "tmpfs", "tmpfs", "/usr/local/sbin")
+    gateway.write("/usr/local/sbin/nft", f'#!/bin/sh\n{first}\nexec /usr/sbin/nft "$@"\n'.encode(), 0o755)
 
 
 def await_renewal(gateway: Node) -> None:
@@ -64,8 +69,7 @@ def test_the_watcher_follows_legacy_rules_with_only_the_capabilities_of_its_unit
 def test_the_watcher_lists_only_tables_that_can_drop_packets_and_only_after_a_change_to_rules(gateway: Node) -> None:
     gateway.inside.nft(FOREIGN_TABLES)
     gateway.wesher("gateway", "--routes", OFFICE)
-    gateway.run("mount", "-t", "tmpfs", "tmpfs", "/usr/local/sbin")
-    gateway.write("/usr/local/sbin/nft", RECORDING_NFT, 0o755)
+    replace_nft(gateway, 'echo "$*" >>/run/nft-calls')
     gateway.start("gateway", "--watch")
     await_renewal(gateway)
     await_renewal(gateway)  # it has heard of its own table
@@ -91,3 +95,15 @@ def test_a_change_among_more_than_the_watcher_can_hear_is_not_lost(gateway: Node
     gateway.inside.nft(f"{FOREIGN_TABLES}{many}add rule ip filter FORWARD drop\ndelete table ip wesher")
     until(lambda: read_verdict(gateway) is Fault.GATEWAY_BLOCKED, 10, "the new rule is noticed")
     until(lambda: "wesher" in gateway.run("nft", "list", "tables").stdout, 10, "its own table is back")
+
+
+def test_a_listing_that_never_ends_stops_neither_a_single_run_nor_the_watcher(gateway: Node) -> None:
+    """nft starts over at each change, so this is what it does while a large ruleset keeps changing."""
+    gateway.inside.nft(FOREIGN_TABLES)
+    replace_nft(gateway, 'while [ "$*" = "list table ip filter" ]; do :; done')
+    assert "unknown whether" in gateway.wesher("gateway", "--routes", OFFICE).stderr
+    watcher = gateway.start("gateway", "--watch")
+    until(lambda: "unknown whether" in watcher.stderr_text(), 20, "the watcher has given up")
+    gateway.inside.nft("delete table ip wesher")
+    until(lambda: "wesher" in gateway.run("nft", "list", "tables").stdout, 10, "its own table is back")
+    assert read_verdict(gateway) is Fault.ACCEPTED

@@ -125,7 +125,7 @@ class _Hook(NamedTuple):
 
 
 def find_blockers(flows: Sequence[Flow]) -> Iterator[Blocker]:
-    """Yield each table that drops some of the flows. Raises UserError."""
+    """Yield each table that drops some of the flows. Raises ListingError."""
     for version in VERSIONS:
         wanted = [flow for flow in flows if flow.destination.version == version]
         kinds = {flow.hook for flow in wanted}

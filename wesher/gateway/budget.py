@@ -26,3 +26,6 @@ class Budget:
     def charge(self, cpu_s: float, now: float) -> None:
         """Record that the task has used `cpu_s` of CPU time."""
         self._available_at = min(max(self._available_at, now - _MAX_CREDIT_S) + cpu_s / CPU_SHARE, now + MAX_WAIT_S)
+
+    def postpone(self, until: float) -> None:
+        self._available_at = until

@@ -11,7 +11,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from enum import Enum, IntEnum, auto
 from fnmatch import fnmatchcase
-from functools import cache
+from functools import cache, lru_cache
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
@@ -47,6 +47,12 @@ class Rule(NamedTuple):
 Chains = Mapping[str, Sequence[Rule]]
 
 
+class _Condition(NamedTuple):
+    key: str
+    is_negated: bool
+    values: Sequence[str]
+
+
 class _Match(IntEnum):
     NO = 0
     MAYBE = 1
@@ -58,6 +64,8 @@ class _Fate(Enum):
     DROPPED = auto()
     RETURNED = auto()
 
+
+_MAX_CACHED_RULES: Final = 10_000  # each rule is tried with several packets, and again after any rule has changed
 
 _CHAIN: Final = re.compile(r"^\tchain (\S+) \{.*?\n(.*?)^\t\}", re.MULTILINE | re.DOTALL)
 _NOISE: Final = re.compile(
@@ -119,20 +127,33 @@ def is_dropped(chains: Chains, first: str, policy: str, packet: Packet) -> bool:
 
 
 def _match_rule(conditions: str, packet: Packet) -> _Match:
-    if _EXPRESSION.search(conditions):
-        return _Match.MAYBE
-    rest = _CONDITION.sub("", conditions)
-    matches = [
-        _Match.NO if {*_HEADER.findall(rest)} - {packet.protocol} else _Match.MAYBE if rest.strip() else _Match.YES
-    ]
-    for key, negation, text in _CONDITION.findall(conditions):
+    known, protocols, has_unknown = _split_conditions(conditions)
+    if any(protocol != packet.protocol for protocol in protocols):
+        return _Match.NO
+    result = _Match.MAYBE if has_unknown else _Match.YES
+    for key, is_negated, values in known:
         if key.endswith("addr") and key.startswith("ip6") != (packet.source.version == 6):
             return _Match.NO
         if key.endswith("dport") and not key.startswith((packet.protocol, "th")):
             return _Match.NO
-        match = _match_values(key, re.findall(r'[^\s{},"]+', text), packet)
-        matches.append(_Match(_Match.YES - match) if negation else match)
-    return min(matches)
+        match = _match_values(key, values, packet)
+        result = min(result, _Match(_Match.YES - match) if is_negated else match)
+        if result is _Match.NO:
+            break
+    return result
+
+
+@lru_cache(maxsize=_MAX_CACHED_RULES)
+def _split_conditions(conditions: str) -> tuple[Sequence[_Condition], Sequence[str], bool]:
+    """Return the conditions that we understand, the protocols that the others imply, and whether there are others."""
+    if _EXPRESSION.search(conditions):
+        return (), (), True
+    known = [
+        _Condition(key, bool(negation), re.findall(r'[^\s{},"]+', text))
+        for key, negation, text in _CONDITION.findall(conditions)
+    ]
+    rest = _CONDITION.sub("", conditions)
+    return known, _HEADER.findall(rest), bool(rest.strip())
 
 
 def _match_values(key: str, values: Collection[str], packet: Packet) -> _Match:
@@ -167,9 +188,14 @@ def _match_port(value: str, port: int) -> _Match:
 
 def _match_addresses(value: str, addresses: Network) -> _Match:
     try:
-        network = ip_network(value, strict=False)
+        network = _parse_network(value)
     except ValueError:  # a range
         return _Match.MAYBE
     if not network.overlaps(addresses):
         return _Match.NO
     return _Match.YES if network.prefixlen <= addresses.prefixlen else _Match.MAYBE
+
+
+@lru_cache(maxsize=_MAX_CACHED_RULES)
+def _parse_network(value: str) -> Network:
+    return ip_network(value, strict=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import errno
 import re
+import signal
 import socket
 import struct
 from collections.abc import Collection, Iterator
@@ -14,8 +15,8 @@ from typing import Final
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect
 from wesher.gateway.legacy_rules import HOOK_NAMES, LegacyTable, clear_counters
 from wesher.gateway.rules import TABLE, get_family
-from wesher.gateway.system import run_nft
 from wesher.host.files import read_text
+from wesher.host.programs import run_program
 from wesher.host.syscalls import exchange_socket_option
 from wesher.messages import UserError
 
@@ -45,18 +46,24 @@ _ENTRIES: Final = struct.Struct("=32sI4x")  # name, size
 _LEVELS: Final = {4: socket.IPPROTO_IP, 6: socket.IPPROTO_IPV6}
 _LEGACY_ATTEMPTS: Final = 5
 
+_MAX_LISTING_CPU_S: Final = 2
+"""nft starts over whenever anything changes while it reads, so a busy firewall can keep it from ever finishing."""
+
 _LISTED_TABLE: Final = re.compile(r"^table (\w+) (\S+) \{(.*?)^\}", re.MULTILINE | re.DOTALL)
+
+
+class ListingError(UserError):
+    """The other programs' rules can't be read at the moment."""
 
 
 def list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str, str, str]]:
     """Yield the family, the name and nft's listing of each table that filters packets of this IP version at one of the
-    `hooks`, and perhaps of others. Raises UserError."""
-    try:
+    `hooks`, and perhaps of others. Raises ListingError."""
+    listings = None
+    with suppress(OSError):
         listings = _list_tables_one_by_one(version, hooks)
-    except (OSError, UserError):  # a table has just gone, or has a name that nft takes for a keyword
-        listings = None
-    if listings is None:
-        listings = run_nft("--terse", "list", "ruleset")
+    if listings is None and (listings := _run_listing("--terse", "list", "ruleset")) is None:
+        raise ListingError("nft cannot list the firewall's rules; see: sudo nft list ruleset")
     for family, name, listing in _LISTED_TABLE.findall(listings):
         if family in ("inet", get_family(version)) and name != TABLE:
             yield family, name, listing
@@ -64,7 +71,8 @@ def list_nft_tables(version: int, hooks: Collection[str]) -> Iterator[tuple[str,
 
 def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
     """Return None if one of the tables has a named set. Unlike a terse `list ruleset`, `list table` would fetch its
-    elements, which takes seconds for a large blocklist."""
+    elements, which takes seconds for a large blocklist. Also return None if a table has just gone, or nft takes its
+    name for a keyword."""
 
     def find_table(chain: bytes) -> tuple[int, bytes] | None:
         if _IS_FILTER_CHAIN not in chain or _FAMILIES.get(chain[0]) not in ("inet", get_family(version)):
@@ -83,7 +91,19 @@ def _list_tables_one_by_one(version: int, hooks: Collection[str]) -> str | None:
             if any(kernel.dump(_GET_SET, _REQUEST.pack(family) + attribute(_TABLE_NAME, name), is_named)):
                 return None
     names = [(_FAMILIES[family], name.rstrip(b"\0").decode(errors="replace")) for family, name in tables]
-    return "".join(run_nft("list", "table", *name) for name in names)
+    listings = [_run_listing("list", "table", *name) for name in names]
+    return None if None in listings else "".join(filter(None, listings))
+
+
+def _run_listing(*arguments: str) -> str | None:
+    """Return nft's output, or None if it fails. Raises ListingError if it uses up its CPU time."""
+    done = run_program("sh", "-c", f'ulimit -t {_MAX_LISTING_CPU_S}; exec nft "$@"', "sh", *arguments)
+    if done.returncode == -signal.SIGKILL:
+        raise ListingError(
+            "the firewall's rules are too many or change too often to be read, so it is unknown whether they drop "
+            "forwarded packets; to test that, run on another node: sudo wesher why ADDRESS"
+        )
+    return done.stdout if done.returncode == 0 else None
 
 
 def read_legacy_tables(version: int) -> dict[str, LegacyTable]:

@@ -10,6 +10,7 @@ from privhelper.addressing import Network
 from wesher.faults import Fault
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.exits import Exit, Exits, read_exits, read_uplinks
+from wesher.gateway.foreign_tables import ListingError
 from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.gateway.rules import Forwarding
 from wesher.gateway.system import is_forwarding, is_kubernetes_node
@@ -34,9 +35,14 @@ def judge(
     plan: Forwarding, exits: Exits, blockers: Iterable[Blocker] | None = None
 ) -> tuple[dict[tuple[str, Network], Fault], list[str]]:
     """Check links, sysctls and, unless their `blockers` are known, firewalls. Return a verdict per subnet, and warnings
-    with fixes. Raises UserError."""
+    with fixes."""
     verdicts, warnings = dict.fromkeys(list_subnets(plan), Fault.ACCEPTED), []
-    for blocker in find_blockers([*list_flows(plan, exits)]) if blockers is None else blockers:
+    if blockers is None:
+        try:
+            blockers = [*find_blockers([*list_flows(plan, exits)])]
+        except ListingError as error:
+            blockers, warnings = [], [str(error)]
+    for blocker in blockers:
         warnings.append(blocker.warning)
         blocked = {(flow.interface, flow.destination) for flow in blocker.flows}
         verdicts |= dict.fromkeys(blocked & verdicts.keys(), Fault.GATEWAY_BLOCKED)

@@ -29,7 +29,7 @@ from wesher.gateway import state
 from wesher.gateway.blockers import Blocker, Flow, find_blockers
 from wesher.gateway.budget import Budget
 from wesher.gateway.exits import Exits
-from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES, read_legacy_tables
+from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES, ListingError, read_legacy_tables
 from wesher.gateway.health import judge, list_flows, read_plan_exits
 from wesher.gateway.rules import TABLE, Forwarding
 from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding
@@ -39,6 +39,7 @@ from wesher.messages import UserError
 _MIN_PAUSE_S: Final = 0.5  # between two rounds, however many changes there are
 _MAX_PAUSE_S: Final = 5.0
 _REVIEW_INTERVAL_S: Final = 30.0  # for the few sysctls and files of whose changes the kernel says nothing
+_LISTING_RETRY_S: Final = 120.0  # a listing that fails has usually taken seconds of CPU time
 _MAX_DATAGRAMS: Final = 1000  # read in one round, which is more than a socket holds
 
 _NFTABLES_GROUP: Final = 1 << 6  # NFNLGRP_NFTABLES
@@ -86,6 +87,7 @@ class _Keeper:
         self._exits: Exits = {}
         self._flows: Sequence[Flow] = ()
         self._blockers: Sequence[Blocker] = ()
+        self._doubts: Sequence[str] = ()
         self._legacy_tables: object = None
         self._polled_at = time.monotonic()
 
@@ -101,12 +103,10 @@ class _Keeper:
             if time.monotonic() >= self._polled_at + _MAX_PAUSE_S:
                 self._poll_legacy_tables()
             if self._is_due(_Changed.FIREWALL, self._firewall_budget):
-                with self._handle(_Changed.FIREWALL, self._firewall_budget):
-                    self._poll_legacy_tables()  # so that the next poll compares with what is judged now
-                    self._blockers = [*find_blockers(self._flows)]
+                self._follow_firewall()
             found, warnings = judge(self._plan, self._exits, self._blockers)
             verdicts.update(found)
-        return warnings
+        return [*warnings, *self._doubts]
 
     def _is_due(self, change: _Changed, budget: Budget) -> bool:
         return change in self._pending and budget.is_available(time.monotonic())
@@ -117,6 +117,16 @@ class _Keeper:
         yield
         budget.charge(_measure_cpu_time() - before_s, time.monotonic())
         self._pending &= ~change
+
+    def _follow_firewall(self) -> None:
+        """If the rules can't be read, keep what is known about them, because a guess could stop a working gateway."""
+        try:
+            with self._handle(_Changed.FIREWALL, self._firewall_budget):
+                self._poll_legacy_tables()  # so that the next poll compares with what is judged now
+                self._blockers, self._doubts = [*find_blockers(self._flows)], ()
+        except ListingError as error:
+            self._doubts = [str(error)]
+            self._firewall_budget.postpone(time.monotonic() + _LISTING_RETRY_S)
 
     def _poll_legacy_tables(self) -> None:
         """Look for changes to iptables-legacy, which sends no notifications."""
