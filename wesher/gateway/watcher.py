@@ -13,7 +13,7 @@ second. So the watcher only reads what the kernel has reported a change to, and 
 from __future__ import annotations
 
 import errno
-import os
+import resource
 import select
 import socket
 import time
@@ -145,9 +145,10 @@ class _Keeper:
 
 
 def _measure_cpu_time() -> float:
-    """Return the seconds that this process and the programs it has run have used."""
-    used = os.times()
-    return used.user + used.system + used.children_user + used.children_system
+    """Return the seconds that this process and the programs it has run have used. `os.times` would return garbage,
+    because the unit forbids its system call."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
 
 
 def _wait_for_changes() -> Iterator[_Changed]:
