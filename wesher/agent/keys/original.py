@@ -47,8 +47,8 @@ ROUND_TIMEOUT_S: Final = 4.0
 ROUND_INTERVAL_S: Final = 1.5
 """Longer than a member caches the counters of its tunnels."""
 
-PUBLIC_PATIENCE_S: Final = 10.0
-"""How long a public node waits for any answer. The others may be unable to find each other without it."""
+PUBLIC_PATIENCE_S: Final = 8.0
+"""How long a public node waits for any answer: two rounds. The others may be unable to find each other without it."""
 
 HIDDEN_PATIENCE_S: Final = 300.0
 """The same for a hidden node, which loses little by waiting, because it needs a public one anyway."""
