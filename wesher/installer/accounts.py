@@ -15,21 +15,23 @@ _COMMANDS: Final = {
     "useradd": ["useradd --system --user-group -M -d / -s /sbin/nologin -c '{comment}' {name}"],
     "adduser": ["addgroup -S {name}", "adduser -S -D -H -h / -s /sbin/nologin -g '{comment}' -G {name} {name}"],
 }
-"""In order of preference. A host without useradd has busybox's adduser."""
+"""Tried in this order. Older versions of systemd-sysusers fail in a chroot without /proc, and a host without useradd
+has busybox's adduser."""
 
 
 def create_users(release: str) -> None:
     """Create those of the release's users that are missing. Raises UserError."""
     users = re.findall(r'(?m)^u (\S+) - "(.*)"', read_text(f"{release}/system/usr/lib/sysusers.d/wesher.conf"))
-    program = next(filter(find_program, _COMMANDS), "")
     for name, comment in users:
-        if _exists(name):
-            continue
-        commands = [shlex.split(line.format(name=name, comment=comment)) for line in _COMMANDS.get(program, [])]
-        errors = " ".join(run_program(*command).stderr.strip() for command in commands)
+        error = ""
+        for program in filter(find_program, _COMMANDS):
+            if not _exists(name):
+                commands = [shlex.split(line.format(name=name, comment=comment)) for line in _COMMANDS[program]]
+                complaints = " ".join(run_program(*command).stderr.strip() for command in commands)
+                error = error or complaints.strip()
         if not _exists(name):
             raise UserError(
-                f"cannot create the user {name} ({errors.strip() or 'useradd is missing'}); add the local system users "
+                f"cannot create the user {name} ({error or 'useradd is missing'}); add the local system users "
                 f"{' and '.join(dict(users))}, and try again"
             )
 
