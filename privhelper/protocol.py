@@ -39,7 +39,7 @@ from typing import Any, Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network
 
-VERSION: Final = 5
+VERSION: Final = 6
 
 MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
 MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL

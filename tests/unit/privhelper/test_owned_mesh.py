@@ -104,7 +104,7 @@ def test_the_owners_messages_have_the_documented_layout() -> None:
     certificate = SIGNED_A.certificate
     plain, whole = (encode_request(7, SetPeers((one,))) for one in (A, SIGNED_A))
     assert whole == plain + certificate
-    assert encode_request(7, Revoke(KEY, SIGNATURE)) == bytes.fromhex("05 08 0000 0001 00000007") + KEY + SIGNATURE
+    assert encode_request(7, Revoke(KEY, SIGNATURE)) == bytes.fromhex("06 08 0000 0001 00000007") + KEY + SIGNATURE
 
 
 def test_a_revocation_is_a_violation_in_a_mesh_without_an_owner() -> None:

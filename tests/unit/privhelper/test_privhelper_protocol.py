@@ -120,7 +120,7 @@ def test_decoding_undoes_the_encoding_of_every_event(event: Event) -> None:
 def test_a_request_has_the_documented_layout() -> None:
     """The layout must not change, because an agent can be upgraded while the helper runs."""
     data = encode_request(7, SetPeers((PEER,), True))
-    assert bytes.fromhex("05 04 0001 0001 00000007") == data[:HEADER]
+    assert bytes.fromhex("06 04 0001 0001 00000007") == data[:HEADER]
     record = KEY + b"\4\xc0\0\2\7" + bytes(12) + b"\4\x0a\1\2\3" + bytes(12) + b"\6node-a" + bytes(58) + bytes(5)
     assert record == data[HEADER:]
 
@@ -146,7 +146,7 @@ def test_the_numbers_in_the_messages_never_change() -> None:
         Backend: {"KERNEL": 1, "USERSPACE": 2},
         HostsResult: {"WRITTEN": 0, "DISABLED": 1, "REPLACED": 2},
     }
-    assert (5, 64, 15, 512, 4000, 255) == (
+    assert (6, 64, 15, 512, 4000, 255) == (
         protocol.VERSION,
         MAX_NAME,
         protocol.MAX_INTERFACE,
