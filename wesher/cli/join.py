@@ -197,6 +197,7 @@ def _join_mesh(
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
     if needs_new_key:
         delete_node_key(service)
+        click.echo(f"deleted the node key of another name, so {name} joins as a new node", err=True)
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
