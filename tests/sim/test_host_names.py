@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import count
 
 import pytest
 
@@ -11,6 +13,9 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import PREFIX, OwnedWorld
+from wesher.agent.transport import GossipTransport
+from wesher.wire.extensions import TunnelRequest
+from wesher.wire.messages import NodeState
 
 IPV4 = (4,)
 
@@ -78,6 +83,30 @@ def test_servers_that_are_all_renamed_at_once_do_not_wait_for_each_other(world):
     for computer in world.computers:
         computer.power_on()
     world.expect_healing()
+
+
+def test_one_lying_member_cannot_keep_a_renamed_node_out(monkeypatch):
+    with virtual_system():
+        world = OwnedWorld(Cluster("a liar"), Kind.PUBLIC, IPV4)
+        _, liar, victim = (world.add_computer(world.add_site(Kind.PUBLIC, IPV4)) for _ in range(3))
+        world.set_up()
+        query_view, rx_bytes, lies = GossipTransport.query_view, count(1), []
+
+        async def forge(transport, endpoint, request):
+            view = await query_view(transport, endpoint, request)
+            if endpoint.ip != liar.host.addresses[4] or request != TunnelRequest(victim.name):
+                return view
+            lies.append(view)
+            nodes = tuple(replace(entry, state=NodeState.ALIVE) for entry in view.nodes)
+            return replace(view, nodes=nodes, tunnel=replace(view.tunnel, rx_bytes=next(rx_bytes)))
+
+        monkeypatch.setattr(GossipTransport, "query_view", forge)
+        world.stop(victim)
+        victim.host_name = "renamed"
+        victim.power_on()
+        world.expect_healing()
+        assert lies
+        world.cluster.end()
 
 
 def test_a_new_host_name_is_only_checked_once(world):

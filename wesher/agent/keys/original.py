@@ -12,7 +12,8 @@ new host name, the agent sets no peers and answers nobody until it has asked whe
 
 The proof is that a member keeps receiving tunnel traffic with this key, or that a door shows this node's certificate at
 an address where the original would be. It takes two rounds, by which time any door that has answered has also told this
-node whose word no longer counts.
+node whose word no longer counts. Members that list the key are ignored if more members don't, or a single liar could
+keep this node out.
 """
 
 from __future__ import annotations
@@ -105,7 +106,7 @@ class OriginalSearch:
         previous: _Answers = {}
         while self._core.config.join or self._core.known_nodes.nodes:
             chain = self._ownership.chain
-            answers = await self._ask(previous)
+            answers = self._drop_outvoted(await self._ask(previous))
             if any(self._proves_life(ip, previous[ip], answers[ip]) for ip in answers.keys() & previous.keys()):
                 return True
             listed = [member for view in answers.values() for member in self._list_key_holders(view)]
@@ -138,6 +139,11 @@ class OriginalSearch:
             for query in queries.values():
                 query.cancel()
         return {ip: view for ip, view in views.items() if not view.failure or isinstance(view.failure, TurnedAway)}
+
+    def _drop_outvoted(self, answers: _Answers) -> _Answers:
+        listing = {ip for ip, view in answers.items() if any(self._list_key_holders(view))}
+        denying = {ip for ip, view in answers.items() if view.nodes} - listing
+        return {ip: answers[ip] for ip in answers if ip not in listing} if len(denying) > len(listing) else answers
 
     def _sample_remembered(self) -> list[Address]:
         """Return some addresses of remembered nodes, preferring the public ones that were alive."""
