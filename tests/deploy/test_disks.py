@@ -51,11 +51,12 @@ def add_network(machine: Machine) -> None:
     machine.run_ok("systemctl", "enable", "network")
 
 
-def prepare_node(machine: Machine, known_node: str = KNOWN_NODE) -> None:
-    """Have wesher start at the next boot, with a node in its record."""
+def prepare_node(machine: Machine, *other_nodes: str) -> None:
+    """Have wesher start at the next boot, with KNOWN_NODE and any other addresses in its record."""
     add_network(machine)
     machine.run_ok("systemctl", "enable", "wesher")
-    machine.write("/var/lib/wesher-priv/wgoverlay.blocked", f"{known_node:63}\n", "600")
+    record = "".join(f"{address:63}\n" for address in (KNOWN_NODE, *other_nodes))
+    machine.write("/var/lib/wesher-priv/wgoverlay.blocked", record, "600")
     machine.run_ok("chown", "-R", "wesher-priv:", "/var/lib/wesher-priv")
 
 

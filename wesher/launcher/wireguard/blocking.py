@@ -52,15 +52,15 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
     """Block the accepted subnets and the recorded addresses, and add the routing rule, before there is a link. Raises
     OSError.
 
-    The record may still have addresses of a former overlay net, which stay open. But if the net is only a guess, and
-    none of the addresses is in it, the guess is wrong: the real one is misspelled, or set in a drop-in.
+    The record may still have addresses of a former overlay net, which stay open. But if the net is only a guess, all
+    are blocked, because the real one may be misspelled, or set in a drop-in.
     """
     with closing(open_rtnetlink()) as routing, closing(connect(socket.NETLINK_ROUTE)) as unused:
         link = _make_absent_link(routing, unused, pinned)
         link.restore_blocks(pinned.accepted_subnets)
         recorded = _read_recorded_addresses(_locate_record(key_dir, pinned.interface))
         inside = [address for address in recorded if address in pinned.overlay_net]
-        link.restore_blocks(inside if inside or is_net_known else recorded)
+        link.restore_blocks(inside if is_net_known else recorded)
         link.place_rule()
 
 
