@@ -281,10 +281,10 @@ def rate_failure(text: str, failure: BaseException, start: PlannedStart) -> tupl
 
 
 def _collect_error_numbers(failure: BaseException | None) -> set[int | None]:
-    """Return the errnos behind `failure`, following `__context__` from our own exceptions to the OSError."""
+    """Return the errnos behind `failure`, following the chain from our own exceptions to the OSError."""
     found = set()
     while failure is not None:
         if isinstance(failure, OSError):
             found.add(failure.errno)
-        failure = failure.__context__
+        failure = failure.__cause__ or failure.__context__
     return found

@@ -62,7 +62,7 @@ class Preflight:
                 return False
             # A TUN link disappears with its process, so it can't be a leftover of ours.
             if not in_kernel or found.kind == links.TUN:
-                raise wireguard_go.make_taken_error(name)
+                raise wireguard_go.make_taken_error(name) from FileExistsError(errno.EEXIST, name)  # for wesher check
             try:
                 return links.find_stale_link(self.routing, name, self.is_stale_without_alias) is not None
             except PermissionError:
