@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.checks import check_join, mesh_of_one
-from tests.e2e.mesh import start, status
-from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public, until
+from tests.e2e.mesh import await_mesh, start
+from tests.lab import Cloud, Kind, Lab, Node, Router, close_firewall, make_public
 from tests.lab.faults import assert_reports
 from wesher.faults import Fault
 
@@ -36,7 +36,7 @@ def test_a_machine_behind_a_router_needs_no_open_port(pair: tuple[Lab, Node, Nod
     assert (checked.code, checked.of("warning")) == (0, {})
     assert checked.of("ok")["address"] == HIDDEN
     start(machine, "--join", server.address)
-    until(lambda: status(machine)["peers"], 30, "it is a member")
+    await_mesh([server, machine])
     assert check_join(machine, server).of("ok")["address"] == HIDDEN
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from tests.e2e.homes import DIRECT_WITHIN_S, keep_pinging
-from tests.e2e.mesh import INTERFACE, managed_names, public_key, read_counter, start, status
+from tests.e2e.mesh import INTERFACE, public_key, read_counter, start, status
 from tests.interop.go import GoPeers
 from tests.interop.mixed_cluster import DEVICE_FILE, device, give_tunnels, overlay
 from tests.lab import Lab, Node, Pinging, Router, make_public, until
@@ -48,7 +48,7 @@ def test_a_member_that_has_lost_its_sessions_begins_new_ones_at_the_next_change(
     peers.start(third.name, third.address, node=third, join=[ours.address])
 
     until(lambda: has_session(theirs), 10, "the member has a new session")
-    assert ours.ping(managed_names(ours)[theirs.name])
+    assert ours.ping(meta.overlay)
 
 
 def count_filtered(node: Node) -> int:

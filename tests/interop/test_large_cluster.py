@@ -16,6 +16,7 @@ from tests.interop.go import GoPeer, GoPeers
 from tests.interop.mixed_cluster import Peer, device, overlay
 from tests.interop.silent_members import add_routes, announce, make_silent_members
 from tests.lab import Daemon, Lab, Node, until
+from wesher.mesh.new_names import MAX_DEFERRAL_S
 
 pytestmark = pytest.mark.root
 
@@ -44,8 +45,9 @@ def test_a_node_can_join_a_large_cluster_and_stops_at_once(make_lab: Callable[[i
     until(lambda: status(ours), 10, "our node is up")
 
     until(lambda: device(ours).peers == {other.peer for other in others}, 20, f"{count} are WireGuard peers")
-    until(lambda: managed_names(ours).keys() == {other.name for other in others}, 5, f"{count} are names")
     assert status(ours)["refused"] == status(ours)["problems"] == []
+    names = {other.name for other in others}
+    until(lambda: managed_names(ours).keys() == names, MAX_DEFERRAL_S + 5, f"{count} are names")
 
     assert_quick_stop(ours, daemon, before)
 
