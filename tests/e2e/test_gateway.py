@@ -717,6 +717,7 @@ def test_the_documented_rules_connect_two_offices(lab: Lab) -> None:
     until(lambda: status(here), 10, "the first gateway is up")
     helper = start(there, "--join", here.address, "--routes", ELSEWHERE)
     until(lambda: desk.ping("172.20.8.50"), 20, "the desk reaches the other office")
+    until(lambda: here.name in managed_names(there), 5, "the name has followed the handshake")
     with changed_tunnel(Machines(here, there, helper, desk, camera, desk, desk), OFFICE):
         assert there.ping(managed_names(there)[here.name])
         assert not there.ping("172.20.7.50")

@@ -10,7 +10,16 @@ from typing import Any
 import pytest
 
 from tests.e2e.layouts import Layout
-from tests.e2e.mesh import await_direct_paths, await_mesh, join_up, pings_by_name, start, start_mesh, states
+from tests.e2e.mesh import (
+    await_direct_paths,
+    await_mesh,
+    join_up,
+    managed_names,
+    pings_by_name,
+    start,
+    start_mesh,
+    states,
+)
 from tests.lab import Lab, Node, until
 from tests.lab.turns import on_ipv4
 
@@ -96,7 +105,7 @@ def test_a_link_that_is_cut_in_one_direction_has_no_handshake(make_lab: Callable
         until(lambda n=node: list(states(n).values()) == ["alive"] * 2, 20, f"{node.name} has both")
     for node in (one, three):
         until(lambda n=node: pings_by_name(two, n), 10, f"node2 pings {node.name}")
-    assert not pings_by_name(one, three)
+    assert not one.ping(managed_names(two)[three.name])
     missing = "no handshake yet: node1 <-> node3"
     until(lambda: text(two)[0] == missing, 10, "both ends report the missing handshake")
     assert "3 nodes, 3 answered; 3 of 3 pairs see each other" == text(two)[1]
