@@ -25,6 +25,7 @@ from tests.hostile.hostile_agent import HostileAgent
 from tests.hostile.invented_members import NAME
 from tests.hostile.operator_settings import OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, bound, until
+from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_python, patch_package
 
 HERE: Final = Path(__file__).parent
@@ -71,7 +72,7 @@ class HijackedMachine:
     """A machine on which a hijacked agent can be started many times: `with HijackedMachine() as machine:`."""
 
     def __init__(self) -> None:
-        self._lab = Lab(1)
+        self._lab = Lab(1, backend=USERSPACE)  # its socket is one of the things to protect
         self._pipes: list[int] = []
         self._unread = b""
 

@@ -5,23 +5,32 @@ Only what security/attackers.md lists may be possible. The launcher, both proces
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import pytest
 
 from tests.hostile.attempted_actions import ATTEMPTS, KILLED, TCP_NOT_GRANTED, Attempt
 from tests.hostile.hijacked_machine import AgentKilled, HijackedMachine
 from tests.lab import until
+from wesher.launcher.sandbox.landlock import get_abi_version
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.needs(get_abi_version() > 0, "landlock")]
 
 FATAL = [attempt for attempt in ATTEMPTS.values() if attempt.expected == KILLED]
 NOT_FATAL = [attempt for attempt in ATTEMPTS.values() if attempt.expected != KILLED]
 
 
-def parametrize_attempts(attempts: list[Attempt]) -> pytest.MarkDecorator:
-    """Make one test of each action, with its name."""
-    return pytest.mark.parametrize("attempt", attempts, ids=[attempt.name for attempt in attempts])
+needs_tcp_rules = pytest.mark.needs(get_abi_version() >= 4, "landlock for TCP (Linux 6.7)")
+
+
+def parametrize_attempts(attempts: list[Attempt], *marks: pytest.MarkDecorator) -> pytest.MarkDecorator:
+    """Make one test of each action, with its name. Those that Debian 12's own kernel can stop get `marks`."""
+
+    def choose_marks(attempt: Attempt) -> Sequence[pytest.MarkDecorator]:
+        return [needs_tcp_rules] if attempt.name.startswith("TCP") and attempt.expected == "EACCES" else marks
+
+    rows = [pytest.param(attempt, id=attempt.name, marks=choose_marks(attempt)) for attempt in attempts]
+    return pytest.mark.parametrize("attempt", rows)
 
 
 @pytest.fixture(scope="module")
@@ -41,8 +50,7 @@ def hijacked(machine: HijackedMachine) -> HijackedMachine:
 
 
 @pytest.mark.guards("F-22", "F-45", "T-27", "T-28", "T-30")
-@pytest.mark.smoke
-@parametrize_attempts(NOT_FATAL)
+@parametrize_attempts(NOT_FATAL, pytest.mark.smoke)
 def test_an_action_has_its_documented_result(hijacked: HijackedMachine, attempt: Attempt) -> None:
     """Both threads get the same result, and neither the helper nor the host changes."""
     assert attempt.expected == hijacked.attempt(attempt.name)
@@ -73,6 +81,7 @@ def test_a_fatal_action_in_the_worker_thread_ends_both_too(hijacked: HijackedMac
     assert_is_fatal(hijacked, attempt, worker=True)
 
 
+@needs_tcp_rules
 def test_no_forbidden_tcp_connection_was_made(hijacked: HijackedMachine) -> None:
     """A listener has run all the time, and has seen no connection."""
     assert hijacked.listener.alive()
