@@ -323,7 +323,7 @@ def test_ip_as_name_makes_the_bind_address_the_name(pair: list[Node]) -> None:
     until(lambda: second.ping(str(own)), 5, "and is reached")
     assert managed_names(second) == {}
     assert refusals(second) == {first.address: ("", expect_cause(Fault.HOSTS_ADDRESS_LITERAL))}
-    assert set(managed_names(first)) == {second.name}
+    until(lambda: set(managed_names(first)) == {second.name}, 5, "the other has a name")
 
 
 @pytest.mark.guards("C-43")
