@@ -31,7 +31,7 @@ def test_a_node_reports_a_missing_hosts_file_and_a_contact_that_is_the_node_itse
 
     until(lambda: len(findings(node)) == 2, 10, "both are named")
 
-    names, contact = findings(node)
+    contact, names = findings(node)  # what keeps the node out of the mesh comes first
     assert names == expect(Fault.HOSTS_NOT_OPENED)
     assert contact == expect(Fault.JOINS_ITSELF, names="172.17.0.1")
 
