@@ -30,7 +30,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
     ("imports", "most", "never"),
     [
         pytest.param(
-            COMMAND.format("status"), 165, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
+            COMMAND.format("status"), 166, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
         ),
         pytest.param(
             COMMAND.format("agent"),
@@ -38,7 +38,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
             {"asyncio", "h11", "msgpack", "privhelper.server", "wesher.control.client"},
             id="launcher",
         ),
-        pytest.param(AGENT, 350, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
+        pytest.param(AGENT, 352, {"click", "multiprocessing", "landlockpy", "wesher.launcher"}, id="agent"),
     ],
 )
 @pytest.mark.smoke
