@@ -21,7 +21,7 @@ from wesher.faults import (
     use_service,
     use_sudo,
 )
-from wesher.options import OPTIONS_BY_NAME
+from wesher.options import HELPER_OPTIONS, OPTIONS_BY_NAME
 from wesher.settings.changes import parse_changes
 from wesher.text import Name
 
@@ -96,7 +96,7 @@ def test_a_fix_in_a_container_names_variables_instead_of_options() -> None:
     fixes = " ".join(fault(**dict.fromkeys(fault.fields, Name("x"))).remedy for fault in Fault)
     variables = set(re.findall(r"WESHER_\w+", fixes))
     assert len(variables) > 5
-    assert variables <= {option.env_var for option in OPTIONS_BY_NAME.values()}
+    assert variables <= {option.env_var for option in (*OPTIONS_BY_NAME.values(), *HELPER_OPTIONS)}
 
 
 def test_wesher_set_knows_every_setting_that_a_fix_names() -> None:
