@@ -9,10 +9,12 @@ from itertools import count
 import pytest
 
 from tests.sim.cluster import Cluster
+from tests.sim.scenarios import SPREAD
 from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import PREFIX, OwnedWorld
+from wesher.agent.problems import MIN_SUSPICIONS
 from wesher.agent.transport import GossipTransport
 from wesher.wire.extensions import TunnelRequest
 from wesher.wire.messages import NodeState
@@ -174,4 +176,4 @@ def test_a_laptop_and_a_copy_that_got_in_while_it_was_off_both_say_so(world):
     world.cluster.run(20)
     laptop.power_on()
     is_reported = lambda: all(f"KEY_SHARED {laptop.name}" in one.list_problems() for one in (laptop, copy))  # noqa: E731
-    world.cluster.until(is_reported, within=120, what="both report it")
+    world.cluster.until(is_reported, within=MIN_SUSPICIONS * SPREAD, what="both report it")

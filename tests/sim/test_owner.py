@@ -11,6 +11,7 @@ from tests.sim.virtual_system import virtual_system
 from tests.sim.world.computer import Computer
 from tests.sim.world.internet import Kind
 from tests.sim.world.owned import OwnedWorld
+from wesher.agent.problems import MIN_SUSPICIONS
 from wesher.mesh.known_nodes import FORGET_TRANSIENT_AFTER_S
 
 
@@ -90,7 +91,8 @@ def test_a_server_and_its_clone_both_report_that_they_share_a_name():
         def is_reported() -> bool:
             return all(f"KEY_SHARED {server.name}" in one.list_problems() for one in (server, clone))
 
-        cluster.until(is_reported, within=120, what="three refutations each, which may take a push/pull apiece")
+        # Each must refute the other several times, and may only hear of it again in a push/pull with a random member.
+        cluster.until(is_reported, within=MIN_SUSPICIONS * SPREAD, what="both report it")
         for _ in range(5):
             cluster.run(10)
             assert is_reported()
