@@ -121,9 +121,11 @@ def check_path_mtu(start: PlannedStart) -> CheckOutput:
         best = result.best_result
         if best is not None and best.max_packet_bytes is not None:
             version = best.endpoint.ip.version
-            reached.append(compute_packet_size(mtu, version))
-            if best.max_packet_bytes < reached[-1]:
+            needed_bytes = compute_packet_size(mtu, version)
+            if best.max_packet_bytes < needed_bytes:
                 narrow.append((compute_overlay_mtu(best.max_packet_bytes, version), escape_name(contact.host)))
+            elif best.is_udp_answered:  # otherwise the size is only what this host's route allows
+                reached.append(needed_bytes)
     if narrow:
         fitting, name = min(narrow)
         yield warning(str(Fault.PATH_TOO_NARROW(name=name, old_mtu=mtu, mtu=fitting)))

@@ -372,6 +372,12 @@ def test_a_path_that_drops_large_packets_is_named(get_findings, own_options, max
         assert text.endswith(f"; on both nodes, restart wesher with --mtu {fitting_mtu}")
 
 
+@pytest.mark.parametrize("has_tcp", [True, False], ids=["only TCP answers", "nothing answers"])
+def test_the_path_mtu_is_not_called_fine_if_no_packet_has_arrived(get_findings, own_options, has_tcp):
+    with FakeMember(KEY, tcp=has_tcp, udp=False) as member:
+        assert get_findings("path mtu", *own_options, "--join", f"127.0.0.1:{member.port}") == []
+
+
 def test_a_contact_with_the_advertised_address_is_skipped(get_findings):
     """One list of contacts may serve all nodes."""
     text = "192.0.2.7 is this node itself, and is skipped"
