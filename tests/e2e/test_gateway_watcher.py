@@ -91,6 +91,7 @@ def test_a_change_among_more_than_the_watcher_can_hear_is_not_lost(gateway: Node
     gateway.wesher("gateway", "--routes", OFFICE)
     gateway.start("gateway", "--watch")
     await_renewal(gateway)
+    await_renewal(gateway)  # otherwise the notification about its own table would make it look anyway
     many = "".join(f"add rule ip filter FORWARD tcp sport {port} counter\n" for port in range(1, 5000))
     gateway.inside.nft(f"{FOREIGN_TABLES}{many}add rule ip filter FORWARD drop\ndelete table ip wesher")
     until(lambda: read_verdict(gateway) is Fault.GATEWAY_BLOCKED, 10, "the new rule is noticed")
