@@ -1,27 +1,30 @@
 """The helper: the privileged process that changes tunnels, routes and the hosts file on the agent's behalf.
 
-The agent talks to the network, so the helper assumes that it may be hostile. It accepts eight kinds of request, and
-checks each against options that were *pinned* before the agent started. If you are reviewing it, follow a request from
-the socket to the kernel:
+The agent talks to the network, so the helper assumes that it may be hostile, and does only what must stay true when the
+agent is hostile or absent. Work that is merely useful, such as finding out what has changed, belongs to the agent. Work
+that is needed once belongs to `wesher/launcher`, which prepares this process and then becomes it by exec.
 
-    server                                  the main loop, which receives the bytes
-    protocol                                decodes requests and encodes replies
-    monitor                                 checks that a request is allowed now, and dispatches it
-    policy, addressing                      decide which of the wanted peers to accept
-    certificates, signatures                verify what an owner has signed
-    tunnels                                 makes this host match the accepted peers, through:
-      wireguard_kernel, wireguard_userspace   WireGuard's peers
-      link, routes, netlink                   the address and the routes
-      access                                  the nftables sets behind --allow
-      hosts                                   the hosts file
+The first tier says what a hostile agent can ask for. If you are reviewing the helper, read these in order:
 
-The remaining modules support these:
+    protocol           the seven requests, and the only code that decodes the agent's bytes
+    options            what the administrator pinned before the agent started
+    rules              which peers and names are acceptable, with `addressing` and `owner` for derivation and signatures
+    mesh               what each request changes, and the check that runs with or without an agent; `peer_table` is
+                       its index
+    names              how long a name stays in the hosts file
 
-    __main__, configuration, sandbox        startup
-    lifetime                                when the helper exits, and whether it unblocks addresses then
-    host_networks                           the host's own networks, which peers must stay out of
-    blocked_record                          the blocked addresses, saved for the next boot
-    service_manager, log                    reporting
+The second tier carries that out. It sees only keys, addresses, ports and names that have passed the rules:
 
-`wesher/launcher` prepares this process and then becomes it by exec. Nothing here imports `wesher`.
+    routes, wireguard, access, hosts, record, netlink
+
+The third never looks at what a request contains:
+
+    __main__, configuration, sandbox     startup
+    server, schedule, lifetime           the main loop, when it checks the host, and when it exits
+    repairs                              undoing other programs' changes
+    host_networks, rtnetlink             the host's own networks, which peers must stay out of
+    service_manager, log                 reporting
+
+All three tiers hold CAP_NET_ADMIN, so a bug in the other two can break a promise as well. Nothing here imports
+`wesher`.
 """

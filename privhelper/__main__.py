@@ -5,28 +5,30 @@ exit. Then it either takes everything down or leaves it running for the next hel
 exit status 1.
 """
 
-import logging
 import os
 import socket
 import time
+import traceback
 from contextlib import suppress
-from functools import partial
 from typing import Final, NoReturn
 
-from privhelper import log as logs
-from privhelper.blocked_record import BlockedRecord
+from privhelper import owner
 from privhelper.configuration import CONFIGURATION_FD, Configuration
-from privhelper.host_networks import Changes
-from privhelper.hosts import HostsFile
-from privhelper.link import Link
+from privhelper.host_networks import Host
+from privhelper.hosts import HostsFile, make_banner
+from privhelper.lifetime import Lifetime, TunnelsLost
+from privhelper.log import Log
+from privhelper.mesh import Mesh, try_all
+from privhelper.names import Names
 from privhelper.netlink import Netlink
 from privhelper.protocol import Violation
+from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record, RevokedKeys
+from privhelper.routes import Routes
 from privhelper.sandbox import NET_ADMIN, NoSandbox, drop_privileges
+from privhelper.schedule import CHECK_INTERVAL_S
 from privhelper.server import Server, catch_signals
 from privhelper.service_manager import ServiceManager
-from privhelper.tunnels import Tunnels, TunnelsLost
-from privhelper.wireguard_kernel import KernelDevice
-from privhelper.wireguard_userspace import UserspaceDevice
+from privhelper.wireguard import Device, KernelDevice, UserspaceDevice
 
 CHILDREN_TIMEOUT_S: Final = 1.0
 """How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
@@ -36,78 +38,73 @@ RESTART_STATUS: Final = 75
 unit would lose its stored socket, and before Linux 6.9 the rules with it.
 """
 
-log = logging.getLogger("helper")
-
 
 def main() -> NoReturn:
     with os.fdopen(CONFIGURATION_FD, "rb") as file:
         config = Configuration.from_json(file.read())
-    logs.configure(config.log_level, config.log_format, among_others=config.children > 0)
+    log = config.log
     status = 1
     try:
         server = _build_server(config)
         _enter_sandbox(config)
         status = _serve(server)
     except NoSandbox as error:
-        log.error("%s", error)
+        log.error(str(error))
     except Exception:
-        log.exception("stopping")
+        log.error(f"stopping: {traceback.format_exc()}")
     if config.children:
-        _wait_for_children(config.children)
+        _wait_for_children(config.children, log)
         os.close(2)  # the log process exits when its last writer is gone
-        _wait_for_children(1)  # a service manager kills what is left as soon as the main process exits
+        _wait_for_children(1, log)  # a service manager kills what is left as soon as the main process exits
     os._exit(status)  # not sys.exit: exit handlers could delay the exit or change the status
 
 
 def _build_server(config: Configuration) -> Server:
     """Build the server from the inherited file descriptors and catch its signals, but send and receive nothing."""
-    pinned = config.pinned
     fds = config.descriptors
-    if pinned.owners:
-        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports later
-
-    routing = Netlink(socket.socket(fileno=fds["routing"]))
-    changes = Changes(socket.socket(fileno=fds["changes"]), routing, pinned.overlay_net, config.link)
-    link = Link(routing, pinned, config.link, changes, config.resolvers, keep=config.keeps_link)
-    device = _build_device(config)
-    hosts = None
-    if "hosts" in fds:
-        hosts = HostsFile(fds["hosts"], pinned, alone=config.is_alone, host_name=config.host_name)
-    record = BlockedRecord(fds["blocked"]) if "blocked" in fds else None
-    access = None
-    if pinned.allow:
-        from privhelper.access import AccessSets  # noqa: PLC0415 - other helpers don't need it
-
-        access = AccessSets(Netlink(socket.socket(fileno=fds["netfilter"])), pinned)
-    tunnels = Tunnels(
-        pinned=pinned,
-        public_key=config.public_key,
-        device=device,
-        link=link,
-        hosts=hosts,
-        clock=time.monotonic,
-        append_revoked=partial(os.write, fds.get("revoked", -1)),  # without an owner, there is no file and no REVOKE
-        revoked=config.revoked,
-        private_gossip_key=config.private_gossip_key,
-        transient=set() if record is None else set(record.transient),
-        access=access,
-    )
+    if config.pinned.owners:
+        owner.load_library()
     return Server(
-        tunnels=tunnels,
+        mesh=_build_mesh(config),
+        lifetime=Lifetime(time.monotonic(), config.linger if "listener" in fds else None, config.has_successor),
         manager=ServiceManager(os.environ),
         signals=catch_signals(),
-        changes=changes,
-        wireguard=device if isinstance(device, UserspaceDevice) else None,
+        log=config.log,
         agent=socket.socket(fileno=fds["agent"]) if "agent" in fds else None,
         listener=socket.socket(fileno=fds["listener"]) if "listener" in fds else None,
         agent_uid=config.agent_uid,
-        linger=config.linger,
-        has_successor=config.has_successor,
-        record=record,
     )
 
 
-def _build_device(config: Configuration) -> KernelDevice | UserspaceDevice:
+def _build_mesh(config: Configuration) -> Mesh:
+    pinned, fds, now = config.pinned, config.descriptors, time.monotonic()
+    routing = Netlink(socket.socket(fileno=fds["routing"]))
+    hosts = access = None
+    if "hosts" in fds:
+        hosts = HostsFile(fds["hosts"], pinned.hosts_file, make_banner(pinned.interface), config.host_name)
+    if pinned.allow:
+        from privhelper.access import AccessSets  # noqa: PLC0415 - other helpers don't need it
+
+        access = AccessSets(Netlink(socket.socket(fileno=fds["netfilter"])), config.access_table, config.access_sets)
+    return Mesh(
+        pinned=pinned,
+        public_key=config.public_key,
+        greeting=config.greeting,
+        clock=time.monotonic,
+        host=Host(routing, socket.socket(fileno=fds["changes"]), pinned, config.link, config.resolvers),
+        routes=Routes(routing, pinned, config.link, config.link_address, keeps_link=config.keeps_link),
+        device=_build_device(config),
+        access=access,
+        names=Names(pinned, hosts, Record(fds.get("names"), NAMES_LINE_BYTES, config.log.warning)),
+        revoked=RevokedKeys(config.revoked, fds.get("revoked")),
+        record=Record(fds.get("blocked"), BLOCKED_LINE_BYTES, config.log.warning),
+        blocked=dict.fromkeys(config.blocked, now),
+        unconfirmed=config.inherited,
+        confirm_by=now + config.linger + CHECK_INTERVAL_S,
+    )
+
+
+def _build_device(config: Configuration) -> Device:
     connection = socket.socket(fileno=config.descriptors["wireguard"])
     if config.family == 0:
         return UserspaceDevice(connection, config.pinned)
@@ -121,7 +118,7 @@ def _enter_sandbox(config: Configuration) -> None:
     calls_warning = config.sandbox.restrict_calls()
     for warning in (config.remark, files_warning, calls_warning):
         if warning:
-            log.warning("%s", warning)
+            config.log.warning(warning)
 
 
 def _serve(server: Server) -> int:
@@ -139,23 +136,34 @@ def _serve(server: Server) -> int:
         status = server.lifetime.status
         hands_over = server.lifetime.hands_over
     finally:  # whatever has happened, and before anything is logged
-        if not hands_over:
-            server.tunnels.take_down(unblock=server.lifetime.unblocks)
+        failure = _finish(server.mesh, server.lifetime, hands_over=hands_over)
 
-    if server.tunnels.failures:
+    if failure:
         status = 1
     if reason:
-        log.log(logging.ERROR if status else logging.WARNING, "%s", reason)
-    for failure in server.tunnels.failures:
-        log.error("cannot remove everything: %s", failure.strerror)
-    if hands_over and server.tunnels.access is not None:
+        (server.log.error if status else server.log.warning)(reason)
+    if failure:
+        server.log.error(f"cannot remove everything: {failure}")
+    if hands_over and server.mesh.access is not None:
         status = RESTART_STATUS
     if server.agent is not None:
         server.agent.close()  # tells the agent to exit, while it still has time to
     return status
 
 
-def _wait_for_children(count: int) -> None:
+def _finish(mesh: Mesh, lifetime: Lifetime, *, hands_over: bool) -> str | None:
+    """Save the records, remove whatever isn't handed over, and return the first error."""
+    steps = [mesh.save if hands_over else mesh.take_down]
+    if lifetime.is_stopping and not hands_over:
+        steps.append(lambda: mesh.shut_down(keeps_names=lifetime.has_successor, unblocks=lifetime.unblocks))
+    try:
+        try_all(*steps)
+    except OSError as error:
+        return error.strerror
+    return None
+
+
+def _wait_for_children(count: int, log: Log) -> None:
     """Wait up to CHILDREN_TIMEOUT_S for `count` children to exit by themselves, and log any killed by a signal."""
     deadline = time.monotonic() + CHILDREN_TIMEOUT_S
     with suppress(ChildProcessError):  # none is left
@@ -164,7 +172,7 @@ def _wait_for_children(count: int) -> None:
             if pid:
                 count -= 1
                 if os.WIFSIGNALED(status):
-                    log.warning("process %d was killed by signal %d", pid, os.WTERMSIG(status))
+                    log.warning(f"process {pid} was killed by signal {os.WTERMSIG(status)}")
             time.sleep(0.01)
 
 

@@ -1,13 +1,13 @@
 """The helper's configuration, which the launcher passes as JSON in an in-memory file."""
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final, Self
 
 from privhelper.addressing import Address
-from privhelper.policy import Pinned, parse_pinned
-from privhelper.protocol import encode_json
+from privhelper.log import Log
+from privhelper.options import Pinned, parse_pinned
 from privhelper.sandbox import Sandbox
 
 CONFIGURATION_FD: Final = 3  # the JSON text; 0 and 1 are /dev/null, and 2 is the log
@@ -24,7 +24,9 @@ class Configuration:
     family: int  # WireGuard's generic netlink family, or 0 with wireguard-go
     resolvers: tuple[Address, ...]
     host_name: str
-    is_alone: bool  # no other instance of wesher has a link on this host
+    link_address: Address | None  # the overlay address that the previous helper has left on the link
+    blocked: tuple[Address, ...]  # the addresses that have a blocking route
+    inherited: dict[bytes, Address | None]  # the peers that the previous helper has left, with their overlay addresses
     descriptors: dict[str, int]
     """The inherited file descriptors by name:
 
@@ -34,29 +36,31 @@ class Configuration:
     agent or listener  the connection to the agent that the launcher started, or the socket that agents connect to
     hosts              the hosts file, if it is managed
     revoked            the file of revoked keys, in a mesh with an owner
-    blocked            the record of blocked addresses, if it could be opened
+    blocked, names     the records of the blocked addresses and of their names, if they could be opened
     """
     revoked: frozenset[bytes]  # the public keys in the file of revoked keys
-    private_gossip_key: bytes = field(repr=False)  # for the agent, in a mesh with an owner
+    greeting: bytes = field(repr=False)  # only passed on to the agent; with an owner, it has the private gossip key
     agent_uid: int
     linger: float  # how long the tunnels stay up without an agent, in seconds
     has_successor: bool  # the service manager starts another helper after this one
     children: int  # the number of child processes, not counting the log process
-    log_level: str
-    log_format: str
+    access_table: str
+    access_sets: dict[str, str]  # the name of the nftables set for each pattern of --allow
+    log: Log
     sandbox: Sandbox
     remark: str | None  # a warning about layers that the sandbox lacks
-
-    def to_json(self) -> bytes:
-        return encode_json(asdict(self))
 
     @classmethod
     def from_json(cls, text: bytes) -> Self:
         values = json.loads(text)
         values["pinned"] = Pinned(**parse_pinned(values["pinned"]))
         values["revoked"] = frozenset(map(bytes.fromhex, values["revoked"]))
-        for name in ("public_key", "private_gossip_key"):
+        for name in ("public_key", "greeting"):
             values[name] = bytes.fromhex(values[name])
-        values["resolvers"] = tuple(map(ip_address, values["resolvers"]))
+        for name in ("resolvers", "blocked"):
+            values[name] = tuple(map(ip_address, values[name]))
+        values["link_address"] = values["link_address"] and ip_address(values["link_address"])
+        values["inherited"] = {bytes.fromhex(key): ip and ip_address(ip) for key, ip in values["inherited"]}
+        values["log"] = Log(**values["log"])
         values["sandbox"] = Sandbox(**values["sandbox"])
         return cls(**values)

@@ -1,27 +1,30 @@
-"""This host's links, addresses and routes, as far as they affect the overlay (rtnetlink(7)).
+"""This host's links, addresses and routes, as far as they affect the overlay. Nothing here changes them.
 
-The policy needs them to keep a peer from claiming an address that the host already uses. We work from a snapshot, which
-`Changes` refreshes when the kernel reports something relevant. A router may have a million routes, so `relevant_route`
+The rules need them to keep a peer from claiming an address that the host already uses. We work from a snapshot, which
+`Host` refreshes when the kernel reports something relevant. A router may have a million routes, so `relevant_route`
 filters them on their raw bytes, before any objects are built.
 """
 
 import socket
-import struct
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from typing import Final
 
-from privhelper import routes
-from privhelper.addressing import Address, Network
+from privhelper import rtnetlink as rt
+from privhelper.addressing import Address, Network, fnv1a_128
 from privhelper.netlink import FAMILY, MAX_DATAGRAM, Netlink, NetlinkMessage, attributes, messages, unpack_int
-from privhelper.policy import Surroundings, select_plausible_lans
+from privhelper.options import Pinned
+from privhelper.rules import PeerVerdict, Surroundings
 
-ALIAS: Final = "wesher"  # the alias of all our links (IFLA_IFALIAS), by which instances recognise each other's
+# How instances of wesher recognise what they have made (routes.py).
+ALIAS: Final = "wesher"  # the alias of all our links
+DIRECT_METRIC: Final = 4240  # our routes to subnets have this metric or a higher one
+_INSTANCE_PREFIX: Final = 0x7765_0000  # "we" in the upper half of an instance number
 
-# Message types, RTM_…
-GET_LINK: Final = 18
-GET_ADDRESS: Final = 22
+LAN_PART: Final = 8
+"""Networks that came from DHCP or a router keep new peers out only as long as they fill at most 1/8 of the overlay net.
+Cloud networks in 10.0.0.0/8 have a prefix length of 16 or more, so each of them fills 1/256 or less."""
 
 GROUPS: Final = (
     0x1  # RTMGRP_LINK
@@ -32,51 +35,21 @@ GROUPS: Final = (
     | 0x400  # RTMGRP_IPV6_ROUTE
     | 0x4_0000  # RTNLGRP_IPV6_RULE, as a bit
 )
-"""The notifications that `Changes` reads."""
-
-LINK: Final = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, mask of flags to change
-IFLA_NAME: Final = 3
-IFLA_MTU: Final = 4
-IFLA_LINKINFO: Final = 18
-IFLA_ALIAS: Final = 20
-IFLA_INFO_KIND: Final = 1  # inside IFLA_LINKINFO
-IFF_UP: Final = 0x1
-
-ADDRESS: Final = struct.Struct("=BBBBI")  # struct ifaddrmsg: family, prefix length, flags, scope, index
-IFA_ADDRESS: Final = 1
-IFA_LOCAL: Final = 2
-IFA_FLAGS: Final = 8
-_IFA_F_PERMANENT: Final = 0x80
+"""The notifications that `Host` reads."""
 
 _MAX_NOTIFICATIONS: Final = 4096  # read in one go, before other work has its turn
+_RTM_F_FIB_MATCH: Final = 0x2000  # asks for the matching route itself, and so for all its next hops
 
 
-@dataclass(frozen=True, slots=True)
-class HostLink:
-    """A network link, as the kernel describes it."""
-
-    index: int
-    name: str
-    kind: str
-    alias: str
-    mtu: int
-    is_up: bool
+def instance_number(interface: str) -> int:
+    """Return the number that marks the routes and the rule of the instance with `interface`."""
+    return _INSTANCE_PREFIX | (fnv1a_128(interface.encode("ascii")) & 0xFFFF)
 
 
-@dataclass(frozen=True, slots=True)
-class HostAddress:
-    """An address of the link `index`. `other_end` is the same as `local`, except on a point-to-point link."""
-
-    index: int
-    local: Address
-    other_end: Address
-    prefix: int
-    is_permanent: bool  # an address with a lifetime came from the network, for example by DHCP
-
-    @property
-    def network(self) -> Network:
-        """The network that this address attaches the host to."""
-        return ip_network((self.other_end, self.prefix), strict=False)
+def unpack_instance(route: Mapping[int, bytes]) -> int:
+    """Return the instance number in the attributes of a blocking or direct route, or 0 for any other route."""
+    number = unpack_int(attributes(route.get(rt.RTA_METRICS, b"")).get(rt.RTAX_SSTHRESH, b""))
+    return number if (number & ~0xFFFF) == _INSTANCE_PREFIX else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,54 +74,16 @@ class HostRoute:
 class HostNetworks:
     """A snapshot of this host's links, addresses and relevant routes."""
 
-    links: tuple[HostLink, ...] = ()
-    addresses: tuple[HostAddress, ...] = ()
+    links: tuple[rt.HostLink, ...] = ()
+    addresses: tuple[rt.HostAddress, ...] = ()
     routes: tuple[HostRoute, ...] = ()
-
-
-def read_links(routing: Netlink) -> list[HostLink]:
-    return routing.dump(GET_LINK, bytes(LINK.size), unpack_link)
-
-
-def read_addresses(routing: Netlink) -> list[HostAddress]:
-    return routing.dump(GET_ADDRESS, bytes(ADDRESS.size), _unpack_address)
 
 
 def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> HostNetworks:
     """Return this host's networks that may concern `overlay`, and all routes of `own_link`. Raises OSError."""
-    addresses = read_addresses(routing)
-    relevant = routing.dump(routes.GET_ROUTE, routes.EVERYTHING, lambda body: relevant_route(body, overlay, own_link))
-    return HostNetworks(tuple(read_links(routing)), tuple(addresses), tuple(relevant))
-
-
-def unpack_link(body: bytes) -> HostLink:
-    _, _, index, flags, _ = LINK.unpack_from(body)
-    found = attributes(body, LINK.size)
-    info = attributes(found.get(IFLA_LINKINFO, b""))
-    return HostLink(
-        index=index,
-        name=_unpack_string(found.get(IFLA_NAME, b"")),
-        kind=_unpack_string(info.get(IFLA_INFO_KIND, b"")),
-        alias=_unpack_string(found.get(IFLA_ALIAS, b"")),
-        mtu=unpack_int(found.get(IFLA_MTU, b"")),
-        is_up=bool(flags & IFF_UP),
-    )
-
-
-def _unpack_string(value: bytes) -> str:
-    return value.rstrip(b"\0").decode("utf-8", "replace")
-
-
-def _unpack_address(body: bytes) -> HostAddress | None:
-    """Return None for an address that is neither IPv4 nor IPv6."""
-    family, prefix, _, _, index = ADDRESS.unpack_from(body)
-    if family not in FAMILY.values():
-        return None
-    found = attributes(body, ADDRESS.size)
-    other_end = found.get(IFA_ADDRESS) or found[IFA_LOCAL]
-    local = found.get(IFA_LOCAL) or other_end
-    is_permanent = bool(unpack_int(found[IFA_FLAGS]) & _IFA_F_PERMANENT)
-    return HostAddress(index, ip_address(local), ip_address(other_end), prefix, is_permanent)
+    addresses = rt.read_addresses(routing)
+    relevant = routing.dump(rt.GET_ROUTE, rt.EVERYTHING, lambda body: relevant_route(body, overlay, own_link))
+    return HostNetworks(tuple(rt.read_links(routing)), tuple(addresses), tuple(relevant))
 
 
 def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRoute | None:
@@ -157,19 +92,19 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
     It is relevant if it is in the main or local table, and concerns `overlay`, `own_link`, this host's addresses or our
     direct routes.
     """
-    family, length, _, _, _, protocol, _, kind, _ = routes.ROUTE.unpack_from(body)
+    family, length, _, _, _, protocol, _, kind, _ = rt.ROUTE.unpack_from(body)
     if family not in FAMILY.values():  # MPLS has routes too
         return None
-    found = attributes(body, routes.ROUTE.size)
-    if unpack_int(found[routes.RTA_TABLE]) not in (routes.MAIN_TABLE, routes.LOCAL_TABLE):
+    found = attributes(body, rt.ROUTE.size)
+    if unpack_int(found[rt.RTA_TABLE]) not in (rt.MAIN_TABLE, rt.LOCAL_TABLE):
         return None
-    destination = routes.packed_destination(family, found)
-    links, gateways = routes.next_hops(found)
-    metric = unpack_int(found.get(routes.RTA_PRIORITY, b""))
+    destination = rt.packed_destination(family, found)
+    links, gateways = rt.next_hops(found)
+    metric = unpack_int(found.get(rt.RTA_PRIORITY, b""))
     matters = (
         own_link in links
-        or metric == routes.DIRECT_METRIC
-        or kind in routes.OF_THIS_HOST
+        or metric == DIRECT_METRIC
+        or kind in rt.OF_THIS_HOST
         or _is_inside(destination, length, overlay)
         or any(_is_inside(gateway, 8 * len(gateway), overlay) for gateway in gateways)
     )
@@ -181,7 +116,7 @@ def relevant_route(body: bytes, overlay: Network, own_link: int = 0) -> HostRout
         protocol=protocol,
         links=frozenset(links),
         gateways=tuple(map(ip_address, gateways)),
-        instance=routes.unpack_instance(found),
+        instance=unpack_instance(found),
         metric=metric,
     )
 
@@ -197,77 +132,64 @@ def _is_inside(address: bytes, length: int, overlay: Network) -> bool:
 # --- what it means for the overlay -----------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class _InUse:
-    """What this host uses, sorted into the fields of `Surroundings`. A single address is a /32 or /128 here."""
-
-    networks: set[Network] = field(default_factory=set)
-    taken: set[Network] = field(default_factory=set)
-    needed: set[Network] = field(default_factory=set)
-    lans: set[Network] = field(default_factory=set)
-
-
 def surroundings(
     host: HostNetworks, overlay: Network, resolvers: Iterable[Address] = (), own_link: int = 0
 ) -> Surroundings:
-    """Return the networks and addresses of `host` that concern `overlay`. The networks of this instance's `own_link`
-    don't count, but its address is among `addresses`."""
-    in_use = _classify(host, overlay, own_link)
-    in_use.needed.update(ip_network(resolver) for resolver in resolvers)
-    lans = _select_within(in_use.lans, overlay)
-    plausible = select_plausible_lans(lans, overlay)
-
-    addresses = {address.local for address in host.addresses}
-    for route in host.routes:
-        if route.is_host_route and route.kind in routes.OF_THIS_HOST:
-            addresses.add(route.destination.network_address)
-
-    return Surroundings(
-        networks=tuple(sorted(_select_within(in_use.networks, overlay), key=str)),
-        taken=_select_single_addresses(_select_within(in_use.taken, overlay)),
-        needed=_select_single_addresses(_select_within(in_use.needed, overlay)),
-        lans=tuple(sorted(plausible, key=str)),
-        doubtful=tuple(sorted(lans.difference(plausible), key=str)),
-        addresses=frozenset(addresses),
-    )
-
-
-def _classify(host: HostNetworks, overlay: Network, own_link: int) -> _InUse:
-    """Sort the host's addresses, networks and gateways by who put them there.
+    """Sort the addresses, networks and gateways of `host` that lie in `overlay` by who put them there. Those of this
+    instance's `own_link` count only as `addresses`.
 
     A route counts as configured if its protocol is "static", or if the kernel made it for a permanent address. The
     protocol "boot", the default of `ip route add`, doesn't count, because DHCP clients use it too.
     """
-    in_use = _InUse()
     other_instances = {link.index for link in host.links if link.alias == ALIAS} - {own_link}
-    connected = set()  # the links and destination of each route that the kernel makes for a permanent address
-
-    for address in host.addresses:
-        if address.index == own_link:
-            continue
-        ends = {ip_network(address.local), ip_network(address.other_end)}
-        if address.index in other_instances:
-            in_use.taken |= ends
-        elif address.is_permanent:
-            in_use.networks |= ends
-        else:
-            in_use.needed |= ends
-        if address.is_permanent:
-            connected.add((frozenset([address.index]), address.network))
-
+    connected = {(frozenset([one.index]), one.network) for one in host.addresses if one.is_permanent}
+    configured: set[Address | Network] = set()
+    taken: set[Address] = set()
+    needed = set(resolvers)
+    lans = set()
+    for one in host.addresses:
+        if one.index != own_link:
+            kind = taken if one.index in other_instances else configured if one.is_permanent else needed
+            kind.update((one.local, one.other_end))
     for route in host.routes:
         if route.instance or route.links == {own_link} or not _counts_as_network(route, overlay):
             continue
-        gateways = {ip_network(gateway) for gateway in route.gateways}
-        is_connected = route.protocol == routes.PROTOCOL_KERNEL and (route.links, route.destination) in connected
+        is_connected = route.protocol == rt.PROTOCOL_KERNEL and (route.links, route.destination) in connected
         if route.links and route.links <= other_instances:
-            in_use.taken |= {route.destination, *gateways}
-        elif is_connected or route.protocol == routes.PROTOCOL_STATIC or route.kind in routes.OF_THIS_HOST:
-            in_use.networks |= {route.destination, *gateways}
+            taken.update(route.gateways, [route.destination.network_address] * route.is_host_route)
+        elif is_connected or route.protocol == rt.PROTOCOL_STATIC or route.kind in rt.OF_THIS_HOST:
+            configured.update(route.gateways, [route.destination])
         else:
-            in_use.lans.add(route.destination)
-            in_use.needed |= gateways
-    return in_use
+            lans.add(route.destination)
+            needed.update(route.gateways)
+
+    advertised = _select_within(lans, overlay)
+    plausible = select_plausible_lans(advertised, overlay)
+    local = [route.destination for route in host.routes if route.is_host_route and route.kind in rt.OF_THIS_HOST]
+    return Surroundings(
+        networks=tuple(sorted(_select_within(map(ip_network, configured), overlay))),
+        taken=frozenset(address for address in taken if address in overlay),
+        needed=frozenset(address for address in needed if address in overlay),
+        lans=tuple(sorted(plausible)),
+        doubtful=tuple(sorted(advertised.difference(plausible))),
+        addresses=frozenset([*(one.local for one in host.addresses), *(net.network_address for net in local)]),
+    )
+
+
+def select_plausible_lans(networks: Iterable[Network], overlay_net: Network) -> list[Network]:
+    """Of the `networks` that came from DHCP or a router, return those that new peers must stay out of.
+
+    A new peer must not take the address of a neighbour on the LAN. But a stranger on the LAN can advertise any network,
+    and no peer could join if we believed them all. So we believe the narrowest, up to 1/LAN_PART of `overlay_net`.
+    """
+    room = overlay_net.num_addresses // LAN_PART
+    plausible = []
+    for network in sorted(networks, key=lambda network: (-network.prefixlen, network.network_address)):
+        room -= network.num_addresses
+        if room < 0:
+            break
+        plausible.append(network)
+    return plausible
 
 
 def _counts_as_network(route: HostRoute, overlay: Network) -> bool:
@@ -276,81 +198,119 @@ def _counts_as_network(route: HostRoute, overlay: Network) -> bool:
     A blackhole or unreachable route as wide as the overlay doesn't, because routers use those to keep private traffic
     from leaking. A single address of this host counts as an address, not as a network.
     """
-    if route.kind in routes.OF_THIS_HOST:
+    if route.kind in rt.OF_THIS_HOST:
         return not route.is_host_route
-    return route.kind == routes.UNICAST or route.destination.prefixlen > overlay.prefixlen
+    return route.kind == rt.UNICAST or route.destination.prefixlen > overlay.prefixlen
 
 
 def _select_within(networks: Iterable[Network], overlay: Network) -> set[Network]:
     return {net for net in networks if _is_inside(net.network_address.packed, net.prefixlen, overlay)}
 
 
-def _select_single_addresses(networks: Iterable[Network]) -> frozenset[Address]:
-    return frozenset(network.network_address for network in networks if network.num_addresses == 1)
+# --- what the kernel has of ours -------------------------------------------------------------------------------------
 
 
-def find_attachments(host: HostNetworks, subnets: Iterable[Network]) -> dict[tuple[Network, int], Address]:
-    """Find the `subnets` that are part of a wider network to which this host is attached, other than through wesher.
-
-    The result maps each such subnet and the index of the link to this host's address there.
-    """
-    links = {link.index for link in host.links if link.is_up and link.alias != ALIAS}
-    attachments = {}
-    for subnet in subnets:
-        for address in host.addresses:
-            if address.index in links and address.prefix < subnet.prefixlen and subnet.overlaps(address.network):
-                attachments[subnet, address.index] = address.local
-    return attachments
+@dataclass(slots=True)
+class OwnRoutes:
+    addresses: set[Address] = field(default_factory=set)  # of our link
+    routed: set[Address] = field(default_factory=set)  # with our tunnel route
+    blocked: set[Address] = field(default_factory=set)  # with our blocking route
+    shadowed: set[Address] = field(default_factory=set)  # where another program's route comes first
+    direct: set[tuple[Network, int]] = field(default_factory=set)  # the subnet and the link of each direct route
+    attachments: dict[tuple[Network, int], Address] = field(default_factory=dict)
+    """The direct routes that there should be, each with this host's address on that link: one for every accepted subnet
+    that is part of a wider network to which the host is attached."""
 
 
-# --- changes ---------------------------------------------------------------------------------------------------------
+def find_own_routes(host: HostNetworks, pinned: Pinned, own_link: int) -> OwnRoutes:
+    found = OwnRoutes({address.local for address in host.addresses if address.index == own_link})
+    instance = instance_number(pinned.interface)
+    wesher_links = {own_link} | {link.index for link in host.links if link.alias == ALIAS}
+    seen = set()
+    for route in host.routes:  # in the kernel's order, which decides among IPv4 routes with the same metric
+        address = route.destination.network_address
+        if route.instance == instance and route.metric == DIRECT_METRIC:
+            found.direct.update((route.destination, link) for link in route.links)
+        if not route.is_host_route or route.metric >= DIRECT_METRIC or route.kind in rt.OF_THIS_HOST:
+            continue
+        if route.instance == instance:
+            found.blocked.add(address)
+        elif route.links == {own_link} and route.kind == rt.UNICAST:
+            found.routed.add(address)
+        elif address.version == 4 and address not in seen and route.links - wesher_links:
+            found.shadowed.add(address)  # SIOCADDRT, which ConnMan uses, puts a route in front of ours
+        seen.add(address)
+
+    other_links = {link.index for link in host.links if link.is_up} - wesher_links
+    for subnet in pinned.accepted_subnets:
+        for one in host.addresses:
+            if one.index in other_links and one.prefix < subnet.prefixlen and subnet.overlaps(one.network):
+                found.attachments[subnet, one.index] = one.local
+    return found
+
+
+# --- following changes -----------------------------------------------------------------------------------------------
 
 
 @dataclass(eq=False, slots=True)
-class Changes:
-    """Detects when other programs change this host's networks. `notifications` is a netlink socket bound to GROUPS.
+class Host:
+    """The view of this host from the link with the ifindex `link`. `notifications` is a netlink socket bound to GROUPS.
+    Methods raise OSError."""
 
-    Our own changes to routes don't count. Other notifications don't tell who made the change, so they always count, and
-    so does a lost one (ENOBUFS).
-    """
-
-    notifications: socket.socket
     routing: Netlink
-    overlay: Network
-    own_link: int
-    _count: int = 0
-    _networks: HostNetworks = HostNetworks()
-    _read_at: int | None = None  # the count when `_networks` was read
+    notifications: socket.socket
+    pinned: Pinned
+    link: int
+    resolvers: Collection[Address] = ()
+    _change_count: int = 0
+    _read_at: int | None = None  # the count when `_surroundings` was read
+    _surroundings: Surroundings = field(default_factory=Surroundings)
 
-    def fileno(self) -> int:
-        """Return a file descriptor that is readable while a notification is waiting."""
-        return self.notifications.fileno()
-
-    def networks(self, *, fresh: bool = False) -> HostNetworks:
-        """Return this host's networks: the cached object, unless `fresh` is set or others have changed something."""
-        count = self.count()
-        if fresh or count != self._read_at:
+    def surroundings(self) -> Surroundings:
+        """Return the current networks and addresses that concern the overlay. Accepted subnets count as configured."""
+        count = self.count_changes()
+        if count != self._read_at:
+            found = surroundings(self._read(), self.pinned.overlay_net, self.resolvers, self.link)
+            self._surroundings = replace(found, networks=(*found.networks, *self.pinned.accepted_subnets))
             self._read_at = count
-            self._networks = read_networks(self.routing, self.overlay, self.own_link)
-        return self._networks
+        return self._surroundings
 
-    def count(self) -> int:
-        """Read the waiting notifications, and return how many relevant changes others have made so far."""
+    def read_own_routes(self) -> OwnRoutes:
+        return find_own_routes(self._read(), self.pinned, self.link)
+
+    def judge_route(self, endpoint: Address) -> PeerVerdict:
+        """Ask the kernel where it would send a packet for `endpoint`. It must leave this host, outside the tunnels."""
+        route = self.routing.ask(rt.GET_ROUTE, rt.encode_route(endpoint, flags=_RTM_F_FIB_MATCH))
+        if route is None:  # the network may yet come up
+            return PeerVerdict.ACCEPTED
+        if rt.route_type(route) in rt.OF_THIS_HOST:
+            return PeerVerdict.ENDPOINT_LOCAL
+        links, _ = rt.next_hops(attributes(route, rt.ROUTE.size))
+        return PeerVerdict.ENDPOINT_TUNNELLED if self.link in links else PeerVerdict.ACCEPTED
+
+    def count_changes(self) -> int:
+        """Read the waiting notifications, and return how many relevant changes others have made so far.
+
+        Our own changes to routes don't count. Other notifications don't tell who made the change, so they always count,
+        and so does a lost one (ENOBUFS).
+        """
         for _ in range(_MAX_NOTIFICATIONS):
             try:
                 data = self.notifications.recv(MAX_DATAGRAM, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 break
             except OSError:
-                self._count += 1
+                self._change_count += 1
             else:
-                if any(self._is_relevant_change(message) for message in messages(data)):
-                    self._count += 1
-        return self._count
+                self._change_count += any(self._is_relevant_change(message) for message in messages(data))
+        return self._change_count
 
     def _is_relevant_change(self, message: NetlinkMessage) -> bool:
-        if message.kind not in (routes.NEW_ROUTE, routes.DELETE_ROUTE):
+        if message.kind not in (rt.NEW_ROUTE, rt.DELETE_ROUTE):
             return True
         if message.port == self.routing.port:
             return False
-        return relevant_route(message.body, self.overlay, self.own_link) is not None
+        return relevant_route(message.body, self.pinned.overlay_net, self.link) is not None
+
+    def _read(self) -> HostNetworks:
+        return read_networks(self.routing, self.pinned.overlay_net, self.link)

@@ -16,6 +16,7 @@ the only agent, or the helper listens on a socket and serves one agent after ano
 
 **Only STOP unblocks addresses.** It is a signal, so it comes from an administrator and never from an agent. With a
 successor not even STOP unblocks them, because it may be part of a shutdown during which other services still send.
+Likewise, only a signal removes the names from the hosts file, and only without a successor (names.py).
 
 RESTART comes from a signal too, or from the hosts file being replaced. The next helper always inherits the blocked
 addresses. A *successor*, which the service manager starts right away, also inherits the link with its key, peers and
@@ -33,6 +34,10 @@ SHORTEST_LIFE_S: Final = 2.0
 """A listening helper runs at least this long, so that an agent can't keep restarting it."""
 
 NEVER: Final = float("inf")
+
+
+class TunnelsLost(Exception):
+    """The tunnels can't be kept up, so the helper must exit. The message gives the reason in one line."""
 
 
 class Cause(Enum):

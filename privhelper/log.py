@@ -1,135 +1,36 @@
-"""Logging for the agent and the helper: one line per record, on standard error, as text or as JSON.
+"""The helper's log, on standard error and in the formats of wesher/log.py. No line contains text from the agent.
 
-    text    2026-01-31 12:00:00,123 WARNING agent: message              (local time)
-    json    {"time": "2026-01-31T12:00:00.123Z", "level": "warn", "logger": "agent", "message": "..."}
-
-A traceback follows its record on separate lines, or goes into the JSON field "exception". Everything but printable
-ASCII is escaped, because the log may go straight to a terminal. Lines for systemd's journal have no time, and begin
-with their priority instead (sd-daemon(3)).
+A line that doesn't fit into a full pipe is dropped, so that a slow reader can't stall the helper.
 """
 
 import json
-import logging
 import os
-import re
 import time
-import traceback
 from contextlib import suppress
-from typing import Final
-
-JOURNAL: Final = "JOURNAL_STREAM"  # systemd.exec(5): the device and inode of a standard error that is the journal
-
-_STANDARD_ERROR: Final = 2
-_UNPRINTABLE: Final = re.compile(r"[^ -~]")
-
-# Each level's syslog(3) priority, and its name in `--log-level`. Any other level counts as an error.
-_LEVELS: Final = {
-    logging.DEBUG: (7, "debug"),
-    logging.INFO: (6, "info"),
-    logging.WARNING: (4, "warn"),
-}
-_ERROR: Final = (3, "error")
+from dataclasses import dataclass
 
 
-def configure(level: str, form: str, *, among_others: bool = False) -> None:
-    """Set up logging with the values of --log-level and --log-format. Pass `among_others` if processes that may be
-    hostile write to the same pipe."""
-    logging.basicConfig(level=level.upper(), handlers=[StandardError(form, among_others=among_others)], force=True)
-    logging.raiseExceptions = False  # a record that can't be formatted is lost, and does no further harm
+@dataclass(frozen=True, slots=True)
+class Log:
+    level: str = "warn"  # the value of --log-level
+    is_json: bool = False
+    is_journal: bool = False  # it adds the time itself, and takes the priority from a prefix (sd-daemon(3))
+    is_shared: bool = False  # processes that may be hostile write to the same pipe
 
+    def warning(self, message: str) -> None:
+        if self.level != "error":
+            self._write("<4>" * self.is_journal, "WARNING", "warn", message)
 
-def is_journal() -> bool:
-    """Return whether standard error is connected to systemd's journal."""
-    return os.environ.get(JOURNAL) == file_identity(_STANDARD_ERROR)
+    def error(self, message: str) -> None:
+        line_break = "\n" * self.is_shared  # a hostile process may have left half a line
+        self._write(line_break + "<3>" * self.is_journal, "ERROR", "error", message)
 
-
-def file_identity(fd: int) -> str:
-    """Return the device and inode of an open file in the format of JOURNAL_STREAM, or "" if `fd` is closed."""
-    try:
-        info = os.fstat(fd)
-    except OSError:
-        return ""
-    return f"{info.st_dev}:{info.st_ino}"
-
-
-def journal_prefix(level: int) -> str:
-    """Return the prefix that sets a line's priority in the journal, such as `<6>`, or "" for any other log."""
-    priority, _ = _LEVELS.get(level, _ERROR)
-    return f"<{priority}>" if is_journal() else ""
-
-
-class StandardError(logging.Handler):
-    """A log handler for standard error that drops a record if a non-blocking pipe is full.
-
-    With logging's StreamHandler, the second half of a line could follow much later. A pipe takes up to 4096 bytes whole
-    or not at all. If the rest of a longer line is lost, the next record starts with a line break. With `among_others`,
-    so does every error, because a hostile process may have left half a line.
-    """
-
-    def __init__(self, form: str = "text", *, among_others: bool = False) -> None:
-        super().__init__()
-        self._is_json = form == "json"
-        self._among_others = among_others
-        self._is_torn = False  # the last record was written only in part
-
-    def emit(self, record: logging.LogRecord) -> None:
-        try:
-            prefix = journal_prefix(record.levelno)
-            text = "".join(f"{prefix}{line}\n" for line in self.format(record).split("\n"))
-            if self._is_torn or (self._among_others and record.levelno >= logging.ERROR):
-                text = "\n" + text
-            self._write(text.encode("ascii"))
-        except Exception:  # such as arguments that don't fit the record's format
-            self.handleError(record)
-
-    def _write(self, data: bytes) -> None:
-        """Write as much as fits and drop the rest, noting in `_is_torn` whether a line was left unfinished."""
-        with suppress(OSError):  # the pipe is full, or nobody reads it any more
-            while data:
-                written = os.write(_STANDARD_ERROR, data)
-                data = data[written:]
-                self._is_torn = bool(data)
-
-    def format(self, record: logging.LogRecord) -> str:
-        return _format_json(record) if self._is_json else _format_text(record)
-
-
-def _format_text(record: logging.LogRecord) -> str:
-    line = f"{record.levelname} {record.name}: {record.getMessage()}"
-    if not is_journal():
-        seconds, milliseconds = _split_time(record)
-        line = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds)) + f",{milliseconds:03d} {line}"
-    lines = [line]
-    if record.exc_info:
-        lines += _format_traceback(record).split("\n")
-    return "\n".join(map(printable, lines))
-
-
-def _format_json(record: logging.LogRecord) -> str:
-    entry = {}
-    if not is_journal():
-        seconds, milliseconds = _split_time(record)
-        entry["time"] = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{milliseconds:03d}Z"
-    _, entry["level"] = _LEVELS.get(record.levelno, _ERROR)
-    entry["logger"] = record.name
-    entry["message"] = record.getMessage()
-    entry["exception"] = _format_traceback(record)
-    text = json.dumps({name: value for name, value in entry.items() if value})
-    # json.dumps doesn't escape DEL, and the log process (`cat -v`) would turn it into ^?, which means something else.
-    return text.replace("\x7f", "\\u007f")
-
-
-def _split_time(record: logging.LogRecord) -> tuple[int, int]:
-    """Return the record's time as seconds and milliseconds."""
-    return divmod(int(record.created * 1000), 1000)
-
-
-def _format_traceback(record: logging.LogRecord) -> str:
-    if not record.exc_info:
-        return ""
-    return "".join(traceback.format_exception(*record.exc_info)).rstrip("\n")
-
-
-def printable(text: str) -> str:
-    """Escape everything in `text` that isn't printable ASCII, including line breaks."""
-    return _UNPRINTABLE.sub(lambda match: match.group().encode("unicode_escape").decode("ascii"), text)
+    def _write(self, prefix: str, text_level: str, json_level: str, message: str) -> None:
+        entry = {"level": json_level, "logger": "helper", "message": message}
+        text = f"{text_level} helper: {message.encode('unicode_escape').decode('ascii')}"
+        if not self.is_journal:
+            seconds, milliseconds = divmod(int(time.time() * 1000), 1000)
+            entry = {"time": time.strftime("%FT%T", time.gmtime(seconds)) + f".{milliseconds:03d}Z"} | entry
+            text = time.strftime("%F %T", time.localtime(seconds)) + f",{milliseconds:03d} {text}"
+        with suppress(OSError):
+            os.write(2, f"{prefix}{json.dumps(entry) if self.is_json else text}\n".encode("ascii"))

@@ -1,4 +1,4 @@
-"""Encode wesher's routes and its routing rule as rtnetlink messages, and recognise them in the kernel's tables.
+"""Every change that the helper makes through rtnetlink: the link, its address, our routes and our routing rule.
 
 This is what makes the mesh fail closed. Every address with a tunnel has two routes: the *tunnel route* to the link, and
 behind it an `unreachable` *blocking route*. If the tunnel goes away, packets for the address are dropped instead of
@@ -20,208 +20,222 @@ two take over again as soon as the kernel removes it along with its link or addr
 Another VPN may keep its routes in a table of its own, which the kernel consults before the main table. Our *routing
 rule* comes earlier still: for overlay addresses, the main table's host routes decide first, and the other VPN keeps the
 rest. The rule stays as long as the blocking routes do, and its `suppress_ifgroup` marks which instance made it.
-
-Nothing here talks to the kernel. link.py does that for the helper, and the launcher cleans up after one that is gone.
 """
 
-import struct
-from collections.abc import Mapping
-from functools import cache
-from ipaddress import ip_network
+import errno
+from collections.abc import Collection, Container, Iterable
+from contextlib import suppress
 from typing import Final
 
-from privhelper.addressing import Address, Network, fnv1a_128
-from privhelper.netlink import FAMILY, aligned, attribute, attributes, nested, u32, unpack_int
+from privhelper import rtnetlink as rt
+from privhelper.addressing import Address, Network
+from privhelper.host_networks import ALIAS, DIRECT_METRIC, OwnRoutes, instance_number
+from privhelper.lifetime import TunnelsLost
+from privhelper.netlink import APPEND, CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, nested, u32, unpack_int
+from privhelper.options import Pinned
 
-# Message types, RTM_…
-NEW_ROUTE: Final = 24
-DELETE_ROUTE: Final = 25
-GET_ROUTE: Final = 26
-NEW_RULE: Final = 32
-DELETE_RULE: Final = 33
-GET_RULE: Final = 34
+# The metrics of our routes, by IP version where that matters. In IPv6, 0 would mean 1024.
+TUNNEL_METRIC: Final = {4: 0, 6: 1}
+_BLOCKING_METRIC: Final = {4: 0, 6: 2}
+SUBNET_TUNNEL_METRIC: Final = DIRECT_METRIC + 1
+SUBNET_BLOCKING_METRIC: Final = DIRECT_METRIC + 2
 
-ROUTE: Final = struct.Struct("=8BI")
-"""struct rtmsg: family, prefix length, source prefix length, TOS, table, protocol, scope, type, flags. A rule's header
-has the same layout."""
-EVERYTHING: Final = bytes(ROUTE.size)  # the request that lists all routes, or all rules
+RULE_PRIORITY: Final = 100
+"""Our rule's usual priority. The kernel consults lower numbers first, and most other VPNs use higher ones."""
+_LOWEST_RULE_PRIORITY: Final = 10
+"""wg-quick needs a few numbers below ours, or the kernel puts its rules in the wrong order."""
 
-# Attributes of a route. A rule uses the same numbers for its destination, priority and table.
-RTA_DST: Final = 1
-RTA_OIF: Final = 4
-RTA_GATEWAY: Final = 5
-RTA_PRIORITY: Final = 6  # the metric
-RTA_PREFSRC: Final = 7
-RTA_METRICS: Final = 8
-RTA_MULTIPATH: Final = 9
-RTA_TABLE: Final = 15
-RTA_VIA: Final = 18
-RTAX_SSTHRESH: Final = 6  # inside RTA_METRICS
-
-FRA_SUPPRESS_IFGROUP: Final = 13
+_FRA_SUPPRESS_IFGROUP: Final = 13
 _FRA_SUPPRESS_PREFIXLEN: Final = 14
 _FRA_PROTOCOL: Final = 21
 _FR_ACT_TO_TBL: Final = 1
-
-MAIN_TABLE: Final = 254
-LOCAL_TABLE: Final = 255
-
-# Route types, RTN_…
-UNICAST: Final = 1
-UNREACHABLE: Final = 7
-OF_THIS_HOST: Final = (2, 3, 4)  # local, broadcast, anycast
-
-PROTOCOL_KERNEL: Final = 2
-PROTOCOL_STATIC: Final = 4
-
-_SCOPE_GLOBAL: Final = 0
 _SCOPE_LINK: Final = 253
+_IFA_F_NODAD: Final = 0x2  # no duplicate address detection, since nobody on this link could answer
 
-_RTM_F_FIB_MATCH: Final = 0x2000
-_NEXT_HOP: Final = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, hops, link
-
-# The metrics of our routes, by IP version where that matters. In IPv6, 0 would mean 1024.
-_TUNNEL_METRIC: Final = {4: 0, 6: 1}
-_BLOCKING_METRIC: Final = {4: 0, 6: 2}
-DIRECT_METRIC: Final = 4240
-_SUBNET_TUNNEL_METRIC: Final = 4241
-_SUBNET_BLOCKING_METRIC: Final = 4242
-
-_INSTANCE_PREFIX: Final = 0x7765_0000  # "we" in the upper half of an instance number
+ALREADY_GONE: Final = (errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL, errno.ENOENT)
 
 
-# --- which instance made it ------------------------------------------------------------------------------------------
+class Routes:
+    """Changes the link with the ifindex `link`, so another link that takes its name is never touched. Blocking works
+    without one. Methods raise OSError.
 
+    `address` is the one that the link has already. With `keeps_link`, the administrator created the link, so it is
+    never deleted.
+    """
 
-@cache
-def instance_number(interface: str) -> int:
-    """Return the number that marks the routes and the rule of the instance with `interface`."""
-    return _INSTANCE_PREFIX | (fnv1a_128(interface.encode("ascii")) & 0xFFFF)
+    def __init__(
+        self,
+        routing: Netlink,
+        pinned: Pinned,
+        link: int = 0,
+        address: Address | None = None,
+        *,
+        keeps_link: bool = False,
+    ) -> None:
+        self._routing = routing
+        self._pinned = pinned
+        self._link = link
+        self._address = address
+        self._keeps_link = keeps_link
+        self._instance = u32(instance_number(pinned.interface))
 
+    def assign(self, address: Address) -> None:
+        """Give the link `address` as a /32 or /128, and remove the one that it had before."""
+        if address == self._address:
+            return
+        self._routing.change(rt.NEW_ADDRESS, self._encode_address(address), CREATE | REPLACE)
+        former, self._address = self._address, address
+        if former is not None:  # last, because the kernel removes all routes of a link that loses its only IPv4 address
+            self._delete(rt.DELETE_ADDRESS, self._encode_address(former))
 
-def _pack_instance(interface: str) -> bytes:
-    return nested(RTA_METRICS, attribute(RTAX_SSTHRESH, u32(instance_number(interface))))
+    def block(self, to: Address | Network, *, is_tunnelled: bool = False) -> None:
+        """Add a blocking route in front of other programs' routes, or behind our tunnel route if there may be one."""
+        self._add(self._encode_block(to), APPEND if is_tunnelled else 0)
 
+    def unblock(self, to: Address | Network) -> None:
+        self._delete(rt.DELETE_ROUTE, self._encode_block(to))
 
-def unpack_instance(route: Mapping[int, bytes]) -> int:
-    """Return the instance number in the attributes of a blocking or direct route, or 0 for any other route."""
-    metrics = attributes(route.get(RTA_METRICS, b""))
-    number = unpack_int(metrics.get(RTAX_SSTHRESH, b""))
-    return number if (number & ~0xFFFF) == _INSTANCE_PREFIX else 0
+    def add_tunnel(self, to: Address | Network) -> None:
+        self._add(self._encode_tunnel(to))
 
+    def remove_tunnel(self, to: Address | Network) -> None:
+        self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
 
-# --- our routes and our rule -----------------------------------------------------------------------------------------
+    def delete_link(self, blocked: Iterable[Address]) -> None:
+        """Delete the link if it still exists, or only empty it. Its tunnel routes lead to some of `blocked`."""
+        if not self._keeps_link:
+            self._delete(rt.DELETE_LINK, self._encode_link())
+            return
+        for to in (*blocked, *self._pinned.accepted_subnets):
+            self.remove_tunnel(to)
+        if self._address is not None:
+            self._delete(rt.DELETE_ADDRESS, self._encode_address(self._address))
+        self._delete(rt.NEW_LINK, self._encode_link() + attribute(rt.IFLA_ALIAS, b""))  # it is no longer wesher's
 
+    def unblock_all(self, blocked: Iterable[Address], direct: Iterable[tuple[Network, int]]) -> None:
+        """Unblock the addresses and the accepted subnets, and remove the `direct` routes and the rule."""
+        for to in (*blocked, *self._pinned.accepted_subnets):
+            self.unblock(to)
+        for subnet, link in direct:
+            self._delete(rt.DELETE_ROUTE, self._encode_direct(subnet, link))
+        self._delete(rt.DELETE_RULE, self._encode_rule())
 
-def tunnel_route(to: Address | Network, link: int) -> bytes:
-    metric = _SUBNET_TUNNEL_METRIC if isinstance(to, Network) else _TUNNEL_METRIC[to.version]
-    return _encode_link_route(to, PROTOCOL_STATIC, link, metric)
+    # --- undoing other programs' changes; each returns a short label for everything that was wrong
 
+    def repair_link(self) -> list[str]:
+        """Restore the link's settings, the rule and the subnets' routes. Raises TunnelsLost if the link is gone."""
+        answer = self._routing.ask(rt.GET_LINK, self._encode_link())
+        if answer is None:
+            raise TunnelsLost(f"interface {self._pinned.interface} was deleted")
+        link = rt.unpack_link(answer)
+        faults = {"alias": link.alias != ALIAS, "MTU": link.mtu != self._pinned.mtu, "link down": not link.is_up}
+        if any(faults.values()):
+            settings = attribute(rt.IFLA_ALIAS, ALIAS.encode()) + attribute(rt.IFLA_MTU, u32(self._pinned.mtu))
+            self._routing.change(rt.NEW_LINK, self._encode_link(rt.IFF_UP) + settings)
+        faults["routing rule"] = self.place_rule() and self._address is not None  # or else this is the first start
+        for subnet in self._pinned.accepted_subnets:
+            self.block(subnet)
+            self.add_tunnel(subnet)
+        return [label for label, is_wrong in faults.items() if is_wrong]
 
-def tunnelled_subnet(body: bytes, link: int) -> Network | None:
-    """Return the subnet if `body` is the `tunnel_route` of one through `link`, or else None."""
-    if attribute(RTA_PRIORITY, u32(_SUBNET_TUNNEL_METRIC)) not in body:  # not parsed: a router has a million routes
-        return None
-    if unpack_int(attributes(body, ROUTE.size).get(RTA_OIF, b"")) != link:
-        return None
-    return destination(body)
+    def place_rule(self) -> bool:
+        """Put our routing rule in front of other programs' rules, and return whether it was missing from there.
 
+        It may have to move again and again, because the kernel puts every rule that is added without a number first.
+        """
+        own_rules = {}  # by priority
+        priority = RULE_PRIORITY
+        for body in self._routing.dump(rt.GET_RULE, self._encode_rule(), bytes):
+            found = attributes(body, rt.ROUTE.size)
+            number = unpack_int(found.get(rt.RTA_PRIORITY, b""))
+            if is_own_rule(body, self._pinned.interface):
+                own_rules[number] = body
+            elif number != 0 and _FRA_SUPPRESS_IFGROUP not in found:  # not the kernel's, nor another instance's
+                priority = max(_LOWEST_RULE_PRIORITY, min(priority, number - 1))
+        is_missing = own_rules.pop(priority, None) is None
+        if is_missing:
+            self._routing.change(rt.NEW_RULE, self._encode_rule() + attribute(rt.RTA_PRIORITY, u32(priority)), CREATE)
+        for body in own_rules.values():
+            self._delete(rt.DELETE_RULE, body)
+        return is_missing
 
-def blocking_route(to: Address | Network, interface: str) -> bytes:
-    metric = _SUBNET_BLOCKING_METRIC if isinstance(to, Network) else _BLOCKING_METRIC[to.version]
-    route = _encode_header(to, protocol=PROTOCOL_KERNEL, scope=_SCOPE_GLOBAL, kind=UNREACHABLE)
-    return route + attribute(RTA_PRIORITY, u32(metric)) + _pack_instance(interface)
+    def repair(self, found: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]) -> list[str]:
+        """Add what the kernel lacks: our address, the routes for `blocked` and for those of them that are `tunnelled`,
+        and the direct routes."""
+        repaired = set()
+        if self._address is not None and self._address not in found.addresses:
+            self._routing.change(rt.NEW_ADDRESS, self._encode_address(self._address), CREATE | REPLACE)
+            repaired.add("address")
+        for address in blocked:
+            is_routed, is_blocked = address in found.routed, address in found.blocked
+            if address in found.shadowed:  # once they are added again, ours are in front
+                self.remove_tunnel(address)
+                self.unblock(address)
+                is_routed = is_blocked = False
+            if not is_blocked:
+                self.block(address, is_tunnelled=is_routed and address in tunnelled)
+                repaired.add("routes")
+            if not is_routed and address in tunnelled:
+                self.add_tunnel(address)
+                repaired.add("routes")
 
+        for subnet, link in found.direct - found.attachments.keys():
+            self._delete(rt.DELETE_ROUTE, self._encode_direct(subnet, link))
+        for (subnet, link), source in found.attachments.items():
+            tie = attribute(rt.RTA_PREFSRC, source.packed) if source.version == 4 else b""  # it goes with the address
+            with suppress(OSError):  # the link or the address may be gone, and its next change brings another attempt
+                if (subnet, link) not in found.direct:
+                    self._add(self._encode_direct(subnet, link) + tie)
+        return sorted(repaired)
 
-def blocked_destination(body: bytes, interface: str) -> Address | Network | None:
-    """Return the address or subnet if `body` is a `blocking_route` of the instance with `interface`, or else None."""
-    if route_type(body) != UNREACHABLE:
-        return None
-    route = attributes(body, ROUTE.size)
-    if unpack_instance(route) != instance_number(interface):
-        return None
-    if unpack_int(route.get(RTA_PRIORITY, b"")) == _SUBNET_BLOCKING_METRIC:
-        return destination(body)
-    return destination(body).network_address
+    # --- messages
 
+    def _add(self, route: bytes, flags: int = 0) -> None:
+        """This never replaces a route, because an existing one might not be ours, and would be lost for good."""
+        self._routing.change(rt.NEW_ROUTE, route, CREATE | flags, harmless=(errno.EEXIST,))
 
-def direct_route(to: Network, link: int, interface: str, source: Address | None = None) -> bytes:
-    """Return the route to an accepted subnet through `link`, where this host has the address `source`."""
-    route = _encode_link_route(to, PROTOCOL_KERNEL, link, DIRECT_METRIC)
-    if source is not None and source.version == 4:  # IPv4 then removes the route along with this address
-        route += attribute(RTA_PREFSRC, source.packed)
-    return route + _pack_instance(interface)
+    def _delete(self, kind: int, body: bytes) -> None:
+        self._routing.change(kind, body, harmless=ALREADY_GONE)
 
+    def _encode_link(self, set_flags: int = 0) -> bytes:
+        return rt.LINK.pack(0, 0, self._link, set_flags, set_flags)
 
-def routing_rule(overlay: Network, interface: str) -> bytes:
-    """Return our rule, still without a priority."""
-    return (
-        _encode_header(overlay, kind=_FR_ACT_TO_TBL)
-        + attribute(_FRA_SUPPRESS_PREFIXLEN, u32(overlay.max_prefixlen - 1))  # ignore all but host routes
-        + attribute(FRA_SUPPRESS_IFGROUP, u32(instance_number(interface)))  # no link is in this group
-        + attribute(_FRA_PROTOCOL, bytes([PROTOCOL_KERNEL]))  # for systemd-networkd, as with the routes
-    )
+    def _encode_address(self, address: Address) -> bytes:
+        flags = _IFA_F_NODAD if address.version == 6 else 0
+        header = rt.ADDRESS.pack(FAMILY[address.version], address.max_prefixlen, flags, 0, self._link)
+        return header + attribute(rt.IFA_LOCAL, address.packed) + attribute(rt.IFA_ADDRESS, address.packed)
+
+    def _encode_tunnel(self, to: Address | Network) -> bytes:
+        metric = SUBNET_TUNNEL_METRIC if isinstance(to, Network) else TUNNEL_METRIC[to.version]
+        return _encode_link_route(to, rt.PROTOCOL_STATIC, self._link, metric)
+
+    def _encode_block(self, to: Address | Network) -> bytes:
+        metric = SUBNET_BLOCKING_METRIC if isinstance(to, Network) else _BLOCKING_METRIC[to.version]
+        route = rt.encode_route(to, protocol=rt.PROTOCOL_KERNEL, kind=rt.UNREACHABLE)
+        return route + attribute(rt.RTA_PRIORITY, u32(metric)) + self._encode_instance()
+
+    def _encode_direct(self, subnet: Network, link: int) -> bytes:
+        return _encode_link_route(subnet, rt.PROTOCOL_KERNEL, link, DIRECT_METRIC) + self._encode_instance()
+
+    def _encode_instance(self) -> bytes:
+        return nested(rt.RTA_METRICS, attribute(rt.RTAX_SSTHRESH, self._instance))
+
+    def _encode_rule(self) -> bytes:
+        """Return our rule, still without a priority."""
+        overlay = self._pinned.overlay_net
+        return (
+            rt.encode_route(overlay, kind=_FR_ACT_TO_TBL)
+            + attribute(_FRA_SUPPRESS_PREFIXLEN, u32(overlay.max_prefixlen - 1))  # ignore all but host routes
+            + attribute(_FRA_SUPPRESS_IFGROUP, self._instance)  # no link is in this group
+            + attribute(_FRA_PROTOCOL, bytes([rt.PROTOCOL_KERNEL]))  # for systemd-networkd, as with the routes
+        )
 
 
 def is_own_rule(body: bytes, interface: str) -> bool:
-    """Return whether `body` is a `routing_rule` of the instance with `interface`."""
-    return attributes(body, ROUTE.size).get(FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
+    """Return whether `body` describes the routing rule of the instance with `interface`."""
+    return attributes(body, rt.ROUTE.size).get(_FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
 
 
 def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int) -> bytes:
-    scope = _SCOPE_LINK if to.version == 4 else _SCOPE_GLOBAL
-    route = _encode_header(to, protocol=protocol, scope=scope, kind=UNICAST)
-    return route + attribute(RTA_OIF, u32(link)) + attribute(RTA_PRIORITY, u32(metric))
-
-
-# --- any route -------------------------------------------------------------------------------------------------------
-
-
-def route_query(to: Address) -> bytes:
-    """Return a GET_ROUTE request that is answered with the matching route itself, and so with all its next hops."""
-    return _encode_header(to, flags=_RTM_F_FIB_MATCH)
-
-
-def _encode_header(to: Address | Network, *, protocol: int = 0, scope: int = 0, kind: int = 0, flags: int = 0) -> bytes:
-    """Return the header and the destination of a route or a rule for the main table."""
-    if isinstance(to, Network):
-        address, length = to.network_address, to.prefixlen
-    else:
-        address, length = to, to.max_prefixlen
-    header = ROUTE.pack(FAMILY[to.version], length, 0, 0, MAIN_TABLE, protocol, scope, kind, flags)
-    return header + attribute(RTA_DST, address.packed)
-
-
-def route_type(body: bytes) -> int:
-    _, _, _, _, _, _, _, kind, _ = ROUTE.unpack_from(body)
-    return int(kind)
-
-
-def destination(body: bytes) -> Network:
-    """Return the destination of an IPv4 or IPv6 route or rule."""
-    family, length, *_ = ROUTE.unpack_from(body)
-    return ip_network((packed_destination(family, attributes(body, ROUTE.size)), length))
-
-
-def packed_destination(family: int, route: Mapping[int, bytes]) -> bytes:
-    """Return the first address of a route's destination. The kernel leaves it out for a default route."""
-    return route.get(RTA_DST, bytes(4 if family == FAMILY[4] else 16))
-
-
-def next_hops(route: Mapping[int, bytes]) -> tuple[list[int], list[bytes]]:
-    """Return the links and the packed gateways in a route's attributes. An IPv4 route may have an IPv6 gateway."""
-    links = [unpack_int(route[RTA_OIF])] if RTA_OIF in route else []
-    hops = [route]
-    multipath = route.get(RTA_MULTIPATH, b"")
-    offset = 0
-    while offset + _NEXT_HOP.size <= len(multipath):
-        length, _, _, link = _NEXT_HOP.unpack_from(multipath, offset)
-        links.append(link)
-        hops.append(attributes(multipath[offset : offset + length], _NEXT_HOP.size))
-        offset += max(_NEXT_HOP.size, aligned(length))
-    gateways = [hop[RTA_GATEWAY] for hop in hops if RTA_GATEWAY in hop]
-    for hop in hops:
-        via = hop.get(RTA_VIA, b"")[2:]  # after the address family
-        if len(via) in (4, 16):
-            gateways.append(via)
-    return links, gateways
+    route = rt.encode_route(to, protocol=protocol, scope=_SCOPE_LINK if to.version == 4 else 0, kind=rt.UNICAST)
+    return route + attribute(rt.RTA_OIF, u32(link)) + attribute(rt.RTA_PRIORITY, u32(metric))

@@ -306,15 +306,12 @@ class Fault(Enum):
     NO_TUNNEL_YET = "there is no tunnel yet", "if this persists, see that node's log"
 
     # why a node has no entry in the hosts file: verdicts of the helper's policy
-    HOSTS_NO_PEER = "peer refused", ""
     HOSTS_NOT_A_HOST_NAME = "name is not a valid host name", _RENAME
     HOSTS_ADDRESS_LITERAL = "name is an address", _RENAME
     HOSTS_RESERVED = "name is reserved", _RENAME
     HOSTS_OWN_NAME = "name is this host's own", _RENAME_ONE
     HOSTS_TAKEN = ("name belongs to this host or is already in the hosts file",
         f"if the hosts file has a line for it, remove that line; otherwise {_RENAME_ONE}")
-    HOSTS_DISABLED = "hosts file is not managed", ""
-    HOSTS_UNREADABLE = "hosts file cannot be read", "see the log and check the file specified by --hosts-file"
     HOSTS_OTHER_DOMAIN = ("name is outside this node's domain",
         f"if that name has the right domain, [--hosts-suffix DOMAIN] on this node; otherwise {_RENAME}")
     HOSTS_DOUBLE = "name collides with another node's once --hosts-suffix is added", _RENAME_ONE

@@ -10,8 +10,8 @@ import os
 import sys
 from contextlib import suppress
 
-from privhelper.log import JOURNAL, file_identity, is_journal, journal_prefix
 from wesher.faults import qualify_commands
+from wesher.log import JOURNAL, file_identity, is_journal, journal_prefix
 
 
 class UserError(Exception):

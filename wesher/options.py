@@ -18,8 +18,9 @@ from itertools import combinations
 from typing import Any, Final, NamedTuple
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import NOT_HOSTS, AcceptedSubnet, AccessRule, is_foreign_unicast
-from privhelper.protocol import MAX_INTERFACE, MAX_NAME, MAX_PEERS_LIMIT
+from privhelper.options import AcceptedSubnet, AccessRule
+from privhelper.protocol import MAX_NAME
+from privhelper.rules import NOT_HOSTS, is_foreign_unicast
 from wesher.mesh.advertised_subnets import MAX_ADVERTISED_SUBNETS
 from wesher.swim.config import PROFILES
 from wesher.swim.io import Endpoint
@@ -33,11 +34,14 @@ LOG_FORMATS: Final = ("text", "json")
 _LOG_LEVEL_ALIASES: Final[Mapping[str, str]] = {"warning": "warn", "trace": "debug", "fatal": "error", "panic": "error"}
 """Further levels that the Go wesher's logging library accepts, which an old unit file may still set."""
 
+MAX_INTERFACE: Final = 15  # bytes in an interface name: IFNAMSIZ without the NUL
+MAX_PEERS_LIMIT: Final = 4000  # the highest --max-peers
+
 MAX_OWNERS: Final = 4
-MAX_UNSIGNED: Final = 100  # names; they must fit into the helper's reply to HELLO
+MAX_UNSIGNED: Final = 100  # names
 
 MAX_ACCEPTED_ROUTES: Final = 16  # the helper protocol has one bit for each
-MAX_GATEWAYS: Final = 8  # names per subnet; they must fit into the helper's reply to HELLO
+MAX_GATEWAYS: Final = 8  # names per subnet
 MAX_ACCESS_RULES: Final = 16
 MAX_PORT_RANGES: Final = 8  # per rule; with these limits, all rules fit into one netlink datagram
 MAX_WILDCARDS: Final = 3  # per pattern; each one multiplies the time that matching a long name can take
@@ -109,7 +113,7 @@ def parse_overlay_net(text: str) -> Network:
     if "%" in text:
         raise ValueError(f"'{text}' has a zone index; use a network without %, such as fd00::/8")
     # A node could end up with such an address, for example that of a cloud's metadata service, 169.254.169.254.
-    if any(net.overlaps(special) for special in (*NOT_HOSTS[net.version], ip_network("169.254.0.0/16"))):
+    if any(net.overlaps(special) for special in (*NOT_HOSTS, ip_network("169.254.0.0/16"))):
         raise ValueError(f"{net} cannot carry an overlay; use a private network such as 10.0.0.0/8 or fd00::/8")
     if net.max_prefixlen - net.prefixlen < 2:
         raise ValueError(f"{net} has no room for two nodes; use a prefix of at most /{net.max_prefixlen - 2}")
@@ -386,7 +390,7 @@ def parse_subnet(text: str) -> Network:
         network = ip_network(text)
     except ValueError:
         raise ValueError(f"'{text}' is not a valid subnet; use CIDR notation, such as 192.168.7.0/24") from None
-    if "%" in text or any(network.overlaps(special) for special in NOT_HOSTS[network.version]):
+    if "%" in text or any(network.overlaps(special) for special in NOT_HOSTS):
         raise ValueError(f"{network} cannot be a subnet route; use a subnet such as 192.168.7.0/24")
     return network
 

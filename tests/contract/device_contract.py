@@ -12,9 +12,10 @@ from ipaddress import ip_address, ip_network
 from typing import Protocol
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedSubnet, AllowedIps, Pinned
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.options import AcceptedSubnet, Pinned
+from privhelper.protocol import LEARNED, Peer
 from tests.lab.keys import public_key_of
+from wesher.mesh.peer_status import AllowedIps, PeerStatus
 
 PORT = 51820
 KEEPALIVE = 25

@@ -1,22 +1,33 @@
-"""A WireGuard device, a link and a hosts file that are only data.
+"""The helper's second tier and its view of the host, as mere data. `FakeMachine` builds a real Mesh on them.
 
-`Kernel` counts the steps that the three take, and can refuse all steps after a given number. So a test can interrupt
-any operation in the middle. The device passes the same contract as the real ones.
+`Kernel` counts the steps that they take, and can refuse all steps after a given number. So a test can interrupt any
+operation in the middle. The device passes the same contract as the real ones.
 """
 
 from __future__ import annotations
 
 import errno
 import hashlib
-from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 
-from privhelper.access import AccessSets, name_set
 from privhelper.addressing import Address, Network
-from privhelper.policy import AllowedIps, PeerVerdict, Pinned, Surroundings
-from privhelper.protocol import LEARNED, Backend, HostsResult, Peer, PeerStatus
+from privhelper.host_networks import OwnRoutes
+from privhelper.lifetime import TunnelsLost
+from privhelper.mesh import Mesh
+from privhelper.names import Names
+from privhelper.options import Pinned
+from privhelper.protocol import Peer
+from privhelper.record import Record, RevokedKeys
+from privhelper.rules import PeerVerdict, Surroundings
+from privhelper.schedule import CHECK_INTERVAL_S
+from privhelper.wireguard import Reading
 from tests.lab.keys import public_key_of
+from wesher.host.wireguard import Backend
+from wesher.launcher.helper_process import encode_greeting
+from wesher.launcher.wireguard.link import WireGuardLink
+from wesher.mesh.peer_status import PeerStatus
 
 
 class Kernel:
@@ -54,7 +65,6 @@ class FakeDevice:
     """A WireGuard device without packets."""
 
     kernel: Kernel = field(default_factory=Kernel)
-    backend: Backend = Backend.USERSPACE
     peers: dict[bytes, Address | None] = field(default_factory=dict)
     """The endpoint of each peer, by public key. None: not known yet."""
     ports: dict[bytes, int] = field(default_factory=dict)
@@ -62,8 +72,6 @@ class FakeDevice:
     allowed: dict[Address | Network, bytes] = field(default_factory=dict)
     """The public key of the peer that has each allowed address or network. As in WireGuard, it belongs to the last peer
     that got it."""
-    accepted: Sequence[Network] = ()
-    """The networks of --accept-routes."""
     keepalives: dict[bytes, int] = field(default_factory=dict)
     """The persistent keepalive interval of each peer in seconds, by public key."""
     key: bytes | None = None
@@ -77,62 +85,56 @@ class FakeDevice:
     _given: bytes | None = None
 
     def reset(self, private_key: bytes) -> None:
-        """Set another key or none, and remove all peers."""
-        is_none = private_key == bytes(32)
-        if is_none:
-            self.kernel.step("destroy", None)
-        self.key = None if is_none else public_half(private_key)
+        """Set another key or none, and remove all peers, as the launcher does."""
+        self.key = self._given = None if private_key == bytes(32) else public_half(private_key)
         self.port = 51820
-        self._given = self.key
-        self.peers.clear()
-        self.handshakes.clear()
-        self.received.clear()
-        self.allowed.clear()
-        self.keepalives.clear()
-        self.ports.clear()
+        for known in (self.peers, self.handshakes, self.received, self.allowed, self.keepalives, self.ports):
+            known.clear()
 
-    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
-        """Return the peers with their allowed IPs. Return None if the key was changed."""
-        self.kernel.step("read", set(only) or None)
+    def clear(self) -> None:
+        self.kernel.step("destroy", None)
+        self.reset(bytes(32))
+
+    def list_statuses(self) -> list[PeerStatus]:
         owned: dict[bytes, set[tuple[Address, int]]] = {key: set() for key in self.peers}
         for network, owner in ((ip_network(allowed), owner) for allowed, owner in self.allowed.items()):
             owned[owner].add((network.network_address, network.prefixlen))
-        if self.key != self._given:
-            return None
-        return {
-            PeerStatus(key, endpoint, self.handshakes.get(key, 0), self.received.get(key, 0), 0, self._get_port(key)): (
-                frozenset(owned[key] if self.keepalives.get(key) == self.keepalive else ())
+        return [
+            PeerStatus(
+                public_key=key,
+                endpoint=endpoint,
+                last_handshake=self.handshakes.get(key, 0),
+                rx_bytes=self.received.get(key, 0),
+                tx_bytes=0,
+                port=0 if endpoint is None else self.ports.get(key) or 51820,
+                keepalive_s=self.keepalives.get(key, 0),
+                allowed_ips=frozenset(owned[key]),
             )
             for key, endpoint in self.peers.items()
-            if not only or key in only
-        }
+        ]
 
-    def _get_port(self, key: bytes) -> int:
-        return 0 if self.peers[key] is None else self.ports.get(key) or 51820
+    def read(self) -> Reading:
+        """Describe the peers as wireguard-go does."""
+        self.kernel.step("read", None)
+        peers = "".join(map(_describe, self.list_statuses())).encode("ascii")
+        return Reading(self.key == self._given, self.port, peers)
 
-    def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], keep_endpoint: Collection[bytes] = ()) -> None:
-        """Remove and set peers step by step, so that a failure leaves half of the change."""
-        for key in removed:
-            self.kernel.step("remove", key)
-            self.peers.pop(key, None)
-            self.handshakes.pop(key, None)
-            self.received.pop(key, None)
-            self.keepalives.pop(key, None)
-            self.ports.pop(key, None)
-            self.take_addresses(key)
-        for peer in changed:
-            self.kernel.step("set", peer)
-            if peer.public_key not in keep_endpoint:
-                self.peers.setdefault(peer.public_key, None)
-                if peer.endpoint != LEARNED:
-                    self.peers[peer.public_key] = peer.endpoint
-                    self.ports[peer.public_key] = peer.port
-            elif peer.public_key not in self.peers:
-                continue
-            self.keepalives[peer.public_key] = self.keepalive
-            self.take_addresses(peer.public_key)
-            led = [network for bit, network in enumerate(self.accepted) if peer.subnets & 1 << bit]
-            self.allowed |= dict.fromkeys((peer.overlay_addr, *led), peer.public_key)
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
+        self.kernel.step("set", peer)
+        key = peer.public_key
+        self.peers.setdefault(key, None)
+        if sets_endpoint:
+            self.peers[key], self.ports[key] = peer.endpoint, peer.port
+        self.keepalives[key] = self.keepalive
+        self.take_addresses(key)
+        own, *subnets = allowed_ips
+        self.allowed |= dict.fromkeys((own.network_address, *subnets), key)
+
+    def remove_peer(self, key: bytes) -> None:
+        self.kernel.step("remove", key)
+        for known in (self.peers, self.handshakes, self.received, self.keepalives, self.ports):
+            known.pop(key, None)
+        self.take_addresses(key)
 
     def listen(self) -> None:
         """Set the port again."""
@@ -144,6 +146,20 @@ class FakeDevice:
         self.allowed = {address: owner for address, owner in self.allowed.items() if owner != key}
 
 
+def _describe(status: PeerStatus) -> str:
+    host = f"[{status.endpoint}]" if status.endpoint and status.endpoint.version == 6 else status.endpoint
+    lines = [
+        f"public_key={status.public_key.hex()}",
+        *([f"endpoint={host}:{status.port}"] if status.endpoint else []),
+        f"last_handshake_time_sec={status.last_handshake}",
+        f"tx_bytes={status.tx_bytes}",
+        f"rx_bytes={status.rx_bytes}",
+        f"persistent_keepalive_interval={status.keepalive_s}",
+        *sorted(f"allowed_ip={address}/{length}" for address, length in status.allowed_ips),
+    ]
+    return "".join(f"\n{line}" for line in lines)
+
+
 def public_half(text: bytes) -> bytes:
     """Return the public key that `FakeDevice` derives from `text`, which is hashed first unless it is a private key."""
     return public_key_of(text if len(text) == 32 else hashlib.sha256(text).digest())
@@ -151,30 +167,25 @@ def public_half(text: bytes) -> bytes:
 
 @dataclass
 class FakeLink:
-    """A link with an address and routes. Like the real link, it remembers what it has set, and other programs can
-    change what is there."""
+    """A link with an address and routes, which stands in for both `Routes` and `Host`. A test may change its fields
+    between requests, as other programs would."""
 
     kernel: Kernel = field(default_factory=Kernel)
     address: Address | None = None
     routes: set[Address] = field(default_factory=set)
+    """The addresses with a tunnel route."""
+    blocked: set[Address] = field(default_factory=set)
+    """The addresses with a blocking route. They stay when the link or the helper is gone."""
     around: Surroundings = field(default_factory=Surroundings)
-    """The networks of this host. A test may change them between requests."""
+    accepted: Sequence[Network] = ()
+    """The subnets of --accept-routes, which count as configured networks."""
     refused: dict[Address, PeerVerdict] = field(default_factory=dict)
     """The endpoints to which no packet leaves this host, with their verdicts."""
-    blocked_in_kernel: dict[Address, None] = field(default_factory=dict)
-    """The closed addresses. They stay when the link or the helper is gone."""
     is_there: bool = True
     state: dict[str, bool] = field(default_factory=lambda: dict.fromkeys(("alias", "MTU", "link down"), True))
-    """Whether the alias, the MTU and the state of the link are correct, by the names that `check` uses."""
-    _is_compared: bool = False
-    _address: Address | None = None
-    _routes: set[Address] = field(default_factory=set)
-    _blocked: dict[Address, None] = field(default_factory=dict)
-
-    @property
-    def blocked(self) -> Collection[Address]:
-        """The closed addresses, in the order in which they were closed."""
-        return self._blocked.keys()
+    """Whether the alias, the MTU and the state of the link are correct, by the labels of their repairs."""
+    _assigned: Address | None = None
+    _change_count: int = 0
 
     def lose(self) -> None:
         """Delete the link with its address and its routes."""
@@ -182,80 +193,77 @@ class FakeLink:
         self.address = None
         self.routes.clear()
 
+    # --- Routes
+
     def assign(self, address: Address) -> None:
-        """Set the only address of the link."""
-        if address != self._address:
+        if address != self._assigned:
             self._step("assign", address)
-            self.address = self._address = address
+            self.address = self._assigned = address
 
-    def route(self, wanted: Collection[Address]) -> None:
-        """Remove and add routes step by step, so that a failure leaves half of the change."""
-        for address in sorted(self._routes - set(wanted)):
-            self.kernel.step("unroute", address)
-            self.routes.discard(address)
-            self._routes.discard(address)
-        for address in sorted(set(wanted) - self._routes):
-            self._block(address)
-            self._step("route", address)
-            self.routes.add(address)
-            self._routes.add(address)
+    def block(self, address: Address) -> None:
+        self.kernel.step("block", address)
+        self.blocked.add(address)
 
-    def _block(self, address: Address) -> None:
-        if address not in self._blocked:
-            self.kernel.step("close", address)
-            self._blocked[address] = self.blocked_in_kernel[address] = None
+    def unblock(self, address: Address) -> None:
+        self.kernel.step("unblock", address)
+        self.blocked.discard(address)
 
-    def unblock(self, addresses: Collection[Address]) -> None:
-        """Open addresses step by step."""
-        for address in [address for address in addresses if address in self._blocked]:
-            self.kernel.step("open", address)
-            self.blocked_in_kernel.pop(address, None)
-            del self._blocked[address]
+    def add_tunnel(self, address: Address) -> None:
+        self._step("route", address)
+        self.routes.add(address)
 
-    def unblock_all(self) -> None:
-        """Open all addresses."""
-        self.unblock(list(self._blocked))
+    def remove_tunnel(self, address: Address) -> None:
+        self.kernel.step("unroute", address)
+        self.routes.discard(address)
 
-    def check(self) -> list[str] | None:
-        """Return the names of what other programs have changed, or None if the link is gone. Settings and closed
-        addresses are repaired. The missing address and routes are noted for the next call."""
-        if not self.is_there:
-            return None
-        found = [word for word, is_ours in self.state.items() if not is_ours]
-        for word in found:
-            self._step(word, None)
-            self.state[word] = True
-        if not self._is_compared:  # what the last helper has left
-            self._is_compared, self._address, self._routes = True, self.address, set(self.routes)
-        if self._address != self.address:
-            self._address = None
-            found.append("address")
-        before, self._blocked = self._blocked, dict(self.blocked_in_kernel)
-        if not self.routes >= self._routes or not self._blocked.keys() >= before.keys():
-            found.append("routes")
-        self._routes &= self.routes
-        try:
-            for address in before:
-                self._block(address)
-        except OSError:
-            self._blocked = before
-            raise
-        return found
-
-    def surroundings(self) -> Surroundings:
-        """Return the networks that the test has set."""
-        return self.around
-
-    def refused_endpoints(self, endpoints: Iterable[Address]) -> dict[Address, PeerVerdict]:
-        """Return those of `endpoints` that the test refuses, with their verdicts."""
-        return {endpoint: self.refused[endpoint] for endpoint in endpoints if endpoint in self.refused}
-
-    def delete(self) -> None:
-        """Delete the link with its address and its routes, and forget them."""
+    def delete_link(self, _blocked: Iterable[Address]) -> None:
         self.kernel.step("delete", None)
         self.lose()
-        self._address = None
-        self._routes.clear()
+        self._assigned = None
+
+    def unblock_all(self, blocked: Iterable[Address], _direct: Iterable[tuple[Network, int]]) -> None:
+        for address in blocked:
+            self.unblock(address)
+
+    def repair_link(self) -> list[str]:
+        if not self.is_there:
+            raise TunnelsLost("the interface was deleted")
+        found = [label for label, is_right in self.state.items() if not is_right]
+        for label in found:
+            self._step(label, None)
+            self.state[label] = True
+        return found
+
+    def repair(self, found: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]) -> list[str]:
+        repaired = set()
+        if self._assigned not in (None, self.address):
+            self._step("assign", self._assigned)
+            self.address = self._assigned
+            repaired.add("address")
+        for address in blocked:
+            if address not in found.blocked:
+                self.block(address)
+                repaired.add("routes")
+            if address in tunnelled and address not in found.routed:
+                self.add_tunnel(address)
+                repaired.add("routes")
+        return sorted(repaired)
+
+    # --- Host
+
+    def surroundings(self) -> Surroundings:
+        return replace(self.around, networks=(*self.around.networks, *self.accepted)) if self.accepted else self.around
+
+    def read_own_routes(self) -> OwnRoutes:
+        return OwnRoutes({self.address} if self.address else set(), set(self.routes), set(self.blocked))
+
+    def judge_route(self, endpoint: Address) -> PeerVerdict:
+        return self.refused.get(endpoint, PeerVerdict.ACCEPTED)
+
+    def count_changes(self) -> int:
+        """We can't tell when a test changes a field, so something may always have changed."""
+        self._change_count += 1
+        return self._change_count
 
     def _step(self, verb: str, what: object) -> None:
         if not self.is_there:
@@ -274,53 +282,133 @@ class FakeHosts:
     replaced: bool = False
 
     def is_replaced(self) -> bool:
-        """Return whether another file has replaced this one."""
         return self.replaced
 
     has_replacement = is_replaced
 
-    def taken_names(self) -> frozenset[str]:
-        """Return the names in the operator's lines."""
+    def read_taken_names(self) -> frozenset[str]:
         if self.unreadable:
             raise OSError(errno.EIO, "the file cannot be read")
         return self.taken
 
-    def keep_only(self, lines: Collection[tuple[Address, str]]) -> None:
-        """Remove the helper's lines that are not in `lines`. Write only if there are any."""
-        if not self.replaced and not set(lines).issuperset(self.lines):
-            self.write([line for line in self.lines if line in set(lines)])
-
-    def lacks(self, lines: Sequence[tuple[Address, str]]) -> bool:
-        """Return whether another program has removed one of `lines`."""
-        if self.unreadable:
-            raise OSError(errno.EIO, "the file cannot be read")
-        return not self.replaced and not set(self.lines).issuperset(lines)
-
-    def write(self, lines: Sequence[tuple[Address, str]]) -> HostsResult:
-        """Make `lines` the helper's only lines."""
-        self.kernel.step("hosts", tuple(lines))
+    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
         if self.replaced:
-            return HostsResult.REPLACED
-        self.lines = tuple(lines)
-        return HostsResult.WRITTEN
+            raise OSError(errno.ESTALE, "the hosts file was replaced")
+        if at_exit or set(self.lines) != names.items():
+            self.kernel.step("hosts", tuple(names.items()))
+            self.lines = tuple(names.items())
 
-    def clear(self) -> None:
-        """Remove all lines of the helper."""
-        self.write(())
+    def disable(self, address: Address, *, except_for: str = "") -> None:
+        """Like the real one, this works on a full disk, so the kernel doesn't refuse it."""
+        self.lines = tuple((at, name) for at, name in self.lines if at != address or name == except_for)
 
 
-class FakeAccess(AccessSets):
-    """The real choice of addresses, with `sets` in place of the kernel's. They outlive a helper, as those do."""
+@dataclass
+class FakeAccess:
+    """The nftables sets by pattern. They outlive a helper, as the real ones do."""
 
-    def __init__(self, kernel: Kernel, pinned: Pinned, sets: dict[str, set[Address]] | None = None) -> None:
-        self._kernel, self._pinned, self._written = kernel, pinned, {}
-        self._patterns = {name_set(pinned, rule.pattern): rule.pattern for rule in pinned.allow}
-        self.sets = sets or {rule.pattern: set() for rule in pinned.allow}
-        self.is_deleted = False
+    kernel: Kernel
+    sets: dict[str, set[Address]]
+    is_deleted: bool = False
+
+    def grant(self, address: Address, patterns: Collection[str]) -> None:
+        self.kernel.step("grant", address)
+        for pattern in patterns:
+            self.sets[pattern].add(address)
+
+    def withdraw(self, address: Address, *, except_for: Collection[str] = ()) -> None:
+        self.kernel.step("withdraw", address)
+        for pattern in self.sets.keys() - except_for:
+            self.sets[pattern].discard(address)
 
     def delete_table(self) -> None:
         self.is_deleted = True
 
-    def _replace_elements(self, name: str, addresses: Collection[Address]) -> None:
-        self._kernel.step("admit", name)
-        self.sets[self._patterns[name]] = set(addresses)
+
+class FakeRecord(Record):
+    """A record whose file is the set `disk`."""
+
+    def __init__(self, disk: set[str]) -> None:
+        self._disk = disk
+        super().__init__(-1, 0)
+
+    def read(self) -> set[str]:
+        return set(self._disk)
+
+    def _write(self, fd: int, lines: Set[str]) -> None:
+        self._disk.clear()
+        self._disk.update(lines)
+
+
+class FakeRevokedKeys(RevokedKeys):
+    """Revoked keys whose file is `disk`."""
+
+    def __init__(self, disk: bytearray) -> None:
+        self._disk = disk
+        super().__init__([bytes.fromhex(key) for key in disk.decode().split()[::2]], None)
+
+    def save(self) -> None:
+        self._disk += self._unsaved
+        self._unsaved = b""
+
+
+@dataclass
+class FakeMachine:
+    """What a helper finds on its host. All of it outlives the helper, so `start_helper` can be called again."""
+
+    kernel: Kernel = field(default_factory=Kernel)
+    device: FakeDevice = None  # type: ignore[assignment]
+    link: FakeLink = None  # type: ignore[assignment]
+    hosts: FakeHosts = None  # type: ignore[assignment]
+    access: FakeAccess | None = None
+    blocked_record: set[str] = field(default_factory=set)
+    names_record: set[str] = field(default_factory=set)
+    revocations: bytearray = field(default_factory=bytearray)
+
+    def __post_init__(self) -> None:
+        self.device = self.device or FakeDevice(self.kernel)
+        self.link = self.link or FakeLink(self.kernel)
+        self.hosts = self.hosts or FakeHosts(self.kernel)
+
+    def start_helper(
+        self,
+        pinned: Pinned,
+        clock: Callable[[], float],
+        *,
+        private_key: bytes = b"own",
+        private_gossip_key: bytes = b"",
+        linger_s: float = 0.0,
+    ) -> Mesh:
+        """Do what the launcher does, and return the new helper's state. A link that has `private_key` is inherited."""
+        device, link, public_key = self.device, self.link, public_half(private_key)
+        if device.key != public_key or not link.is_there:
+            device.reset(private_key)
+            link.lose()
+            link.is_there = True
+        device.keepalive, link.accepted, link._assigned = pinned.keepalive, pinned.accepted_subnets, link.address
+        inherited = dict.fromkeys(device.peers) | {
+            key: at for at, key in device.allowed.items() if isinstance(at, Address)
+        }
+        link.blocked |= link.routes | {ip_network(line).network_address for line in self.blocked_record}
+        kept = self.access.sets if self.access is not None and inherited else {}
+        sets = {rule.pattern: kept.get(rule.pattern, set()) for rule in pinned.allow}
+        self.access = FakeAccess(self.kernel, sets) if sets else None
+        greeting = encode_greeting(
+            pinned, WireGuardLink(Backend.USERSPACE, 1, public_key), private_gossip_key, has_hosts_file=pinned.etc_hosts
+        )
+        return Mesh(
+            pinned=pinned,
+            public_key=public_key,
+            greeting=greeting,
+            clock=clock,
+            host=link,
+            routes=link,
+            device=device,
+            access=self.access,
+            names=Names(pinned, self.hosts if pinned.etc_hosts else None, FakeRecord(self.names_record)),
+            revoked=FakeRevokedKeys(self.revocations),
+            record=FakeRecord(self.blocked_record),
+            blocked=dict.fromkeys(sorted(ip for ip in link.blocked if ip in pinned.overlay_net), clock()),
+            unconfirmed=inherited,
+            confirm_by=clock() + linger_s + CHECK_INTERVAL_S,
+        )

@@ -14,7 +14,7 @@ import pytest
 
 from privhelper.access import AccessSets
 from privhelper.netlink import Netlink, connect
-from privhelper.policy import AcceptedSubnet, Pinned
+from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Peer
 from privhelper.service_manager import ServiceManager
 from tests.contract.test_loop_filter import checksum

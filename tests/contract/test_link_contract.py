@@ -19,11 +19,13 @@ from typing import Any
 import pytest
 
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, GROUPS, Changes, HostLink, read_networks
+from privhelper.host_networks import ALIAS, GROUPS, Changes, read_networks
 from privhelper.host_networks import surroundings as surroundings_of
-from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
-from privhelper.policy import AcceptedSubnet, PeerVerdict, Pinned, Surroundings
+from privhelper.options import AcceptedSubnet, Pinned
+from privhelper.routes import Link
+from privhelper.rtnetlink import HostLink
+from privhelper.rules import PeerVerdict, Surroundings
 from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link as links
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link

@@ -15,7 +15,7 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import MAX_ATTEMPT, Address
-from privhelper.policy import own_address
+from privhelper.rules import own_address
 from tests.contract.device_contract import PINNED
 from tests.contract.machine import Machine
 from tests.lab import bound, until

@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 import pytest
 
 from privhelper.protocol import LEARNED, Peer
-from privhelper.wireguard_userspace import UserspaceDevice
+from privhelper.wireguard import UserspaceDevice
 from tests.contract.device_contract import PINNED, Device
 from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired

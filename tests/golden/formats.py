@@ -11,7 +11,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any, Final, NamedTuple
 
-from privhelper.certificates import PROOF
+from privhelper.owner import PROOF
 from tests.lab.owner import NET, Owner
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
 from wesher.mesh import metadata

@@ -23,7 +23,7 @@ import click
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from privhelper.policy import PeerVerdict
+from privhelper.rules import PeerVerdict
 from tests.golden.formats import STATE, TOKENS, WIRE
 from wesher.agent.api.metrics import format_metrics
 from wesher.check.start import Finding, Level

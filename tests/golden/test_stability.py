@@ -8,7 +8,7 @@ from typing import get_args
 
 import pytest
 
-from privhelper.certificates import is_signed
+from privhelper.owner import is_signed
 from tests.golden.formats import OWNER, STATE, TOKENS, WIRE
 from tests.golden.interfaces import CURRENT, LISTS, list_commands, list_json_fields
 from wesher.mesh.statements import Certificate, Revocation, Token, read_statement

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import Peer
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import MeshState
 from tests.hostile.hostile_agent import At

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import Peer, ViolationCode
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.hostile_agent import At

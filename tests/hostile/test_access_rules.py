@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.policy import PeerVerdict
+from privhelper.rules import PeerVerdict
 from tests.e2e.test_access_rules import needs_lasting_tables
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.hostile_agent import At

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.policy import HostsVerdict
 from privhelper.protocol import MAX_MESSAGE
+from privhelper.rules import HostsVerdict
 from privhelper.server import CPU_BURST_S, CPU_SHARE
 from tests.e2e.processes import proc_status
 from tests.hostile.forged_messages import Forged, record, set_of

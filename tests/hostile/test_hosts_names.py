@@ -11,8 +11,8 @@ from itertools import product
 
 import pytest
 
-from privhelper.policy import HostsVerdict
 from privhelper.protocol import HostsResult
+from privhelper.rules import HostsVerdict
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_address, member

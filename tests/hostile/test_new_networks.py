@@ -12,8 +12,8 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import derive
-from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import Event
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.attack_case import is_failure
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.hostile_agent import At

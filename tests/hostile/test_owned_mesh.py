@@ -9,9 +9,9 @@ from random import Random
 
 import pytest
 
-from privhelper.certificates import PROOF, Proof
-from privhelper.policy import HostsVerdict, PeerVerdict
+from privhelper.owner import PROOF, Proof
 from privhelper.protocol import MAX_MESSAGE, ViolationCode
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import OWNED, OWNER, REVOKED_KEYS, HelperMachine
 from tests.hostile.hostile_agent import At

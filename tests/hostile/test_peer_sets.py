@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import ViolationCode
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.attack_case import Case, Ending, run_case, table
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine, get_overlay_addresses
 from tests.hostile.hostile_agent import At, HostileAgent

@@ -12,8 +12,8 @@ from ipaddress import ip_address
 import pytest
 
 from privhelper.addressing import derive
-from privhelper.policy import HostsVerdict, PeerVerdict
 from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer, ViolationCode
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.e2e.mesh import public_key
 from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import HelperMachine

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.certificates import PROOF, Proof
-from privhelper.policy import HostsVerdict, PeerVerdict
+from privhelper.owner import PROOF, Proof
 from privhelper.protocol import Peer
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, member
 from tests.hostile.peer_verdicts import Row, check_verdict, rows

@@ -14,13 +14,11 @@ from privhelper import protocol
 from privhelper.addressing import Address, Network
 from privhelper.protocol import (
     MAX_PART,
-    MAX_PEERS_LIMIT,
     Event,
     Flag,
     HostsResult,
     Op,
     Peer,
-    PeerStatus,
     Violation,
     ViolationCode,
     decode_message,
@@ -32,6 +30,8 @@ from privhelper.protocol import (
     unpack_records,
 )
 from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.mesh.peer_status import PeerStatus
+from wesher.options import MAX_PEERS_LIMIT
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from tests.lab.owner import NET, Owner
 from wesher.mesh import metadata
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta

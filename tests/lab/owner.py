@@ -10,7 +10,7 @@ from ipaddress import ip_address, ip_network
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import Network, derive
-from privhelper.certificates import PROOF, certificate_statement, revocation_statement, token_statement
+from privhelper.owner import PROOF, certificate_statement, revocation_statement, token_statement
 from privhelper.protocol import Peer
 from wesher.options import describe_value
 from wesher.wire.extensions import SignedStatement

@@ -6,8 +6,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import fields, replace
 from typing import Any
 
-from privhelper.policy import Pinned, Policy, Verdicts
+from privhelper.options import Pinned
 from privhelper.protocol import Peer
+from privhelper.rules import Verdicts
+from wesher.mesh.peer_selection import Policy
 
 
 def changed(policy: Policy, **others: Any) -> Policy:

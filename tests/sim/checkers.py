@@ -28,9 +28,10 @@ from dataclasses import replace
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from privhelper.certificates import PROOF, list_revocable_keys
-from privhelper.policy import AccessRule, HostsVerdict, name_verdict, select_access_rules
+from privhelper.options import AccessRule
+from privhelper.owner import PROOF, list_revocable_keys
 from privhelper.protocol import Peer
+from privhelper.rules import HostsVerdict, name_verdict, select_access_rules
 from tests.sim.machine import Life, Machine
 from wesher.mesh.metadata import is_revoked
 from wesher.swim.admission import MAX_PROBED_NEWCOMERS

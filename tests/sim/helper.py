@@ -12,16 +12,18 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from privhelper.lifetime import NEVER, Cause, Lifetime
 from privhelper.monitor import Monitor, Phase
-from privhelper.policy import AllowedIps, Pinned
-from privhelper.protocol import Event, Op, PeerStatus, Violation, encode_event
-from privhelper.server import CHECK_INTERVAL_S, FIRST_PAUSE_S, LONGEST_PAUSE_S
-from privhelper.tunnels import Tunnels, TunnelsLost
+
+from privhelper.lifetime import NEVER, Cause, Lifetime, TunnelsLost
+from privhelper.mesh import Tunnels
+from privhelper.options import Pinned
+from privhelper.protocol import Event, Op, Violation, encode_event
+from privhelper.schedule import CHECK_INTERVAL_S, FIRST_PAUSE_S, LONGEST_PAUSE_S
 from tests.contract.fakes import FakeAccess, FakeDevice, FakeHosts, FakeLink, Kernel, public_half
 from tests.sim.sockets import LineEnd
 from tests.sim.underlay import Underlay
 from wesher.host.clock import EPOCH_2020
+from wesher.mesh.peer_status import AllowedIps, PeerStatus
 
 LINGER: Final = 300.0
 """Seconds for which a listening helper keeps the tunnels after the agent has disconnected without BYE. It is the

@@ -25,8 +25,9 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import AcceptedSubnet, AccessRule, Pinned, Surroundings
+from privhelper.options import AcceptedSubnet, AccessRule, Pinned
 from privhelper.protocol import Violation
+from privhelper.rules import Surroundings
 from privhelper.service_manager import ServiceManager
 from tests.contract.fakes import FakeDevice, Kernel, public_half
 from tests.lab.owner import Owner, as_argument

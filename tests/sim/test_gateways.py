@@ -8,7 +8,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.policy import AcceptedSubnet
+from privhelper.options import AcceptedSubnet
 from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.scenarios import GREETING, SPREAD, SYNC

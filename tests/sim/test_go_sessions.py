@@ -8,7 +8,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from tests.lab.owner import Owner
 from tests.sim import machine
 from tests.sim.cluster import Cluster

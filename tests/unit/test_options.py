@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.policy import AcceptedSubnet, Pinned
+from privhelper.options import AcceptedSubnet, Pinned
 from tests.lab.helper_protocol import Hello
 from tests.lab.owner import Owner
 from tests.unit.default_options import DEFAULTS

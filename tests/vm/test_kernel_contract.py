@@ -16,7 +16,7 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.protocol import Peer
-from privhelper.wireguard_kernel import PEERS_PER_MESSAGE, KernelDevice
+from privhelper.wireguard import PEERS_PER_MESSAGE, KernelDevice
 from tests.contract.device_contract import (
     CLAIMS,
     PINNED,

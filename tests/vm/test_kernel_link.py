@@ -11,9 +11,10 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.host_networks import ALIAS, HostLink
+from privhelper.host_networks import ALIAS
 from privhelper.netlink import Netlink
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
+from privhelper.rtnetlink import HostLink
 from tests.contract.device_contract import PORT
 from tests.contract.machine import Machine
 from wesher.launcher.wireguard import link as links

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from privhelper.wireguard_kernel import KernelDevice
+from privhelper.wireguard import KernelDevice
 from tests.contract.device_contract import PINNED, Device
 from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired

@@ -246,13 +246,15 @@ class Agent:
             await asyncio.sleep(_JOIN_POLL_INTERVAL_S)
 
     async def _handle_notices(self) -> None:
-        """Act on SIGHUP, and on the helper's reports that it has repaired the interface."""
+        """Act on SIGHUP, and on the helper's reports that something has changed."""
         while True:
             match await self._signals.notices.get():
                 case HelperEvent.RELOAD:
                     self._retry_discovery_on_reload()
+                case HelperEvent.CHANGED:
+                    self.tunnels.peer_sync.on_helper_changed()
                 case HelperEvent.REPAIRED:
-                    self.tunnels.on_interface_repaired()
+                    self.tunnels.peer_sync.on_interface_repaired()
 
     def _retry_discovery_on_reload(self) -> None:
         log.warning("reload: retrying all contacts and missing nodes now; changed options need a restart")
@@ -288,7 +290,6 @@ class Agent:
             *self.core.local_node.problems,
             *peer_sync.problems,
             *self.subnets.report.problems,
-            *self._helper.problems,
             *(self.discovery.list_problems(is_refusal_explained=is_refusal_explained) or [monitor.other_key_problem]),
         ]
         return put_causes_first(filter(None, problems), is_alone=not self.core.node.get_live_others())

@@ -23,9 +23,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
 
-from privhelper import log as logs
+from privhelper.owner import load_library
 from privhelper.sandbox import NoSandbox, Sandbox, drop_privileges
 from privhelper.service_manager import ServiceManager
+from wesher import log as logs
 from wesher import messages
 from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
@@ -160,8 +161,9 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     sandbox = Sandbox(**config.prepared_sandbox)
     _warm_up()
     if config.has_owner:
-        import privhelper.signatures  # noqa: F401, PLC0415 - the sandbox allows no imports
-        import wesher.swim.door  # noqa: F401, PLC0415
+        import wesher.swim.door  # noqa: F401, PLC0415 - the sandbox allows no imports
+
+        load_library()
 
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]

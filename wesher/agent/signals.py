@@ -14,7 +14,7 @@ _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 class Signals:
     """What signals, the helper and `wesher leave` ask of this process, including before the agent has started.
 
-    `notices` queues the requests that don't stop the process: RELOAD and REPAIRED.
+    `notices` queues the requests that don't stop the process: RELOAD, CHANGED and REPAIRED.
     """
 
     def __init__(self) -> None:

@@ -21,7 +21,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedSubnet, matches_name
+from privhelper.options import AcceptedSubnet
+from privhelper.rules import matches_name
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory
 from wesher.agent.tunnels.gateways import SubnetGateways

@@ -7,9 +7,11 @@ import os
 import stat
 import sys
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from privhelper.hosts import MAX_FILE, parse_names
-from privhelper.policy import HostsVerdict, Pinned, hosts_name, name_verdict
+from privhelper.options import Pinned
+from privhelper.rules import HostsVerdict, add_suffix, judge_name
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from wesher.check.start import START_FAILURES, CheckOutput, Component, PlannedStart, error, ok, rate_failure, warning
 from wesher.faults import Fault, get_interface_option
@@ -309,8 +311,9 @@ def _check_saved_names(pinned: Pinned, names: Sequence[str], taken: Collection[s
 
 def _explain_refusal(name: str, pinned: Pinned, own_name: str, taken: Collection[str]) -> str:
     """Return `name` and why it can't go into the hosts file, or "" if it can."""
-    line = hosts_name(name, pinned)
-    verdict = HostsVerdict.OTHER_DOMAIN if line is None else name_verdict(line, own_name, taken)
+    verdict = judge_name(replace(pinned, node_name=own_name), name)
+    if verdict is HostsVerdict.ACCEPTED and add_suffix(pinned, name).lower() in taken:
+        verdict = HostsVerdict.TAKEN
     accepted = verdict is HostsVerdict.ACCEPTED
     return "" if accepted else f"{escape_name(name)}: {Fault[f'HOSTS_{verdict.name}'].cause}"
 

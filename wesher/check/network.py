@@ -9,7 +9,8 @@ from contextlib import closing, suppress
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
-from privhelper.policy import Pinned, matches_name
+from privhelper.options import Pinned
+from privhelper.rules import matches_name
 from privhelper.sandbox import NET_ADMIN
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault

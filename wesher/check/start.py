@@ -17,7 +17,7 @@ from functools import cached_property
 from ipaddress import IPv4Address
 from typing import Final, NamedTuple, TypeVar
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.agent.address.advertised import choose_advertised_address, find_fixed_address
 from wesher.agent.address.outer import AddressAnswer, choose_answer, is_private_path

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import click
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
-from privhelper.certificates import certificate_statement, revocation_statement
+from privhelper.owner import certificate_statement, revocation_statement
 from wesher.cli.key import wait_option
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import wait_for_nodes

@@ -9,7 +9,7 @@ from functools import partial
 
 import click
 
-from privhelper.policy import AccessRule
+from privhelper.options import AccessRule
 from wesher.agent.state import StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service

@@ -142,7 +142,7 @@ def find_faults(status: NodeStatus) -> Iterator[StatusFault]:
     for refusal in status.refused:
         if refusal.peer_reason:
             yield StatusFault(refusal.peer_reason, f"no tunnel to {refusal.name}: ")
-        elif refusal.hosts_reason.fault is not Fault.HOSTS_DISABLED:
+        else:
             yield StatusFault(refusal.hosts_reason, f"no hosts line for {refusal.name}: ")
 
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from privhelper.access import name_table
 from wesher.faults import Diagnosis, Fault
+from wesher.host.access_names import name_table
 from wesher.host.files import read_text
 
 _RULESET_FILES: Final = ("/etc/nftables.conf", "/etc/sysconfig/nftables.conf", "/etc/nftables.nft")

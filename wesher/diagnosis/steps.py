@@ -327,8 +327,6 @@ def _check_packet_size(facts: TunnelFacts) -> Step:
 def _check_name(facts: TunnelFacts) -> Step:
     """The name must resolve to the overlay address."""
     local, far = facts.local, facts.far
-    if facts.hosts_refusal and facts.hosts_refusal.fault is Fault.HOSTS_DISABLED:
-        return good("this node is configured not to write names")
     if facts.hosts_refusal:
         return broken(facts.hosts_refusal, f"the hosts file has no entry for {far.name}: ")
     if local is None:

@@ -11,10 +11,11 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from privhelper import routes as rtnetlink
+from privhelper import rtnetlink
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, read_addresses, read_links
+from privhelper.host_networks import ALIAS
 from privhelper.netlink import FAMILY, Netlink, attributes, connect
+from privhelper.rtnetlink import read_addresses, read_links
 from wesher.faults import Diagnosis, Fault
 from wesher.gateway.guests import Guest
 from wesher.host.addresses import find_source_address

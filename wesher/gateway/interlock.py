@@ -16,12 +16,13 @@ rule of ours, and the reverse path check of a reply would match that rule too.
 
 from __future__ import annotations
 
+import errno
 import socket
 from collections.abc import Collection
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 
-from privhelper import routes as rtnetlink
+from privhelper import rtnetlink
 from privhelper.addressing import Address
 from privhelper.netlink import CREATE, FAMILY, REPLACE, Netlink, attribute, attributes, connect, u32, unpack_int
 from wesher.gateway.guests import GUESTS_INTERFACE
@@ -61,13 +62,14 @@ def engage(guests: Collection[Address]) -> None:
         first = next((rule for rule in rules if _is_ours(rule) or _can_bypass_ours(rule, guests)), None)
         if first is None or not _is_ours(first):  # a VPN that has started since has put its rules first
             routing.change(rtnetlink.NEW_RULE, _RULE, CREATE)
-            routing.attempt(rtnetlink.DELETE_RULE, [*filter(_is_ours, rules)])
+            for rule in filter(_is_ours, rules):
+                routing.change(rtnetlink.DELETE_RULE, rule, harmless=(errno.ENOENT,))
 
 
 def release() -> None:
     """Remove the rule, if there is one."""
-    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing:
-        routing.attempt(rtnetlink.DELETE_RULE, [_RULE])
+    with closing(Netlink(connect(socket.NETLINK_ROUTE))) as routing, suppress(OSError):
+        routing.change(rtnetlink.DELETE_RULE, _RULE)
 
 
 def _encode_route(guest: Address, link: int) -> bytes:

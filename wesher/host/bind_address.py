@@ -16,7 +16,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import is_foreign_unicast
+from privhelper.rules import is_foreign_unicast
 from wesher.host.addresses import InterfaceAddress, InterfaceKind
 
 _CGNAT_NETWORK: Final = IPv4Network("100.64.0.0/10")

@@ -25,7 +25,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from privhelper.addressing import Address
-from privhelper.certificates import revocation_statement
+from privhelper.owner import revocation_statement
 from wesher.control.answers import Base64, ClusterKey, ContactAnswer
 from wesher.diagnosis.probes import OtherClusterKey, exchange
 from wesher.diagnosis.unprivileged import call_unprivileged

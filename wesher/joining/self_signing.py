@@ -16,7 +16,7 @@ from ipaddress import ip_network
 from typing import Final
 
 from privhelper.addressing import MAX_ATTEMPT, Network, derive
-from privhelper.certificates import certificate_statement, is_signed
+from privhelper.owner import certificate_statement, is_signed
 from wesher.control.answers import NodeStatus, StatementSet
 from wesher.joining.service import InstalledService
 from wesher.joining.token import Invitation

@@ -16,11 +16,10 @@ import stat
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import replace
 from typing import Final
 
-from privhelper.hosts import BANNER, MAX_FILE, HostsFile
-from privhelper.policy import Pinned
+from privhelper.hosts import MAX_FILE, HostsFile
+from privhelper.options import Pinned
 from wesher import messages
 from wesher.host.users import DAC_OVERRIDE, Credentials, act_as, has_capability
 from wesher.launcher.spawn import LaunchError
@@ -228,7 +227,7 @@ def _is_state_file_name(name: str) -> bool:
 
 
 def _is_key_file_name(name: str) -> bool:
-    return name.endswith((".key", ".key.new", ".name", ".name.new", ".revoked", ".blocked"))
+    return name.endswith((".key", ".key.new", ".name", ".name.new", ".revoked", ".blocked", ".names"))
 
 
 def _is_socket_name(name: str) -> bool:
@@ -269,15 +268,15 @@ def open_hosts_file_or_warn(pinned: Pinned) -> int | None:
         return None
 
 
-def remove_names(path: str, pinned: Pinned) -> None:
-    """Remove the lines of `pinned.interface` from the hosts file at `path`, if it has any. Raises OSError.
+def remove_names(path: str, banner: bytes) -> None:
+    """Remove the lines that end with `banner` from the hosts file at `path`, if it has any. Raises OSError.
 
     Unlike `open_hosts_file`, this accepts a symbolic link and any owner, as systemd does when it opens the file.
     """
     if not os.path.isfile(path):
         return
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-        if not re.search(re.escape(BANNER + pinned.interface.encode("ascii")) + rb"(?!\S)", file.read(MAX_FILE) or b""):
+        if not re.search(re.escape(banner) + rb"(?!\S)", file.read(MAX_FILE) or b""):
             return
     with open(path, "r+b") as file:
-        HostsFile(file.fileno(), replace(pinned, hosts_file=path), alone=False).clear()
+        HostsFile(file.fileno(), path, banner).write({}, at_exit=True)

@@ -17,11 +17,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from privhelper.log import printable
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from wesher import messages
 from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions, build_pinned
+from wesher.log import printable
 from wesher.options import (
     HELPER_OPTIONS,
     LOG_OPTIONS,

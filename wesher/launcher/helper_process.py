@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
 import socket
 import sys
 from collections.abc import Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Final, NoReturn
 
 from privhelper.configuration import CONFIGURATION_FD, Configuration
-from privhelper.host_networks import ALIAS, GROUPS, read_links
+from privhelper.host_networks import ALIAS, GROUPS
+from privhelper.hosts import OLD_BANNER, HostsFile
+from privhelper.log import Log
 from privhelper.netlink import connect
-from privhelper.policy import Pinned
-from privhelper.protocol import Backend
+from privhelper.options import Pinned
+from privhelper.rtnetlink import read_links
 from privhelper.sandbox import NET_ADMIN, NoSandbox
 from privhelper.service_manager import ServiceManager
 from wesher import messages
+from wesher.host.access_names import name_set, name_table
 from wesher.host.files import identify_file
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.host.running_helper import publish_settings
 from wesher.host.syscalls import make_memfd
 from wesher.host.users import Credentials, set_resource_limits
+from wesher.host.wireguard import Backend
 from wesher.launcher import spawn
 from wesher.launcher.keys import NodeKeys
 from wesher.launcher.sandbox.landlock import Grants
@@ -32,8 +37,9 @@ from wesher.launcher.sandbox.prepare import (
 )
 from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
-from wesher.launcher.wireguard.access_table import open_access_table
-from wesher.launcher.wireguard.blocking import restore_blocks_and_open_record
+from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
+from wesher.launcher.wireguard.blocking import open_names_record, restore_blocks_and_open_record
+from wesher.launcher.wireguard.inheritance import take_inheritance
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
     delete_link,
@@ -43,6 +49,7 @@ from wesher.launcher.wireguard.link import (
 )
 from wesher.launcher.wireguard.loop_filter import attach_loop_filter
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
+from wesher.log import JOURNAL
 from wesher.options import OPTIONS_BY_NAME, SANDBOX_OFF, describe_value
 
 HELPER_MODULE: Final = "privhelper"
@@ -109,12 +116,19 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     remove_former_subnets(routing, config.pinned, config.link.index)
     attach_loop_filter(routing, config.pinned, config.link.index)
     record = restore_blocks_and_open_record(routing, config.pinned, config.key_dir, config.user)
-    others = [link for link in read_links(routing) if link.alias == ALIAS and link.index != config.link.index]
+    hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
+    has_names = record is not None and hosts_fd is not None
+    is_alone = not any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
+    if hosts_fd is not None and is_alone:
+        _remove_old_names(hosts_fd, config.pinned.hosts_file)
     generic = open_generic_netlink() if config.link.uapi is None else None
+    inheritance = take_inheritance(routing, generic, config.pinned, config.link)
     cluster_port = int(config.cluster_port or OPTIONS_BY_NAME["cluster-port"].default) if config.pinned.allow else 0
     netfilter = open_access_table(
         config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor
     )
+    if netfilter is not None and not inheritance.peers:
+        empty_sets(netfilter, config.pinned)
     opened = {
         "netfilter": _get_fileno(netfilter),
         "routing": routing.socket.detach(),
@@ -122,12 +136,14 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         "wireguard": generic.socket.detach() if generic is not None else _get_fileno(config.link.uapi),
         "agent": _get_fileno(config.agent_connection),
         "listener": _get_fileno(config.listener),
-        "hosts": config.hosts_fd if config.pinned.etc_hosts else None,
+        "hosts": hosts_fd,
         "revoked": config.node_keys.revoked_fd,
         "blocked": record,
+        "names": open_names_record(config.pinned, config.key_dir, config.user) if has_names else None,
     }
     given_fds = {name: fd for name, fd in opened.items() if fd is not None}
     first = CONFIGURATION_FD + 1
+    environment = build_main_environment(config.log_fd)
     start = Configuration(
         pinned=config.pinned,
         link=config.link.index,
@@ -136,23 +152,27 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
         family=config.link.family,
         resolvers=tuple(read_host_resolvers()),
         host_name=socket.gethostname(),
-        is_alone=not others,
+        link_address=inheritance.address,
+        blocked=inheritance.blocked,
+        inherited=inheritance.peers,
         descriptors={name: first + i for i, name in enumerate(given_fds)},
         revoked=config.node_keys.revoked,
-        private_gossip_key=config.node_keys.private_gossip_key,
+        greeting=encode_greeting(
+            config.pinned, config.link, config.node_keys.private_gossip_key, has_hosts_file=hosts_fd is not None
+        ),
         agent_uid=config.agent_uid,
         linger=config.linger,
         has_successor=config.has_successor,
         children=len(config.child_pids),
-        log_level=config.log_level,
-        log_format=config.log_format,
+        access_table=name_table(config.pinned.interface),
+        access_sets={rule.pattern: name_set(config.pinned, rule.pattern) for rule in config.pinned.allow},
+        log=Log(config.log_level, config.log_format == "json", JOURNAL in environment, bool(config.child_pids)),
         sandbox=prepared.to_sandbox(first + len(given_fds)),
         remark=prepared.remark,
     )
-    environment = build_main_environment(config.log_fd)
     # Logging must never block the helper. If the terminal is paused or the reader is slow, lines are dropped.
     output = reopen_for_append(config.log_fd, os.O_NONBLOCK)
-    configuration = make_memfd("wesher-helper", start.to_json())
+    configuration = make_memfd("wesher-helper", encode_configuration(start))
     install_fds(
         [
             open_dev_null(),
@@ -171,6 +191,39 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     if config.sandbox != SANDBOX_OFF:
         set_resource_limits(MAX_OPEN_FDS)
     exec_python_module(HELPER_MODULE, environment, f"--interface={config.pinned.interface}")  # only for ps(1)
+
+
+def _remove_old_names(hosts_fd: int, path: str) -> None:
+    """Remove the lines of the Go wesher 0.2. They name no interface, so they are ours only if we are alone."""
+    with suppress(OSError):  # the agent reports a hosts file that can't be written
+        if OLD_BANNER in os.pread(hosts_fd, os.fstat(hosts_fd).st_size, 0):
+            HostsFile(hosts_fd, path, OLD_BANNER).write({}, at_exit=True)
+
+
+def encode_greeting(pinned: Pinned, link: WireGuardLink, private_gossip_key: bytes, *, has_hosts_file: bool) -> bytes:
+    """Return what the helper tells each agent (`PinnedPolicy` in agent/tunnels/helper_client.py)."""
+    state = {
+        "backend": link.backend,
+        "public_key": link.public_key,
+        "has_hosts_file": has_hosts_file,
+        "private_gossip_key": private_gossip_key,
+    }
+    return _encode_json(asdict(replace(pinned, hosts_file="")) | state)
+
+
+def encode_configuration(configuration: Configuration) -> bytes:
+    return _encode_json(asdict(configuration) | {"inherited": list(configuration.inherited.items())})
+
+
+def _encode_json(values: Mapping[str, object]) -> bytes:
+    """Bytes become hex, sets become lists, and addresses become text."""
+
+    def convert(value: object) -> object:
+        if isinstance(value, frozenset):
+            return list(value)
+        return value.hex() if isinstance(value, bytes) else str(value)
+
+    return json.dumps(values, default=convert).encode("ascii")
 
 
 def _subscribe_to_changes() -> socket.socket:

@@ -15,9 +15,9 @@ import sys
 from contextlib import closing, suppress
 from typing import NoReturn
 
-from privhelper import log as logs
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
+from wesher import log as logs
 from wesher import messages
 from wesher.faults import Fault, use_container, use_interface
 from wesher.host.files import umask

@@ -29,8 +29,8 @@ from errno import EACCES
 from hashlib import blake2b
 from typing import Final
 
-from privhelper.certificates import is_signed, revocation_statement
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
+from privhelper.owner import is_signed, revocation_statement
 from wesher import messages
 from wesher.host.files import write_file
 from wesher.host.users import Credentials, act_as

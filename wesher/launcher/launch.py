@@ -26,7 +26,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final, NoReturn
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN, NoSandbox, refuse_passed_fds
 from privhelper.service_manager import ServiceManager
 from wesher import messages

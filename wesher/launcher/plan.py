@@ -11,7 +11,7 @@ from functools import partial
 from ipaddress import IPv4Address
 from typing import Final
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from privhelper.service_manager import ServiceManager
 from wesher import messages

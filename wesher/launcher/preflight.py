@@ -13,8 +13,8 @@ from typing import Final
 
 from privhelper.addressing import Network
 from privhelper.host_networks import ALIAS, read_networks, surroundings
-from privhelper.policy import Pinned
-from privhelper.routes import UNICAST
+from privhelper.options import Pinned
+from privhelper.rtnetlink import UNICAST
 from privhelper.sandbox import NoSandbox
 from wesher.faults import Fault
 from wesher.launcher.spawn import LaunchError

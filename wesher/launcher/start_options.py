@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from privhelper.addressing import Address, Network, is_edge
-from privhelper.policy import AcceptedSubnet, AccessRule, Pinned, matches_name
+from privhelper.options import AcceptedSubnet, AccessRule, Pinned
+from privhelper.rules import matches_name
 from wesher.options import DAEMON_OPTIONS, HELPER_OPTIONS, MIN_MTU_IPV6, Contact, MetricsEndpoint, Route, check_subnets
 
 

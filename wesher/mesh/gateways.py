@@ -14,7 +14,8 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
-from privhelper.policy import AcceptedSubnet, matches_name
+from privhelper.options import AcceptedSubnet
+from privhelper.rules import matches_name
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 
 SUSPICION_DELAY_S: Final = 1.0

@@ -48,7 +48,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 
 from privhelper.addressing import MAX_ATTEMPT, Network
-from privhelper.certificates import PROOF, Proof, list_revocable_keys
+from privhelper.owner import PROOF, Proof, list_revocable_keys
 from wesher.mesh import gob
 from wesher.mesh.advertised_subnets import AdvertisedSubnet, decode_subnets, encode_subnets
 from wesher.mesh.gob import GobError, GobValue

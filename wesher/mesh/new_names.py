@@ -15,7 +15,8 @@ from dataclasses import replace
 from math import ceil
 from typing import Final
 
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.protocol import Peer
+from wesher.mesh.peer_status import PeerStatus
 
 MAX_DEFERRAL_S: Final = 8.0
 """A name is written after this long even if its tunnel doesn't work. It is enough to repeat a lost handshake, or to

@@ -12,10 +12,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_edge
-from privhelper.policy import Policy, covers
+from privhelper.rules import covers
 from wesher.mesh.address_claims import Claimant
 from wesher.mesh.metadata import PINNED_ATTEMPT, AddressClaim, read_overlay_addr
-from wesher.mesh.peer_selection import make_peer
+from wesher.mesh.peer_selection import Policy, make_peer
 from wesher.mesh.saved_state import SavedState
 from wesher.swim.member import Member
 from wesher.swim.members import MIN_VALID_TIME_S, compute_max_valid_time

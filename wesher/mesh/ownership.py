@@ -19,9 +19,10 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from privhelper.certificates import get_prefix_length, is_certified, is_signed
-from privhelper.policy import Pinned, is_low_order, needs_certificate
+from privhelper.options import Pinned
+from privhelper.owner import get_prefix_length, is_certified, is_signed
 from privhelper.protocol import Peer
+from privhelper.rules import is_low_order, needs_certificate
 from wesher.mesh.metadata import is_revoked
 from wesher.mesh.saved_state import MAX_NODES
 from wesher.mesh.statements import (

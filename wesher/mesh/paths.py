@@ -29,7 +29,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.protocol import LEARNED, Peer
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.tunnel_silence import BRIEF_PATIENCE_S, PATIENCE_S, Silence, Verdict
 
 OPENING_DELAY_S: Final = 0.9

@@ -1,8 +1,7 @@
 """Choosing the peers that this node wants, from the members that gossip knows.
 
 A member that can't be a peer harms only itself: it is left out, and reported with the reason. The helper exits on a
-protocol violation, so the peers chosen here have printable names and unique keys, addresses and names. No member can
-then trick an honest agent into a violation.
+protocol violation, so the peers chosen here have printable names. No member can then trick an honest agent into one.
 
 Each overlay address, key and name (ignoring case) belongs to one peer, and a member that loses any of the three gets no
 tunnel. A token-admitted node loses to any other kind. Otherwise conflicts are settled as follows:
@@ -13,7 +12,7 @@ tunnel. A token-admitted node loses to any other kind. Otherwise conflicts are s
     address      The better claim gets it (see address_claims.py), among the members that lost neither key nor name
 
 If there are more members than `--max-peers`, the slots go to the first ones in the given order (swim/admission.py). The
-rest aren't sent to the helper, which would prefer active peers. A member that the helper has refused for another reason
+rest aren't sent to the helper, which takes them as they come. A member that the helper has refused for another reason
 takes up no slot, but is still sent, because the reason may go away.
 
 Retained peers (retention.py) get only what no live member does, with one exception: one with a recent handshake keeps
@@ -27,14 +26,29 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from dataclasses import dataclass
 
 from privhelper.addressing import Address
-from privhelper.certificates import PROOF, get_prefix_length
-from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Policy
+from privhelper.options import Pinned
+from privhelper.owner import PROOF, get_prefix_length
 from privhelper.protocol import LEARNED, MAX_NAME, Peer
+from privhelper.rules import HostsVerdict, PeerVerdict, add_suffix, judge_peer
 from wesher.faults import Fault
 from wesher.mesh.address_claims import Claimant
 from wesher.mesh.metadata import AddressClaim, MetaError, MetaFault, NodeMeta, decode
 from wesher.swim.member import Member
 from wesher.text import escape_name
+
+
+@dataclass(frozen=True, slots=True)
+class Policy:
+    """The helper's rules for peers, as far as they don't depend on this host's networks. `revoked` holds the keys of
+    the nodes and tokens that an owner has revoked."""
+
+    pinned: Pinned
+    own_address: Address | None
+    own_key: bytes
+    revoked: Collection[bytes] = frozenset()
+
+    def peer_verdict(self, peer: Peer) -> PeerVerdict:
+        return judge_peer(self.pinned, peer, own_key=self.own_key, own_address=self.own_address, revoked=self.revoked)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +131,7 @@ def select_peers(
     placed, others, losers, kept = choose(reserved)
     if not reserved.keys() <= {peer.overlay_addr for peer in kept}:  # a peer that was left out must not reserve it
         placed, others, losers, kept = choose({})
-    overflow = [_refuse_over_limit(peer, policy) for peer in others]
+    overflow = [make_refusal(peer.name, PeerVerdict.TOO_MANY) for peer in others]
     wanted = sorted((*placed, *kept), key=lambda peer: peer.name)
     claims_to = Counter(peer.overlay_addr for peer in (*(peer for peer, _ in candidates.values()), *without_member))
     return PeerSelection(
@@ -138,20 +152,16 @@ def _split_at_limit(
     return possible[:max_peers] + refused[:max_peers], possible[max_peers:] + refused[max_peers:]
 
 
-def _refuse_over_limit(peer: Peer, policy: Policy) -> Refusal:
-    verdict = PeerVerdict.TOO_MANY
-    return make_refusal(peer.name, verdict, policy.hosts_verdict(peer, verdict))
+def make_refusal(name: str, verdict: PeerVerdict | HostsVerdict) -> Refusal:
+    if isinstance(verdict, PeerVerdict):
+        return Refusal(name, peer_reason=Fault[f"PEER_{verdict.name}"].encode())
+    return Refusal(name, hosts_reason=Fault[f"HOSTS_{verdict.name}"].encode())
 
 
-def make_refusal(name: str, verdict: int, hosts: int = HostsVerdict.ACCEPTED) -> Refusal:
-    """Return the Refusal for a PeerVerdict and a HostsVerdict. Unknown ones, from a newer helper, become UNKNOWN."""
-    return Refusal(name, _encode_verdict(PeerVerdict, "PEER", verdict), _encode_verdict(HostsVerdict, "HOSTS", hosts))
-
-
-def _encode_verdict(kind: type[PeerVerdict] | type[HostsVerdict], part: str, number: int) -> str:
-    """Return the name of the Fault for the verdict `number`, or "" if it is ACCEPTED."""
-    codes = {verdict.value: f"{part}_{verdict.name}" for verdict in kind}
-    return codes.get(number, Fault.UNKNOWN.name) if number else ""
+def find_double_names(peers: Sequence[Peer], pinned: Pinned) -> set[str]:
+    """Return each name `a` that --hosts-suffix would turn into `a.suffix`, if that is another peer's full name."""
+    full_names = {peer.name.lower() for peer in peers if "." in peer.name}
+    return {peer.name for peer in peers if "." not in peer.name and add_suffix(pinned, peer.name).lower() in full_names}
 
 
 def make_peer(member: Member, policy: Policy) -> tuple[Peer, AddressClaim | None] | Refusal:

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable, Mapping
 from ipaddress import ip_address
 from typing import Final
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.protocol import Peer
 from wesher.mesh.metadata import decode_or_none
 from wesher.mesh.peer_selection import build_peer, get_unique_attributes, is_valid_peer_name

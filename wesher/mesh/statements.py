@@ -21,7 +21,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.certificates import CERTIFICATE, PROOF, REVOCATION, TOKEN, Proof, certificate_statement, token_statement
+from privhelper.owner import CERTIFICATE, PROOF, REVOCATION, TOKEN, Proof, certificate_statement, token_statement
 from privhelper.protocol import Peer
 from wesher.mesh.metadata import decode_or_none
 from wesher.mesh.peer_selection import is_valid_peer_name

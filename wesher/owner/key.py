@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from privhelper.addressing import Network
-from privhelper.signatures import is_signed, make_namespace
+from privhelper.owner import is_signed, make_namespace
 from wesher.host.programs import run_program
 from wesher.host.users import Credentials
 from wesher.messages import CommandError

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from privhelper.addressing import Network
-from privhelper.certificates import is_certified, is_signed
+from privhelper.owner import is_certified, is_signed
 from privhelper.protocol import Peer
 from wesher.control.answers import (
     AcceptedStatements,

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from privhelper.addressing import Network
-from privhelper.signatures import is_signed
+from privhelper.owner import is_signed
 from wesher.messages import CommandError
 from wesher.options import parse_owners
 from wesher.wire.limits import SIGNATURE_SIZE

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterator
 
 from privhelper.addressing import Address, Network
-from privhelper.certificates import PROOF, Proof
+from privhelper.owner import PROOF, Proof
 from wesher.control.answers import ListedMember, MemberList, NodeStatus, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.messages import CommandError

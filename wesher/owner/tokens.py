@@ -22,9 +22,8 @@ from typing import Final
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
 
 from privhelper.addressing import Network
-from privhelper.certificates import PROOF, Proof, revocation_statement, token_statement
+from privhelper.owner import PROOF, Proof, is_signed, revocation_statement, token_statement, wrap_statement
 from privhelper.protocol import MAX_NAME
-from privhelper.signatures import is_signed, wrap_statement
 from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from privhelper.policy import AccessRule, matches_name
+from privhelper.options import AccessRule
+from privhelper.rules import matches_name
 from wesher.control.answers import ListedMember
 from wesher.settings.clients import Client
 

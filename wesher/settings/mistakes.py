@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-from privhelper.policy import HostsVerdict, name_verdict
+from privhelper.rules import HostsVerdict, judge_host_name
 from wesher.launcher.start_options import StartOptions
 
 _NAME_PATTERN: Final = re.compile(r"[\w.*-]+", re.ASCII)
@@ -25,19 +25,15 @@ def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
         return None
 
 
-def _judge_name(name: str) -> HostsVerdict:
-    return name_verdict(name, "", ())
-
-
 def _check_node_name(options: StartOptions) -> Iterator[str]:
     """An address is what a Go node with --ip-as-name was called."""
     name = options.node_name or ""
-    if _judge_name(name) is not HostsVerdict.ACCEPTED and _parse_address(name) is None:
+    if judge_host_name(name) is not HostsVerdict.ACCEPTED and _parse_address(name) is None:
         yield f"other nodes would not accept '{name}' as a host name; use letters, digits and dashes, as in web-1"
 
 
 def _check_hosts_suffix(options: StartOptions) -> Iterator[str]:
-    if _judge_name(f"node.{options.hosts_suffix}") is not HostsVerdict.ACCEPTED:
+    if judge_host_name(f"node.{options.hosts_suffix}") is not HostsVerdict.ACCEPTED:
         yield f"no name in '{options.hosts_suffix}' may go into the hosts file; use a domain such as mesh.example"
 
 
@@ -46,7 +42,7 @@ def _check_contacts(options: StartOptions) -> Iterator[str]:
         yield "the list is empty; write join= for the default"
     for host, _ in options.join:
         if (address := _parse_address(host)) is None:
-            is_valid = _judge_name(host.removesuffix(".")) in (HostsVerdict.ACCEPTED, HostsVerdict.RESERVED)
+            is_valid = judge_host_name(host.removesuffix(".")) in (HostsVerdict.ACCEPTED, HostsVerdict.RESERVED)
         else:
             is_valid = not (address.is_unspecified or _is_group_address(address))
         if not is_valid:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from wesher import messages
 from wesher.host.instance import Settings
 from wesher.host.running_helper import find_helper, find_helper_of_service

@@ -25,13 +25,15 @@ from typing import Any, Final
 
 from nacl.bindings import crypto_scalarmult
 from nacl.exceptions import RuntimeError as SodiumError
+from privhelper.monitor import Monitor
 
 from privhelper.addressing import Address
 from privhelper.hosts import HostsFile
-from privhelper.monitor import Monitor
-from privhelper.policy import AcceptedSubnet, PeerVerdict, Pinned, Surroundings
+from privhelper.lifetime import TunnelsLost
+from privhelper.mesh import Tunnels
+from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Event, HostsResult, Op, Peer, Violation, ViolationCode
-from privhelper.tunnels import Tunnels, TunnelsLost
+from privhelper.rules import PeerVerdict, Surroundings
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
 from tests.contract.fakes import FakeDevice, FakeLink, Kernel, public_half

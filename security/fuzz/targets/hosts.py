@@ -16,7 +16,7 @@ from tempfile import NamedTemporaryFile, _TemporaryFileWrapper
 from typing import Final
 
 from privhelper.hosts import HostsFile
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 
 INTERFACE: Final = "wgoverlay"
 LINES: Final = ((IPv4Address("10.1.2.3"), "node-b"), (IPv6Address("fd00::1"), "node-c.mesh.example"))

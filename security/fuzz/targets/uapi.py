@@ -15,9 +15,9 @@ from collections.abc import Callable
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.protocol import MAX_PART, Peer
-from privhelper.wireguard_userspace import UserspaceDevice
+from privhelper.wireguard import UserspaceDevice
 from security.fuzz.tape import Tape
 from tests.lab.helper_protocol import StatusPart, decode_reply
 from tests.lab.helper_side import encode_reply

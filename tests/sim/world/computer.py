@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from privhelper.addressing import Address
-from privhelper.policy import PeerVerdict, Surroundings
+from privhelper.rules import PeerVerdict, Surroundings
 from tests.contract.fakes import FakeLink, Kernel
 from tests.sim.loop import VirtualLoop
 from tests.sim.machine import Machine

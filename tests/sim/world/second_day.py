@@ -22,7 +22,7 @@ from random import Random
 from typing import Final, Self
 
 from privhelper.addressing import Address
-from privhelper.policy import AcceptedSubnet
+from privhelper.options import AcceptedSubnet
 from tests.lab.owner import Owner
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.world.computer import Computer

@@ -15,12 +15,12 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import AllowedIps
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.protocol import LEARNED, Peer
 from tests.contract.fakes import FakeDevice, Kernel
 from tests.sim.world.host import TUNNEL_INDEX, Host
 from tests.sim.world.internet import Packet
 from wesher.host.clock import EPOCH_2020
+from wesher.mesh.peer_status import AllowedIps, PeerStatus
 from wesher.swim.io import Endpoint
 
 REKEY_AFTER_TIME_S: Final = 120.0

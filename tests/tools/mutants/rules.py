@@ -23,10 +23,12 @@ from dataclasses import dataclass, field
 from enum import EnumMeta
 from typing import Final
 
-from privhelper.lifetime import Cause
 from privhelper.monitor import Phase
-from privhelper.policy import HostsVerdict, PeerVerdict
-from privhelper.protocol import Backend, Event, Flag, HostsResult, Op, ViolationCode
+
+from privhelper.lifetime import Cause
+from privhelper.protocol import Event, Flag, HostsResult, Op, ViolationCode
+from privhelper.rules import HostsVerdict, PeerVerdict
+from wesher.host.wireguard import Backend
 from wesher.mesh.cluster_keys import KeyRole
 from wesher.mesh.saved_state import LastState
 from wesher.mesh.traversal.attempts import RelayReason

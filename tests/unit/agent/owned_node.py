@@ -12,7 +12,7 @@ from ipaddress import IPv4Address
 from typing import Any, ParamSpec
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.protocol import Peer
 from tests.contract.fakes import public_half
 from tests.lab import bound

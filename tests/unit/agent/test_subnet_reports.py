@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from privhelper.policy import AcceptedSubnet
+from privhelper.options import AcceptedSubnet
 from tests.unit.mesh.members import NET, key, member
 from wesher.agent import subnets
 from wesher.agent.events import EventHistory

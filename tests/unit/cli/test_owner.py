@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 
 from privhelper.addressing import derive
-from privhelper.certificates import certificate_statement, token_statement
-from privhelper.signatures import is_signed
+from privhelper.owner import certificate_statement, is_signed, token_statement
 from tests.lab.owner import Owner, as_argument
 from tests.unit.cli import status_answers
 from tests.unit.cli.fake_daemon import serving

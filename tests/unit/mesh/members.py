@@ -8,8 +8,9 @@ from ipaddress import IPv4Address, IPv4Network, ip_network
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
-from privhelper.policy import Pinned, Policy
+from privhelper.options import Pinned
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode, read_overlay_addr
+from wesher.mesh.peer_selection import Policy
 from wesher.swim.member import Member
 from wesher.wire.messages import NodeState
 

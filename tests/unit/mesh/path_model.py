@@ -6,13 +6,14 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.protocol import LEARNED, Peer
 from wesher.mesh.paths import (
     Path,
     Paths,
     Reach,
     RelayPeer,
 )
+from wesher.mesh.peer_status import PeerStatus
 
 WIREGUARD_PORT = 51820
 

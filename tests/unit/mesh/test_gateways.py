@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from privhelper.policy import AcceptedSubnet
+from privhelper.options import AcceptedSubnet
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
 from wesher.mesh.gateways import Gateway, GatewayLiveness, SubnetHealth, get_network_bits, rank_gateways
 

@@ -6,10 +6,11 @@ from collections.abc import Collection
 from dataclasses import replace
 from ipaddress import ip_address
 
-from privhelper.protocol import HostsResult, Peer, PeerStatus
+from privhelper.protocol import HostsResult, Peer
 from tests.lab.helper_protocol import SetPeers
 from tests.unit.privhelper import helper_with_fakes as fakes
 from wesher.mesh.new_names import MAX_DEFERRAL_S, NewNames
+from wesher.mesh.peer_status import PeerStatus
 
 A, B = (Peer(name.encode() * 32, ip_address("44.0.0.1"), ip_address("10.0.0.1"), name) for name in "ab")
 

@@ -9,9 +9,9 @@ from ipaddress import IPv4Address
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
+from privhelper.monitor import check_unique
 
 from privhelper.addressing import derive
-from privhelper.monitor import check_unique
 from privhelper.protocol import MAX_PART, Peer
 from tests.lab.helper_protocol import SetPeers, build_set_requests, encode_request
 from tests.lab.helper_side import decode_request

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from privhelper.policy import Policy
 from tests.lab.owned_nodes import OWNER, make_keys, make_ownership
 from tests.lab.owner import Owner
 from wesher.mesh import metadata
-from wesher.mesh.peer_selection import select_peers
+from wesher.mesh.peer_selection import Policy, select_peers
 from wesher.swim.member import Member
 from wesher.swim.members import MIN_VALID_TIME_S
 

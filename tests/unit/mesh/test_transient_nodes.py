@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
-from privhelper.certificates import PROOF
+from privhelper.owner import PROOF
 from tests.lab.owner import Owner
 from tests.unit.mesh.members import NET, POLICY, key, member
 from tests.unit.swim.single_node import LAN, alive, sealed

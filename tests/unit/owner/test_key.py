@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from privhelper.signatures import is_signed
+from privhelper.owner import is_signed
 from wesher.host.programs import BASE_ENVIRONMENT
 from wesher.messages import CommandError
 from wesher.options import describe_value, parse_owners

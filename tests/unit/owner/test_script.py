@@ -15,8 +15,7 @@ from typing import Final
 
 import pytest
 
-from privhelper.certificates import certificate_statement, revocation_statement, token_statement
-from privhelper.signatures import is_signed
+from privhelper.owner import certificate_statement, is_signed, revocation_statement, token_statement
 from tests.lab.terminal import SIGN, Session, run_on_terminal
 from wesher.owner.key import find_owner_key
 from wesher.owner.mesh import encode_key

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from privhelper.certificates import certificate_statement, token_statement
+from privhelper.owner import certificate_statement, token_statement
 from tests.lab.terminal import Session, run_on_terminal
 from tests.unit.owner.test_script import KEYS, SCRIPT, ask
 from wesher.faults import Fault

@@ -7,12 +7,13 @@ from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 
 import pytest
+from privhelper.monitor import Monitor
 
 from privhelper.addressing import Address, derive
-from privhelper.monitor import Monitor
-from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Surroundings
+from privhelper.mesh import Tunnels
+from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, Event, Peer, Violation
-from privhelper.tunnels import Tunnels
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.contract.fakes import FakeAccess, FakeDevice, FakeHosts, FakeLink, Kernel, public_half
 from tests.lab.helper_protocol import Hello, Reply, Request, SetAddr, SetPeers, decode_reply, encode_request
 from tests.lab.owner import Owner

@@ -13,12 +13,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from privhelper.lifetime import NEVER
+from privhelper.lifetime import NEVER, TunnelsLost
 from privhelper.protocol import MAX_MESSAGE, Event, Peer, Violation
 from privhelper.server import SIGNALS, Server, catch_signals
 from privhelper.service_manager import ServiceManager
-from privhelper.tunnels import TunnelsLost
-from privhelper.wireguard_userspace import UserspaceDevice
+from privhelper.wireguard import UserspaceDevice
 from tests.lab.helper_protocol import (
     Hello,
     Reply,

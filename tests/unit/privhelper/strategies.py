@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from privhelper.addressing import Network
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer
 from tests.lab.helper_protocol import (
     Bye,

@@ -8,8 +8,9 @@ from ipaddress import ip_network
 
 import pytest
 
-from privhelper.policy import AcceptedSubnet, matches_name
+from privhelper.options import AcceptedSubnet
 from privhelper.protocol import MAX_MESSAGE, Peer
+from privhelper.rules import matches_name
 from tests.lab.helper_protocol import GetActivePeers, Hello, SetPeers, Verdicts, encode_request
 from tests.unit.privhelper.helper_with_fakes import OK, OWNED, OWNER, PINNED, A, B, C, Helper, signed
 from wesher.agent.tunnels.helper_client import PinnedPolicy

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.policy import select_access_rules
 from privhelper.protocol import Peer
+from privhelper.rules import select_access_rules
 from tests.contract.fakes import FakeAccess
 from tests.lab.helper_protocol import Bye, Hello, SetPeers
 from tests.lab.owner import Owner

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,

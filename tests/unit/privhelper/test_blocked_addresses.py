@@ -11,11 +11,10 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.host_networks import relevant_route
+from privhelper.host_networks import instance_number, relevant_route
 from privhelper.netlink import FAMILY, attribute, nested, u32
-from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import Op, Peer
-from privhelper.routes import (
+from privhelper.rtnetlink import (
     MAIN_TABLE,
     PROTOCOL_KERNEL,
     ROUTE,
@@ -24,8 +23,8 @@ from privhelper.routes import (
     RTA_TABLE,
     RTAX_SSTHRESH,
     UNREACHABLE,
-    instance_number,
 )
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.lab.helper_protocol import (
     Bye,
     ByeReply,

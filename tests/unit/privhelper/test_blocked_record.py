@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.addressing import Address
-from privhelper.blocked_record import LINE_BYTES, BlockedRecord
+from privhelper.record import LINE_BYTES, BlockedRecord
 
 A, B, C = map(ip_address, ("10.0.0.1", "10.0.0.2", "fd00:1111:2222:3333:4444:5555:6666:7777"))
 

@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.addressing import derive
-from privhelper.certificates import PROOF, Proof
-from privhelper.policy import PeerVerdict, admission_verdict
+from privhelper.owner import PROOF, Proof
 from privhelper.protocol import Peer
+from privhelper.rules import PeerVerdict, admission_verdict
 from tests.lab.helper_protocol import Revoke, RevokedKey, SetPeers, Verdicts, WriteHosts
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import NET, OWNED, OWNER, Helper, line, peer

@@ -27,7 +27,7 @@ from hypothesis import strategies as st
 from privhelper import hosts
 from privhelper.addressing import Address
 from privhelper.hosts import MAX_FILE, HostsFile, parse_names
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.protocol import HostsResult
 from tests.unit.privhelper.helper_with_fakes import PINNED
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file

@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.log import StandardError, printable
+from wesher.log import StandardError, printable
 from wesher.options import LOG_FORMATS, LOG_LEVELS, parse_log_level
 
 ROOT = Path(__file__).parents[3]
@@ -175,7 +175,7 @@ def in_journal(program: str, form: str = "text", *, other: bool = False) -> list
     redirected after that."""
     reading, writing = os.pipe()
     info = os.fstat(reading if not other else 0)
-    start = "import logging; from privhelper import log as logs; from wesher import messages as user_messages\n"
+    start = "import logging; from wesher import log as logs; from wesher import messages as user_messages\n"
     start += f"logs.configure('debug', {form!r})\n"
     subprocess.run(
         [sys.executable, "-c", start + "log = logging.getLogger('agent')\n" + program],

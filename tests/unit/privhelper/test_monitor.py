@@ -9,23 +9,21 @@ from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
+from privhelper.monitor import PERMITTED, Phase
 
 from privhelper.addressing import Address, derive
-from privhelper.monitor import PERMITTED, Phase
-from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import (
     FIXED_ADDRESS,
     MAX_PART,
-    Backend,
     Event,
     HostsResult,
     Op,
     Peer,
-    PeerStatus,
     Violation,
     encode_event,
     unpack_peer,
 )
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
@@ -64,6 +62,8 @@ from tests.unit.privhelper.helper_with_fakes import (
     signed,
 )
 from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.host.wireguard import Backend
+from wesher.mesh.peer_status import PeerStatus
 
 # --- order -------------------------------------------------------------------------------------------------------
 

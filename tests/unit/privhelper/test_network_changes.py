@@ -12,8 +12,8 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.host_networks import GROUPS, Changes
-from privhelper.link import Link
 from privhelper.netlink import Netlink, connect
+from privhelper.routes import Link
 from tests.lab.namespaces import Namespaces, inside
 from tests.lab.until import until
 from tests.unit.privhelper.helper_with_fakes import PINNED

@@ -10,9 +10,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from privhelper.certificates import PROOF, Proof
-from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
+from privhelper.options import Pinned
+from privhelper.owner import PROOF, Proof
 from privhelper.protocol import MAX_MESSAGE, MAX_SIGNED_PART, VERSION, Op, Peer, Violation
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.lab.helper_protocol import (
     ActivePeers,
     GetActivePeers,

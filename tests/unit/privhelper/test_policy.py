@@ -18,24 +18,24 @@ from nacl.exceptions import RuntimeError as SodiumError
 from nacl.public import PrivateKey
 
 from privhelper.addressing import Network, derive
-from privhelper.policy import (
+from privhelper.host_networks import select_plausible_lans
+from privhelper.options import Pinned
+from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import (
     HostsVerdict,
     PeerVerdict,
-    Pinned,
-    Policy,
     Surroundings,
     covering,
     hosts_name,
     is_foreign_unicast,
     is_low_order,
     name_verdict,
-    select_plausible_lans,
 )
-from privhelper.protocol import LEARNED, Peer
 from tests.lab.owner import Owner
 from tests.lab.policies import changed, judge
 from tests.unit.privhelper.strategies import keys, printable
 from wesher.faults import Fault
+from wesher.mesh.peer_selection import Policy
 
 NET = IPv4Network("10.0.0.0/8")
 NET6 = IPv6Network("fd00::/8")

@@ -18,14 +18,11 @@ from privhelper.protocol import (
     MAX_MESSAGE,
     MAX_NAME,
     MAX_PART,
-    MAX_PEERS_LIMIT,
-    Backend,
     Event,
     Flag,
     HostsResult,
     Op,
     Peer,
-    PeerStatus,
     Violation,
     encode_event,
 )
@@ -52,6 +49,9 @@ from tests.lab.helper_protocol import (
 )
 from tests.lab.helper_side import decode_request, encode_reply
 from tests.unit.privhelper.strategies import keys, requests, sequences
+from wesher.host.wireguard import Backend
+from wesher.mesh.peer_status import PeerStatus
+from wesher.options import MAX_PEERS_LIMIT
 
 HEADER = 10
 RECORD = 136

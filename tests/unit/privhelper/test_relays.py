@@ -13,8 +13,8 @@ from itertools import product
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import Surroundings, is_nat_endpoint
 from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import Surroundings, is_nat_endpoint
 from tests.lab.helper_protocol import SetPeers, Verdicts
 from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
 

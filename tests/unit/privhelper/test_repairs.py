@@ -8,8 +8,8 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper import server
-from privhelper.policy import HostsVerdict, PeerVerdict, Surroundings
 from privhelper.protocol import Event
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.lab.helper_protocol import Bye, SetPeers, Status, Verdicts
 from tests.unit.privhelper.helper_with_fakes import OK, A, B
 from tests.unit.privhelper.server_in_thread import Serving, Start

@@ -14,8 +14,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from privhelper.certificates import certificate_statement, revocation_statement, token_statement
-from privhelper.signatures import is_signed, make_namespace
+from privhelper.owner import certificate_statement, is_signed, make_namespace, revocation_statement, token_statement
 from tests.lab.owner import NET, Owner
 
 OWNER = bytes.fromhex("03a107bff3ce10be1d70dd18e74bc09967e4d6309ba50d5f1ddc8664125531b8")

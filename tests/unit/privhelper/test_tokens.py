@@ -7,11 +7,12 @@ from ipaddress import ip_network
 from tempfile import TemporaryFile
 
 import pytest
-
-from privhelper.blocked_record import BlockedRecord
 from privhelper.monitor import check_subnets
-from privhelper.policy import AcceptedSubnet, PeerVerdict, admission_verdict, matches_name
+
+from privhelper.options import AcceptedSubnet
 from privhelper.protocol import Peer, Violation
+from privhelper.record import BlockedRecord
+from privhelper.rules import PeerVerdict, admission_verdict, matches_name
 from tests.lab.helper_protocol import SetPeers
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER, A, B, Helper, peer, signed

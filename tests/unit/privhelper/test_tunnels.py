@@ -12,9 +12,11 @@ from unittest.mock import patch
 import pytest
 
 from privhelper.addressing import Address, derive
-from privhelper.policy import HostsVerdict, PeerVerdict, Pinned, Policy, Surroundings
+from privhelper.lifetime import TunnelsLost
+from privhelper.mesh import Tunnels
+from privhelper.options import Pinned
 from privhelper.protocol import MAX_PART, HostsResult, Op, Peer
-from privhelper.tunnels import Tunnels, TunnelsLost
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
 from tests.lab.helper_protocol import (
     ActivePeers,
     Bye,
@@ -32,6 +34,7 @@ from tests.lab.helper_protocol import (
 )
 from tests.unit.privhelper.helper_with_fakes import NET, OK, OWN_KEY, PINNED, A, B, C, Helper, line, peer
 from wesher.agent.tunnels.helper_client import PinnedPolicy
+from wesher.mesh.peer_selection import Policy
 
 OWN = derive(NET, b"self", 0)
 COVERED = (PeerVerdict.LOCAL_NETWORK, HostsVerdict.NO_PEER)

@@ -20,11 +20,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from privhelper import wireguard_userspace as userspace
-from privhelper.protocol import Op, Peer, PeerStatus
-from privhelper.wireguard_userspace import UserspaceDevice
+from privhelper.protocol import Op, Peer
+from privhelper.wireguard import UserspaceDevice
 from tests.lab.helper_protocol import OperationFailure, StatusPart, decode_reply
 from tests.lab.helper_side import encode_reply
 from tests.unit.privhelper.helper_with_fakes import PINNED
+from wesher.mesh.peer_status import PeerStatus
 
 KEY, KEY2 = b"\x11" * 32, b"\x22" * 32
 PEER = Peer(KEY, ip_address("192.0.2.7"), ip_address("10.1.2.3"), "node-a")

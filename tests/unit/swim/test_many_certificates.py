@@ -8,7 +8,7 @@ from functools import cache
 import pytest
 
 from privhelper import signatures
-from privhelper.certificates import certificate_statement
+from privhelper.owner import certificate_statement
 from tests.lab.owned_nodes import OWNER, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
 from wesher.mesh.cluster_keys import MAX_HELD_KEYS

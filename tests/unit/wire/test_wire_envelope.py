@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from hypothesis import given
 from hypothesis import strategies as st
 
-from privhelper.policy import _LOW_ORDER
+from privhelper.rules import _LOW_ORDER
 from tests.lab.keys import public_key_of
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import Owner

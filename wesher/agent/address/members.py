@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from privhelper.addressing import Address, Network
-from privhelper.policy import covers
+from privhelper.rules import covers
 from wesher.agent.address.choice import is_same_link
 from wesher.host.addresses import find_source_address
 from wesher.host.bind_address import is_private

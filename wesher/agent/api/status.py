@@ -17,14 +17,15 @@ from dataclasses import asdict
 from ipaddress import ip_address
 from typing import Any, Final
 
-from privhelper.certificates import get_prefix_length
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.owner import get_prefix_length
+from privhelper.protocol import Peer
 from wesher.agent.tunnels.session import HelperSession
 from wesher.faults import Fault, read_fault
 from wesher.host.bind_address import is_private
 from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.mesh.traversal.attempts import RelayReason
 from wesher.swim.io import Endpoint, make_endpoint

@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from privhelper.addressing import Network
-from privhelper.certificates import get_prefix_length
-from privhelper.policy import AcceptedSubnet
+from privhelper.options import AcceptedSubnet
+from privhelper.owner import get_prefix_length
 from privhelper.protocol import Peer
 from wesher.host.clock import monotonic
 from wesher.mesh.gateways import SUSPICION_DELAY_S, Gateway, GatewayLiveness, get_network_bits, rank_gateways

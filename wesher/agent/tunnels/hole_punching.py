@@ -15,14 +15,15 @@ from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Final
 
-from privhelper.policy import is_nat_endpoint
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.protocol import Peer
+from privhelper.rules import is_nat_endpoint
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.path_monitor import PathMonitor
 from wesher.agent.waiting import wait_for_event
 from wesher.host.addresses import find_ipv6_sender, find_source_address, is_of_this_host
 from wesher.host.clock import monotonic
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.traversal import liveness
 from wesher.mesh.traversal.attempts import MAX_PAUSE_S, MIN_INTERVAL_S, PROBING_S, Attempt, RelayReason, Schedule
 from wesher.mesh.traversal.demand import Demand

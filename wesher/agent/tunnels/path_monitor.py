@@ -20,8 +20,8 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import is_nat_endpoint
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import is_nat_endpoint
 from wesher.agent.address.choice import is_same_link
 from wesher.agent.address.members import MemberAddresses
 from wesher.agent.local_node import LocalNode
@@ -34,6 +34,7 @@ from wesher.host.clock import monotonic
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import decode_or_none, is_hidden, read_overlay_addr
 from wesher.mesh.paths import Path, Paths, Reach, RelayPeer
+from wesher.mesh.peer_status import PeerStatus
 from wesher.options import DISCARD_PORT
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Member

@@ -1,26 +1,31 @@
 """The task that keeps the helper's peers in step with the membership.
 
-Changes are coalesced: a hundred joins that arrive while one set is being sent cause just one more set. The whole set is
-sent every time, so each one also repairs whatever was missed before. A slow helper delays peers, but never probes."""
+Changes are coalesced: a hundred joins that arrive while one set is being installed cause just one more. A slow helper
+delays peers, but never probes."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from errno import ESTALE
+from ipaddress import ip_network
 from math import inf
 from typing import Final
 
-from privhelper.policy import HostsVerdict, PeerVerdict, covers
-from privhelper.protocol import HostsResult, Op, Peer, PeerStatus
+from privhelper.addressing import Address, Network
+from privhelper.protocol import Op, Peer
+from privhelper.rules import HostsVerdict, PeerVerdict, covers
 from wesher.agent.events import LogRateLimit
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import schedule_first_packets
 from wesher.agent.tunnels.gateways import SubnetGateways
-from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
+from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused, NameReport
 from wesher.agent.tunnels.path_monitor import PathMonitor
+from wesher.agent.tunnels.peer_installer import PeerInstaller
 from wesher.agent.waiting import wait_for_event
 from wesher.faults import Fault, read_fault
 from wesher.host.clock import EPOCH_2020, monotonic, seconds_since_2020
@@ -28,7 +33,8 @@ from wesher.mesh.address_claims import MAX_HANDSHAKE_AGE_S
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import is_revoked, is_transient
 from wesher.mesh.new_names import NewNames
-from wesher.mesh.peer_selection import PeerSelection, Refusal, make_refusal, select_peers
+from wesher.mesh.peer_selection import PeerSelection, Refusal, find_double_names, make_refusal, select_peers
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.member import Member
 from wesher.swim.node import Node
@@ -45,6 +51,12 @@ CAPACITY_CHECK_INTERVAL_S: Final = 5.0
 MAX_NAME_WAIT_S: Final = 1.0
 """How long `read_status` waits for the helper to write a name."""
 
+AUDIT_INTERVAL_S: Final = 30.0
+"""How often WireGuard's peers are compared with ours, since it reports no changes, and refused peers are retried."""
+
+MAX_OVERLAPS: Final = 8
+"""The most networks that are reported for overlapping the mesh. A stranger on the LAN can advertise thousands."""
+
 log = logging.getLogger("agent")
 
 
@@ -54,7 +66,7 @@ class PeerSync:
     active_peers    the peers that the helper has accepted, by name
     refused         the members that got no tunnel, or no line in the hosts file
     failures        the requests that the helper couldn't carry out
-    hosts_result    whether the hosts file was written, or None before the first attempt
+    names           the names that the helper holds or has refused
     paths           chooses each peer's endpoint
     gateways        chooses the gateway for each accepted subnet"""
 
@@ -71,11 +83,12 @@ class PeerSync:
         self.active_peers: dict[str, Peer] = dict(local_node.session.active_peers)
         self.refused: tuple[Refusal, ...] = ()
         self.failures: tuple[HelperRefused, ...] = ()
-        self.hosts_result: HostsResult | None = None
+        self.names: dict[str, NameReport] = {}
         self.synced = asyncio.Event()  # set when a whole set has been applied for the first time
         self.paths = PathMonitor(node, local_node, helper, gossip, known_nodes, self.request_sync)
         self.gateways = gateways
         self._helper = helper
+        self._installer = PeerInstaller(helper, local_node.session, self.paths.reopen)
         self._node = node
         self._local_node = local_node
         self._known_nodes = known_nodes
@@ -98,21 +111,30 @@ class PeerSync:
         self._log_limit = LogRateLimit()
         self._changed = asyncio.Event()
         self._changed.set()
+        self._helper_changed = asyncio.Event()
+        self._helper_changed.set()
+        self._audit_at = monotonic() + AUDIT_INTERVAL_S
+        self._is_hosts_file_replaced = False
+        self._forgotten_names: set[str] = set()  # which the helper is still to release
+        self._lans: Sequence[Network] = ()
 
     @property
     def problems(self) -> list[str]:
-        """The encoded faults from the last attempt to set the peers and write the hosts file."""
+        """The encoded faults from the last attempt to set the peers and write the hosts file, and for the networks
+        from DHCP or a router that cover peers' addresses."""
         found = [
             Fault.HOSTS_NOT_WRITTEN.encode(failure.errno)
             if failure.op is Op.WRITE_HOSTS
             else Fault.KERNEL_REFUSED.encode(failure.op.name.lower(), failure.errno)
             for failure in self.failures
         ]
-        if self.hosts_result is HostsResult.REPLACED:
+        pinned = self._local_node.session.pinned
+        if self._is_hosts_file_replaced:
             found.append(Fault.HOSTS_REPLACED.encode())
-        elif self.hosts_result is HostsResult.DISABLED:  # it is only asked if it is supposed to write names
+        if pinned.etc_hosts and not pinned.has_hosts_file:
             found.append(Fault.HOSTS_NOT_OPENED.encode())
-        return found
+        overlaps = _select_occupied(self._lans, [peer.overlay_addr for peer in self.active_peers.values()])
+        return found + [Fault.NETWORK_OVERLAPS.encode(network) for network in overlaps[:MAX_OVERLAPS]]
 
     @property
     def retained(self) -> list[Peer]:
@@ -121,12 +143,28 @@ class PeerSync:
         return [peer for peer in self._retained_peers if peer.public_key in active]
 
     def request_sync(self, *, resend: bool = False) -> None:
-        """Wake the task to choose the peers again. With `resend`, it sends the set even if it hasn't changed, as is
-        needed after the helper has repaired something."""
+        """Wake the task to choose the peers again. With `resend`, it installs them even if the choice is the same."""
         if resend:
             self._last_applied = None
             self._resend_count += 1
         self._changed.set()
+
+    def on_helper_changed(self) -> None:
+        """Find out which peers the helper has dropped by itself, and whether its verdicts have changed."""
+        self._helper_changed.set()
+
+    def on_interface_repaired(self) -> None:
+        self.paths.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
+        self._audit_at = -inf
+        self._helper_changed.set()
+        self.request_sync(resend=True)
+
+    def release_name(self, name: str) -> None:
+        """Have the helper release a forgotten node's name once it has no tunnel. It does so only without an owner."""
+        is_written = name in self.active_peers or name in self.names or not self.synced.is_set()
+        if is_written and not self._local_node.session.pinned.owners:
+            self._forgotten_names.add(name)
+        self.request_sync(resend=name in self._forgotten_names)
 
     def on_member_suspected(self, member: Member) -> None:
         """Test the member's tunnel, and choose again if it may be one of this node's relays or gateways."""
@@ -143,6 +181,31 @@ class PeerSync:
                 await self._sync()
             if not self._changed.is_set():
                 self._names_written.set()
+
+    async def watch_helper(self) -> None:
+        """Install the peers again whenever the helper or WireGuard no longer has them as we left them, until cancelled.
+        Other programs' changes are undone once per AUDIT_INTERVAL_S, or as often as the helper's own repairs."""
+        while True:
+            await wait_for_event(self._helper_changed, max(0.0, self._audit_at - monotonic()))
+            self._helper_changed.clear()
+            async with self.paths.lock:
+                with suppress(HelperRefused):
+                    if await self._look_for_differences():
+                        self.request_sync(resend=True)
+
+    async def _look_for_differences(self) -> bool:
+        """Return whether installing the same peers again might have a different outcome."""
+        is_audit_due = monotonic() >= self._audit_at
+        if is_audit_due:
+            self._audit_at = monotonic() + AUDIT_INTERVAL_S
+        self._lans = await self._helper.read_lans()
+        differences = (
+            await self._installer.notice_drops(),
+            is_audit_due and await self._installer.audit(),
+            await self._helper.read_names() != self.names,
+            any(refusal.peer_reason for refusal in self._helper_refusals),
+        )
+        return any(differences)
 
     async def watch_first_handshakes(self) -> None:
         """Have each deferred name written as soon as its tunnel works, until cancelled."""
@@ -180,13 +243,15 @@ class PeerSync:
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
         if self._local_node.session.pinned.etc_hosts:
             peers = self._new_names.defer(peers, self._known_nodes.get, monotonic())
+            doubles = find_double_names(peers, self._local_node.session.pinned)
+            peers = tuple(replace(peer, is_name_deferred=True) if peer.name in doubles else peer for peer in peers)
         if peers != self._last_applied or any(peer.is_reset for peer in peers):
             self._last_applied, resend_count = None, self._resend_count
             await self._apply(peers)
             self.paths.setup_times_s.append(monotonic() - began_at)
             if not self.failures:
                 self.synced.set()
-                if resend_count == self._resend_count:  # otherwise the helper has repaired something meanwhile
+                if resend_count == self._resend_count:  # otherwise something has changed meanwhile
                     self._last_applied = peers
             else:
                 asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self.request_sync)
@@ -240,17 +305,18 @@ class PeerSync:
         }
 
     async def _apply(self, peers: Sequence[Peer]) -> None:
-        """Send the whole set to the helper, have it write the hosts file, and process its verdicts or `failures`."""
+        """Install the peers, have the helper write the hosts file, and process its verdicts or `failures`."""
         verdicts, failures = None, []
         try:
-            verdicts = await self._helper.set_peers(peers)
+            verdicts = await self._installer.install(peers)
         except HelperRefused as refusal:
             failures.append(refusal)
-        if self._local_node.session.pinned.etc_hosts:
-            try:
+        try:
+            await self._write_hosts()
+            if await self._release_forgotten_names():
                 await self._write_hosts()
-            except HelperRefused as refusal:
-                failures.append(refusal)
+        except HelperRefused as refusal:
+            failures.append(refusal)
         self.failures = tuple(failures)
         for failure in failures:
             log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
@@ -258,35 +324,56 @@ class PeerSync:
             self._process_verdicts(peers, verdicts)
 
     async def _write_hosts(self) -> None:
-        """Have the helper write the hosts file, record the result, and log once if the file was replaced."""
-        result = await self._helper.write_hosts()
-        if result is HostsResult.REPLACED and self.hosts_result is not result:
-            log.error("%s", Fault.HOSTS_REPLACED())
-        self.hosts_result = result
+        """Have the helper write the hosts file, read its verdicts on names, and log once if the file was replaced."""
+        try:
+            await self._helper.write_hosts()
+        except HelperRefused as refusal:
+            if refusal.errno != ESTALE:
+                raise
+            if not self._is_hosts_file_replaced:
+                log.error("%s", Fault.HOSTS_REPLACED())
+            self._is_hosts_file_replaced = True
+        else:
+            self._is_hosts_file_replaced = False
+        self.names = await self._helper.read_names()
 
-    def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[tuple[int, int]]) -> None:
-        """Record each peer's (peer, hosts) verdicts, schedule first packets, and resync if the refusals changed."""
+    async def _release_forgotten_names(self) -> bool:
+        """Return whether any were held. A node that has a tunnel again has come back, and keeps its name."""
+        forgotten, self._forgotten_names = self._forgotten_names, set()
+        keys = [self.names[name].public_key for name in sorted(forgotten) if name in self.names]
+        keys = [key for key in keys if not self._installer.is_active(key)]
+        for key in keys:
+            await self._helper.drop_peer(key, is_forgotten=True)
+        return bool(keys)
+
+    def _process_verdicts(self, peers: Sequence[Peer], verdicts: Sequence[PeerVerdict]) -> None:
+        """Record the verdicts on peers and names, schedule first packets, and resync if the refusals changed."""
         judged = list(zip(peers, verdicts, strict=True))
         before = {(peer.public_key, peer.overlay_addr) for peer in self.active_peers.values()}
-        self.active_peers = {peer.name: peer for peer, (verdict, _) in judged if verdict == PeerVerdict.ACCEPTED}
+        self.active_peers = {peer.name: peer for peer, verdict in judged if verdict is PeerVerdict.ACCEPTED}
         new = [peer for peer in self.active_peers.values() if (peer.public_key, peer.overlay_addr) not in before]
         reset = [peer for peer in self.active_peers.values() if peer.is_reset]
         schedule_first_packets(self._local_node, new, len(self.active_peers), reset)
         acceptable = (PeerVerdict.ACCEPTED, PeerVerdict.TOO_MANY)
-        rejected_names = {p.name for p, (v, _) in judged if v not in acceptable}
+        rejected_names = {p.name for p, v in judged if v not in acceptable}
         if rejected_names != self._rejected_names:
             self.request_sync()  # other members may take over as peers, gateways or relays
         self._rejected_names = frozenset(rejected_names)
-        self._helper_refusals = tuple(
-            self._explain_refusal(peer, verdict, hosts)
-            for peer, (verdict, hosts) in judged
-            if verdict != PeerVerdict.ACCEPTED or hosts not in (HostsVerdict.ACCEPTED, HostsVerdict.DISABLED)
-        )
+        doubles = find_double_names(peers, self._local_node.session.pinned)
+        refusals = (self._explain_refusal(peer, verdict, doubles) for peer, verdict in judged)
+        self._helper_refusals = tuple(filter(None, refusals))
 
-    def _explain_refusal(self, peer: Peer, verdict: int, hosts: int) -> Refusal:
-        """Turn the helper's verdicts into a Refusal. The helper reports an accepted subnet as a local network, so that
-        case is told apart here."""
-        found = make_refusal(peer.name, verdict, hosts)
+    def _explain_refusal(self, peer: Peer, verdict: PeerVerdict, doubles: Collection[str]) -> Refusal | None:
+        """Return why the peer has no tunnel or no name, or None if it has both. The helper reports an accepted subnet
+        as a local network, so that case is told apart here."""
+        if verdict is PeerVerdict.ACCEPTED:
+            if peer.is_name_deferred and peer.name in doubles:
+                return Refusal(peer.name, hosts_reason=Fault.HOSTS_DOUBLE.encode())
+            report = self.names.get(peer.name)
+            if report is None or report.verdict is HostsVerdict.HELD:
+                return None
+            return make_refusal(peer.name, report.verdict)
+        found = make_refusal(peer.name, verdict)
         accepted = [one.network for one in self.gateways.accepted]
         is_accepted = verdict == PeerVerdict.LOCAL_NETWORK and covers(accepted, peer.overlay_addr)
         return replace(found, peer_reason=Fault.IN_ACCEPTED_NETWORK.encode()) if is_accepted else found
@@ -305,3 +392,14 @@ class PeerSync:
 def _is_recent(last_handshake: int) -> bool:
     """Return whether a handshake, in Unix time, is recent. The clock may since have been set forward or back."""
     return abs(EPOCH_2020 + seconds_since_2020() - last_handshake) < MAX_HANDSHAKE_AGE_S
+
+
+def _select_occupied(networks: Collection[Network], addresses: Collection[Address]) -> list[Network]:
+    """Return the `networks` that contain one of `addresses`, widest first.
+
+    There may be thousands of each, so this looks up every address once per prefix length, not once per network.
+    """
+    occupied: set[Network] = set()
+    for length in {network.prefixlen for network in networks}:
+        occupied.update(ip_network((address, length), strict=False) for address in addresses)
+    return sorted((network for network in networks if network in occupied), key=lambda network: network.prefixlen)

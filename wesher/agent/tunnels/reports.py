@@ -12,8 +12,9 @@ from math import inf
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import AccessRule, select_access_rules
-from privhelper.protocol import LEARNED, Peer, PeerStatus
+from privhelper.options import Pinned
+from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import list_access_patterns
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
@@ -21,6 +22,7 @@ from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
 from wesher.agent.tunnels.peer_sync import PeerSync
 from wesher.faults import Fault
 from wesher.host.clock import monotonic
+from wesher.mesh.peer_status import PeerStatus
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.swim.view_query import make_handshake_reports
@@ -121,7 +123,7 @@ class TunnelReporter:
             is_tcp_open=is_tcp_open,
             source_ip=None if peer is None or tunnel is None else _find_unexpected_source(peer, tunnel),
             refusal=self._explain_missing_tunnel(name, is_known=member is not None),
-            open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned.allow, peer),
+            open_ports=None if peer is None else _list_open_ports(self._local_node.session.pinned, peer),
         )
 
     def _track_received_bytes(self, name: str, rx_bytes: int) -> bool:
@@ -150,10 +152,11 @@ class TunnelReporter:
         return "" if is_active else Fault.NO_TUNNEL_YET.encode()
 
 
-def _list_open_ports(rules: Sequence[AccessRule], peer: Peer) -> tuple[tuple[int, int], ...] | None:
-    """Return the ranges of ports that `rules` open to `peer`, or None if it may send anything."""
-    own = select_access_rules(rules, peer)
-    if not rules or any(not rule.ports for rule in own):
+def _list_open_ports(pinned: Pinned, peer: Peer) -> tuple[tuple[int, int], ...] | None:
+    """Return the ranges of ports that the access rules open to `peer`, or None if it may send anything."""
+    patterns = list_access_patterns(pinned, peer)
+    own = [rule for rule in pinned.allow if rule.pattern in patterns]
+    if not pinned.allow or any(not rule.ports for rule in own):
         return None
     return tuple(ports for rule in own for ports in rule.ports)
 

@@ -10,22 +10,22 @@ import os
 import socket
 from collections.abc import Collection
 from dataclasses import dataclass
-from errno import EADDRNOTAVAIL, EPROTONOSUPPORT
+from errno import EADDRNOTAVAIL
 from typing import Final
 
 from privhelper.addressing import Address
-from privhelper.policy import Policy
 from privhelper.protocol import Peer
 from wesher.agent.config import AgentConfig
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused, PinnedPolicy
 from wesher.host.clock import seconds_since_2020
 from wesher.mesh.metadata import AddressClaim
 from wesher.mesh.own_address import order_first_attempts, restore_address_claim
+from wesher.mesh.peer_selection import Policy
 from wesher.mesh.saved_state import SavedState
 from wesher.options import describe_value
 
 HELPER_WARNING_DELAY_S: Final = 5.0
-"""How long to wait for the reply to HELLO before logging a warning. The agent keeps waiting afterwards."""
+"""How long to wait for the helper's greeting before logging a warning. The agent keeps waiting afterwards."""
 
 log = logging.getLogger("agent")
 
@@ -46,6 +46,7 @@ class HelperSession:
     address: Address
     claim: AddressClaim
     active_peers: dict[str, Peer]
+    keys_on_device: frozenset[bytes] = frozenset()  # also those of the peers that the previous helper has left
 
     def build_policy(self, revoked: Collection[bytes]) -> Policy:
         """Return the helper's rules for peers, except for this host's own networks, which only the helper knows.
@@ -54,12 +55,13 @@ class HelperSession:
 
 
 async def open_session(config: AgentConfig, saved: SavedState, helper: HelperClient) -> HelperSession:
-    """Greet the helper, check its options, read its peers and set the address. Raises SessionError or HelperGone."""
-    pinned = await _send_hello(config, helper)
+    """Read the helper's options, check them, read its peers and set the address. Raises SessionError or HelperGone."""
+    pinned = await _read_greeting(config, helper)
     _check_options(config, pinned)
-    active_peers = {peer.name: peer for peer in await helper.read_active_peers()} if pinned.active_peer_count else {}
+    active_peers = {peer.name: peer for peer in await helper.read_active_peers()}
+    keys_on_device = frozenset(status.public_key for status in await helper.read_status())
     address, claim = await _set_own_address(config, saved, helper, pinned)
-    return HelperSession(pinned, address, claim, active_peers)
+    return HelperSession(pinned, address, claim, active_peers, keys_on_device)
 
 
 async def _set_own_address(
@@ -96,16 +98,16 @@ async def _set_own_address(
     )
 
 
-async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
-    """Return the reply to HELLO, logging a warning if it is slow. Raises SessionError or HelperGone."""
-    reply = asyncio.ensure_future(helper.hello())
+async def _read_greeting(config: AgentConfig, helper: HelperClient) -> PinnedPolicy:
+    """Return the helper's greeting, logging a warning if it is slow. Raises SessionError or HelperGone."""
+    reply = asyncio.ensure_future(helper.read_greeting())
     await asyncio.wait({reply}, timeout=HELPER_WARNING_DELAY_S)
     if not reply.done():  # the service manager may be holding the socket for a helper that keeps failing
         log.warning("the helper is not responding: it may be failing to start, or serving another agent; see its log")
     try:
         return await reply
-    except HelperRefused as refusal:
-        raise SessionError(_describe_hello_refusal(refusal, config)) from None
+    except HelperRefused:
+        raise SessionError("the helper is running a different version; restart wesher-privhelper") from None
     except HelperGone:
         if not config.has_separate_helper:
             raise
@@ -113,12 +115,6 @@ async def _send_hello(config: AgentConfig, helper: HelperClient) -> PinnedPolicy
             f"the helper closed the connection: it is stopping, or does not accept uid {os.getuid()}; "
             "check its log and its --agent-uid"
         ) from None
-
-
-def _describe_hello_refusal(refusal: HelperRefused, config: AgentConfig) -> str:
-    if refusal.errno == EPROTONOSUPPORT:
-        return "the helper is running a different version; restart wesher-privhelper"
-    return f"the helper cannot create interface {config.interface}: {refusal}; see its log"
 
 
 def _check_options(config: AgentConfig, pinned: PinnedPolicy) -> None:

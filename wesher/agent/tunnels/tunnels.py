@@ -90,6 +90,7 @@ class Tunnels:
         return [
             self.peer_sync.run(),
             self.peer_sync.watch_first_handshakes(),
+            self.peer_sync.watch_helper(),
             self.peer_sync.paths.run(),
             self.puncher.run(),
             *([self._rendezvous.run()] if self._rendezvous else []),
@@ -134,16 +135,11 @@ class Tunnels:
             self._rendezvous.on_message(message, source)
 
     def release(self, name: str) -> None:
-        """Stop keeping the tunnel to a missing node, because it isn't expected back."""
+        """Stop keeping the tunnel and the name of a missing node, because it isn't expected back."""
         self._retained.forget(name)
-        self.peer_sync.request_sync()
+        self.peer_sync.release_name(name)
 
     def on_host_moved(self) -> None:
         """Choose the paths again, because this host has a new address."""
         self.peer_sync.paths.reopen()
         self.peer_sync.request_sync()
-
-    def on_interface_repaired(self) -> None:
-        """Send all peers again, because the helper has repaired the interface."""
-        self.peer_sync.paths.reopen()  # if WireGuard was on another port meanwhile, the peers have learned that one
-        self.peer_sync.request_sync(resend=True)

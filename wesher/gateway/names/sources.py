@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.host_networks import read_addresses
 from privhelper.netlink import Netlink, connect
+from privhelper.rtnetlink import read_addresses
 from wesher.gateway.names.answers import Names, add_aliases, parse_hosts
 from wesher.host.files import read_text
 from wesher.host.running_helper import find_helper, list_hosts_files

@@ -23,11 +23,12 @@ from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Final
 
-from privhelper.access import DELETE_TABLE, commit, encode_table, encode_text, name_set, name_table
+from privhelper.access import DELETE_ELEMENTS, DELETE_TABLE, commit, encode_table, encode_text
 from privhelper.addressing import Network
 from privhelper.netlink import APPEND, CREATE, Change, Netlink, attribute, attributes, connect, nested
-from privhelper.policy import Pinned
+from privhelper.options import Pinned
 from privhelper.service_manager import ServiceManager
+from wesher.host.access_names import name_set, name_table
 from wesher.host.files import read_text
 from wesher.launcher.spawn import LaunchError
 from wesher.options import DISCARD_PORT
@@ -95,6 +96,13 @@ def open_access_table(
     return owner
 
 
+def empty_sets(owner: socket.socket, pinned: Pinned) -> None:
+    """Withdraw the rights that an earlier helper has granted, if none of its peers is left. Raises OSError."""
+    table = encode_table(name_table(pinned.interface))
+    names = {name_set(pinned, rule.pattern) for rule in pinned.allow}
+    commit(Netlink(owner), [Change(DELETE_ELEMENTS, table + encode_text(2, name)) for name in names])
+
+
 def choose_table_flags(*, has_store: bool) -> int:
     """Return the flags that make a table outlive the helper on this kernel, by trying them. Raises LaunchError."""
     table = encode_table(f"wesher-probe-{os.getpid()}")
@@ -126,7 +134,7 @@ def _delete_if_present(name: str, owner: socket.socket | None = None) -> None:
         if not _is_nftables_loaded():  # asking would load it
             return
         with closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
-            if any(netfilter.ask(_GET_TABLE, [encode_table(name)])):  # asking is much faster than a failed change
+            if netfilter.ask(_GET_TABLE, encode_table(name)):  # asking is much faster than a failed change
                 commit(netfilter if owner is None else Netlink(owner), [Change(DELETE_TABLE, encode_table(name))])
 
 

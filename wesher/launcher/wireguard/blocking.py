@@ -1,4 +1,5 @@
-"""Block the addresses that an earlier helper recorded in INTERFACE.blocked (privhelper/blocked_record.py).
+"""Block the addresses that an earlier helper recorded in INTERFACE.blocked (privhelper/record.py). Their names are in
+INTERFACE.names.
 
 Routes don't survive a reboot. Every helper therefore restores them when it starts, and wesher-block.service does so
 before the network comes up. The record is kept with the node key, out of the agent's reach.
@@ -7,17 +8,16 @@ before the network comes up. The record is kept with the node key, out of the ag
 from __future__ import annotations
 
 import os
-import socket
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
+from ipaddress import ip_address
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.blocked_record import BlockedRecord
-from privhelper.host_networks import Changes
-from privhelper.link import Link
-from privhelper.netlink import Netlink, connect
-from privhelper.policy import Pinned
+from privhelper.addressing import Address, Network
+from privhelper.netlink import Netlink
+from privhelper.options import Pinned
+from privhelper.record import BLOCKED_LINE_BYTES, Record
+from privhelper.routes import Routes
 from wesher import messages
 from wesher.host.files import sync_directory
 from wesher.host.users import Credentials, act_as
@@ -26,6 +26,7 @@ from wesher.launcher.spawn import LaunchError
 from wesher.launcher.wireguard.link import open_rtnetlink
 
 _SUFFIX: Final = ".blocked"
+_NAMES_SUFFIX: Final = ".names"
 _OPEN_FLAGS: Final = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 
 
@@ -38,13 +39,26 @@ def restore_blocks_and_open_record(routing: Netlink, pinned: Pinned, key_dir: st
         with act_as(helper):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
             sync_directory(key_dir)
-        addresses = [address for address in BlockedRecord(fd).addresses if address in pinned.overlay_net]
+        addresses = [address for address in _parse_addresses(fd) if address in pinned.overlay_net]
     except (LaunchError, OSError) as error:
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
         messages.warn(f"blocked addresses will be forgotten at the next reboot: {reason}")
         return None
-    with closing(connect(socket.NETLINK_ROUTE)) as unused:
-        _make_absent_link(routing, unused, pinned).restore_blocks(addresses)
+    _block_all(Routes(routing, pinned), addresses)
+    return fd
+
+
+def open_names_record(pinned: Pinned, key_dir: str, helper: Credentials) -> int | None:
+    """Return the file descriptor of the record of names, or None after a warning. Call this only if the record of
+    blocked addresses could be opened."""
+    path = locate_names_record(key_dir, pinned.interface)
+    try:
+        with act_as(helper):
+            fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
+            sync_directory(key_dir)
+    except OSError as error:
+        messages.warn(f"the names of absent nodes will be forgotten at the next start: {path}: {error.strerror}")
+        return None
     return fd
 
 
@@ -55,13 +69,13 @@ def block_at_boot(pinned: Pinned, key_dir: str, *, is_net_known: bool) -> None:
     The record may still have addresses of a former overlay net, which stay open. But if the net is only a guess, all
     are blocked, because the real one may be misspelled, or set in a drop-in.
     """
-    with closing(open_rtnetlink()) as routing, closing(connect(socket.NETLINK_ROUTE)) as unused:
-        link = _make_absent_link(routing, unused, pinned)
-        link.restore_blocks(pinned.accepted_subnets)
+    with closing(open_rtnetlink()) as routing:
+        routes = Routes(routing, pinned)
+        _block_all(routes, pinned.accepted_subnets)
         recorded = _read_recorded_addresses(_locate_record(key_dir, pinned.interface))
         inside = [address for address in recorded if address in pinned.overlay_net]
-        link.restore_blocks(inside if is_net_known else recorded)
-        link.place_rule()
+        _block_all(routes, inside if is_net_known else recorded)
+        routes.place_rule()
 
 
 def find_former_interface(key_dir: str, interface: str) -> str | None:
@@ -76,9 +90,14 @@ def find_former_interface(key_dir: str, interface: str) -> str | None:
 
 
 def erase_record(key_dir: str, interface: str) -> None:
-    """Delete the record, if there is one. No helper may be running. Raises OSError."""
-    with suppress(FileNotFoundError):
-        os.unlink(_locate_record(key_dir, interface))
+    """Delete the records of addresses and names, if there are any. No helper may be running. Raises OSError."""
+    for path in (locate_names_record(key_dir, interface), _locate_record(key_dir, interface)):
+        with suppress(FileNotFoundError):
+            os.unlink(path)
+
+
+def locate_names_record(key_dir: str, interface: str) -> str:
+    return f"{key_dir}/{interface}{_NAMES_SUFFIX}"
 
 
 def _locate_record(key_dir: str, interface: str) -> str:
@@ -87,10 +106,18 @@ def _locate_record(key_dir: str, interface: str) -> str:
 
 def _read_recorded_addresses(path: str) -> Collection[Address]:
     with suppress(FileNotFoundError), open(os.open(path, os.O_RDONLY | _OPEN_FLAGS), "rb") as file:
-        return BlockedRecord(file.fileno()).addresses
+        return _parse_addresses(file.fileno())
     return ()
 
 
-def _make_absent_link(routing: Netlink, notifications: socket.socket, pinned: Pinned) -> Link:
-    """Return a Link that is good for blocking only, which needs neither an interface nor notifications."""
-    return Link(routing, pinned, 0, Changes(notifications, routing, pinned.overlay_net, 0))
+def _parse_addresses(fd: int) -> list[Address]:
+    addresses = []
+    for line in Record(fd, BLOCKED_LINE_BYTES).saved:
+        with suppress(ValueError):  # a damaged line
+            addresses.append(ip_address(line.split()[0]))  # 1.0.0rc1 wrote a second word for some
+    return addresses
+
+
+def _block_all(routes: Routes, destinations: Iterable[Address | Network]) -> None:
+    for destination in destinations:
+        routes.block(destination, is_tunnelled=True)  # the previous helper's tunnels may still be there

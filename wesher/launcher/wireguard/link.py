@@ -18,16 +18,27 @@ from ipaddress import ip_address
 from typing import Final
 
 from privhelper.addressing import Address, derive
-from privhelper.host_networks import ALIAS, LINK, HostLink, HostNetworks, read_links
-from privhelper.link import RULE_PRIORITY
+from privhelper.host_networks import ALIAS, HostNetworks
 from privhelper.netlink import FAMILY, Netlink, attribute, attributes, connect, unpack_int
-from privhelper.policy import Pinned
-from privhelper.protocol import Backend
-from privhelper.routes import GET_ROUTE, GET_RULE, ROUTE, RTA_DST, RTA_OIF, RTA_PRIORITY, RTA_TABLE
-from privhelper.wireguard_kernel import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, read_device
-from privhelper.wireguard_userspace import UserspaceDevice, parse_fields, split_sections
+from privhelper.options import Pinned
+from privhelper.routes import RULE_PRIORITY
+from privhelper.rtnetlink import (
+    DELETE_LINK,
+    GET_ROUTE,
+    GET_RULE,
+    LINK,
+    ROUTE,
+    RTA_DST,
+    RTA_OIF,
+    RTA_PRIORITY,
+    RTA_TABLE,
+    HostLink,
+    read_links,
+)
+from privhelper.wireguard import LISTEN_PORT, PEERS, PRIVATE_KEY, PUBLIC_KEY, UserspaceDevice, read_device
 from wesher.faults import Fault
 from wesher.host.processes import list_processes
+from wesher.host.wireguard import Backend
 
 WIREGUARD: Final = "wireguard"
 TUN: Final = "tun"
@@ -38,7 +49,6 @@ UAPI_DIRECTORY: Final = "/run/wireguard"
 RESOLVER_FILES: Final = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
 """The files that list this host's resolvers. The first may list only systemd-resolved's stub."""
 
-_DELETE_LINK: Final = 17  # RTM_DELLINK
 _NETLINK_GENERIC: Final = 16  # NETLINK_GENERIC
 _CONTROLLER: Final = 16  # GENL_ID_CTRL, the family that lists all others
 _GET_FAMILY: Final = 3  # CTRL_CMD_GETFAMILY
@@ -94,14 +104,14 @@ def delete_stale_link(routing: Netlink, name: str, is_stale_without_alias: Calla
 
 
 def delete_link(routing: Netlink, index: int) -> None:
-    routing.change(_DELETE_LINK, LINK.pack(0, 0, index, 0, 0))
+    routing.change(DELETE_LINK, LINK.pack(0, 0, index, 0, 0))
 
 
 def find_wireguard_family() -> int | None:
     """Return WireGuard's generic netlink family, or None if the kernel has none. Asking loads the kernel module."""
     request = _GENERIC_HEADER.pack(_GET_FAMILY, 1) + attribute(_FAMILY_NAME, WIREGUARD.encode("ascii") + b"\0")
     with closing(open_generic_netlink()) as generic:
-        (answer,) = generic.ask(_CONTROLLER, [request])
+        answer = generic.ask(_CONTROLLER, request)
     return None if answer is None else unpack_int(attributes(answer, _GENERIC_HEADER.size)[_FAMILY_ID])
 
 
@@ -194,8 +204,8 @@ def parse_resolv_conf(resolv_conf: str) -> Sequence[Address]:
 
 def read_userspace_device(uapi: socket.socket, pinned: Pinned) -> tuple[int, bytes]:
     """Return the port and the private key (b"" for none) of the wireguard-go behind `uapi`. Raises OSError."""
-    own = parse_fields(split_sections(UserspaceDevice(uapi, pinned).exchange("get=1\n\n"))[0])
-    return int(own.get("listen_port", "0")), bytes.fromhex(own.get("private_key", ""))
+    own, _ = UserspaceDevice(uapi, pinned).read_sections()
+    return int(own.get(b"listen_port", b"0")), bytes.fromhex(own.get(b"private_key", b"").decode("ascii"))
 
 
 def locate_uapi_socket(interface: str) -> str:
@@ -247,7 +257,7 @@ def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> lis
     header = ROUTE.pack(family, length, 0, 0, 0, 0, 0, 0, _WITH_TABLE)
     with closing(open_rtnetlink()) as routing:
         link = find_link(routing, interface)
-        answers = routing.ask(GET_ROUTE, [header + attribute(RTA_DST, address.packed) for address in overlay_addrs])
+        answers = [routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed)) for address in overlay_addrs]
         rules = routing.dump(GET_RULE, ROUTE.pack(family, *bytes(7), 0), lambda body: attributes(body, ROUTE.size))
     routes = [attributes(answer, ROUTE.size) for answer in answers if answer is not None]
     diverted = [route for route in routes if link is not None and unpack_int(route.get(RTA_OIF, b"")) != link.index]

@@ -19,11 +19,11 @@ from nacl.public import PrivateKey
 from pyroute2 import IPRoute, NetlinkError, WireGuard
 
 from privhelper.host_networks import ALIAS
-from privhelper.policy import Pinned
-from privhelper.protocol import Backend
-from privhelper.routes import MAIN_TABLE
-from privhelper.wireguard_userspace import UserspaceDevice
+from privhelper.options import Pinned
+from privhelper.rtnetlink import MAIN_TABLE
+from privhelper.wireguard import UserspaceDevice
 from wesher.faults import Fault
+from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard.link import WIREGUARD, WireGuardLink, read_userspace_device
 
 _NO_LINK_LOCAL_ADDRESS: Final = {"attrs": [("AF_INET6", {"attrs": [("IFLA_INET6_ADDR_GEN_MODE", 1)]})]}
@@ -70,7 +70,9 @@ def take_over_userspace_link(
         private, public = _make_key_pair(node_key)
         index = configure_link(routing, pinned)
         empty_link(routing, index)
-        UserspaceDevice(uapi, pinned).reset(private)
+        device = UserspaceDevice(uapi, pinned)
+        device.clear()
+        device.exchange("set=1", f"private_key={private.hex()}", f"listen_port={pinned.wireguard_port}")
         routing.link("set", index=index, state="up")
     return WireGuardLink(Backend.USERSPACE, index, public, uapi=uapi, keep=keep)
 

@@ -12,14 +12,17 @@ tc (see tc-bpf(8)), so it survives a firewall reload and disappears with the int
 
 from __future__ import annotations
 
+import errno
 import socket
 import struct
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from privhelper.addressing import MAX_ATTEMPT
 from privhelper.netlink import CREATE, REPLACE, Netlink, attribute, nested, u32
-from privhelper.policy import Pinned, own_address
+from privhelper.options import Pinned
+from privhelper.rules import own_address
 
 # <linux/rtnetlink.h>, <linux/pkt_sched.h> and <linux/pkt_cls.h>
 _TCMSG: Final = struct.Struct("=4xiIII")  # interface, handle, parent, info
@@ -62,7 +65,7 @@ class _Field(NamedTuple):
 
 def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
     """Attach the filter to the interface with the index `link`, if the kernel has sch_ingress and cls_bpf. A
-    refusal is no reason to stay out of the mesh: the helper's periodic check also breaks a loop, only later."""
+    refusal is no reason to stay out of the mesh: the agent's periodic audit also breaks a loop, only later."""
     program = _compile(pinned)
     options = nested(
         _TCA_OPTIONS,
@@ -72,8 +75,9 @@ def attach_loop_filter(routing: Netlink, pinned: Pinned, link: int) -> None:
     )
     qdisc = _TCMSG.pack(link, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + attribute(_TCA_KIND, b"clsact\0")
     position = _TCMSG.pack(link, _HANDLE, _INGRESS_HOOK, _PRIORITY << 16 | socket.htons(_ETH_P_ALL))
-    routing.attempt(_RTM_NEWQDISC, [qdisc], CREATE)
-    routing.attempt(_RTM_NEWTFILTER, [position + attribute(_TCA_KIND, b"bpf\0") + options], CREATE | REPLACE)
+    with suppress(OSError):
+        routing.change(_RTM_NEWQDISC, qdisc, CREATE, harmless=(errno.EEXIST,))
+        routing.change(_RTM_NEWTFILTER, position + attribute(_TCA_KIND, b"bpf\0") + options, CREATE | REPLACE)
 
 
 def _compile(pinned: Pinned) -> list[bytes]:

@@ -18,7 +18,8 @@ from collections.abc import Iterable
 from ipaddress import ip_network
 
 from privhelper.addressing import Network
-from privhelper.policy import Pinned, Surroundings, own_address, possible_addresses
+from privhelper.options import Pinned
+from privhelper.rules import Surroundings, own_address, possible_addresses
 
 
 class OverlayConflict(Exception):

@@ -6,7 +6,6 @@ gets SIGTERM first. One that was killed has also left its names in the hosts fil
 
 from __future__ import annotations
 
-import errno
 import os
 import select
 import signal
@@ -14,11 +13,12 @@ import time
 from contextlib import closing, suppress
 from typing import Final
 
-from privhelper import routes
-from privhelper.addressing import Network
-from privhelper.host_networks import ALIAS
-from privhelper.netlink import Netlink, attribute, attributes, raise_for_errno, u32
-from privhelper.policy import Pinned
+from privhelper import routes, rtnetlink
+from privhelper.addressing import Address, Network
+from privhelper.host_networks import ALIAS, DIRECT_METRIC, instance_number, unpack_instance
+from privhelper.hosts import make_banner
+from privhelper.netlink import Netlink, attribute, attributes, u32, unpack_int
+from privhelper.options import Pinned
 from privhelper.sandbox import NET_ADMIN
 from wesher.host.running_helper import find_helper, list_hosts_files
 from wesher.host.syscalls import open_pidfd, signal_pidfd
@@ -82,7 +82,7 @@ def _clear_names(interface: str) -> None:
     pinned = parse_arguments([f"--interface={interface}"], os.environ).pinned
     for path in dict.fromkeys((*list_hosts_files(interface), pinned.hosts_file)):
         try:
-            remove_names(path, pinned)
+            remove_names(path, make_banner(interface))
         except OSError as error:
             raise UnblockError(
                 f"cannot remove the nodes' names from {path}: {error.strerror}; their addresses stay blocked until you "
@@ -109,9 +109,9 @@ def _read_leftovers(interface: str) -> tuple[list[bytes], list[bytes]]:
 def unblock_addresses(routing: Netlink, interface: str, *, kept: Pinned | None = None) -> None:
     """Unblock the addresses and subnets of the instance with `interface`, and remove its direct routes and routing
     rule. The overlay net and the accepted subnets of `kept` are left alone. Raises OSError."""
-    _delete(routing, routes.DELETE_ROUTE, _read_direct_routes(routing, interface, kept))
-    _delete(routing, routes.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
-    _delete(routing, routes.DELETE_RULE, _read_own_rules(routing, interface, kept))
+    _delete(routing, rtnetlink.DELETE_ROUTE, _read_direct_routes(routing, interface, kept))
+    _delete(routing, rtnetlink.DELETE_ROUTE, _read_blocking_routes(routing, interface, kept))
+    _delete(routing, rtnetlink.DELETE_RULE, _read_own_rules(routing, interface, kept))
 
 
 def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
@@ -119,24 +119,44 @@ def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
     helper may have left them along with its link. Raises OSError."""
 
     def select_stale(body: bytes) -> bytes | None:
-        subnet = routes.tunnelled_subnet(body, link)
+        subnet = _get_tunnelled_subnet(body, link)
         return None if subnet is None or subnet in pinned.accepted_subnets else body
 
-    _delete(routing, routes.DELETE_ROUTE, routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale))
+    _delete(routing, rtnetlink.DELETE_ROUTE, routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, select_stale))
 
 
 def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
     """Delete routes or rules. The kernel's own descriptions of them are valid requests for that."""
-    for code in routing.attempt(kind, bodies):
-        if code not in (errno.ESRCH, errno.ENOENT):  # gone already
-            raise_for_errno(code)
+    for body in bodies:
+        routing.change(kind, body, harmless=routes.ALREADY_GONE)
+
+
+def _get_tunnelled_subnet(body: bytes, link: int) -> Network | None:
+    """Return the subnet if `body` is the tunnel route of one through `link`, or else None."""
+    if attribute(rtnetlink.RTA_PRIORITY, u32(routes.SUBNET_TUNNEL_METRIC)) not in body:  # a router has a million routes
+        return None
+    if unpack_int(attributes(body, rtnetlink.ROUTE.size).get(rtnetlink.RTA_OIF, b"")) != link:
+        return None
+    return rtnetlink.destination(body)
+
+
+def _get_blocked_destination(body: bytes, interface: str) -> Address | Network | None:
+    """Return the address or subnet if `body` is a blocking route of the instance with `interface`, or else None."""
+    if rtnetlink.route_type(body) != rtnetlink.UNREACHABLE:
+        return None
+    route = attributes(body, rtnetlink.ROUTE.size)
+    if unpack_instance(route) != instance_number(interface):
+        return None
+    if unpack_int(route.get(rtnetlink.RTA_PRIORITY, b"")) == routes.SUBNET_BLOCKING_METRIC:
+        return rtnetlink.destination(body)
+    return rtnetlink.destination(body).network_address
 
 
 def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
     """Return the netlink messages of the routes that block addresses for `interface`, except those within `kept`."""
 
     def select_stale(body: bytes) -> bytes | None:
-        blocked = routes.blocked_destination(body, interface)
+        blocked = _get_blocked_destination(body, interface)
         if blocked is None:
             return None
         if kept is None:
@@ -145,29 +165,29 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
             return None if blocked in kept.accepted_subnets else body
         return None if blocked in kept.overlay_net else body
 
-    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale)
+    return routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, select_stale)
 
 
 def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
-    metric = attribute(routes.RTA_PRIORITY, u32(routes.DIRECT_METRIC))
+    metric = attribute(rtnetlink.RTA_PRIORITY, u32(DIRECT_METRIC))
 
     def select_stale(body: bytes) -> bytes | None:
         if metric not in body:  # not parsed: a router has a million routes
             return None
-        is_own = routes.unpack_instance(attributes(body, routes.ROUTE.size)) == routes.instance_number(interface)
-        return body if is_own and (kept is None or routes.destination(body) not in kept.accepted_subnets) else None
+        is_own = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
+        return body if is_own and (kept is None or rtnetlink.destination(body) not in kept.accepted_subnets) else None
 
-    return routing.dump(routes.GET_ROUTE, routes.EVERYTHING, select_stale)
+    return routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, select_stale)
 
 
 def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
     def select_stale(body: bytes) -> bytes | None:
         if not routes.is_own_rule(body, interface):
             return None
-        is_kept = kept is not None and routes.destination(body) == kept.overlay_net
+        is_kept = kept is not None and rtnetlink.destination(body) == kept.overlay_net
         return None if is_kept else body
 
-    return routing.dump(routes.GET_RULE, routes.EVERYTHING, select_stale)
+    return routing.dump(rtnetlink.GET_RULE, rtnetlink.EVERYTHING, select_stale)
 
 
 # --- the process -----------------------------------------------------------------------------------------------------

@@ -10,17 +10,19 @@ from typing import Any
 
 import pytest
 
-from privhelper.certificates import PROOF
-from privhelper.protocol import Backend, Peer, PeerStatus
+from privhelper.owner import PROOF
+from privhelper.protocol import Peer
 from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
 from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER
 from wesher.agent.api import status as report
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
+from wesher.host.wireguard import Backend
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.mesh.traversal.attempts import RelayReason
 from wesher.swim.member import Member

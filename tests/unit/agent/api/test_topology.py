@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.protocol import Peer
 from tests.unit.agent.known_members import make_node_with_members
 from tests.unit.swim.single_node import sealed
 from tests.unit.swim.virtual_network import START, endpoint
@@ -20,6 +20,7 @@ from wesher.agent.api.topology import MAX_CONCURRENT_QUERIES, TopologyQuery
 from wesher.agent.tunnels import reports
 from wesher.agent.tunnels.helper_client import HelperGone
 from wesher.agent.tunnels.reports import TunnelReporter, TunnelStatusCache
+from wesher.mesh.peer_status import PeerStatus
 from wesher.swim.event import ViewQueryFinished
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node

@@ -7,12 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import Peer, PeerStatus
+from privhelper.protocol import Peer
 from tests.unit.agent.fake_local_node import make_session
 from tests.unit.swim.single_node import alive, discard_output, make_node_with, sealed, take_messages
 from tests.unit.swim.virtual_network import START, endpoint
 from wesher.agent.tunnels import go_sessions
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
+from wesher.mesh.peer_status import PeerStatus
 from wesher.swim.event import LocalNodeUpdated
 from wesher.wire.messages import IndirectPing
 

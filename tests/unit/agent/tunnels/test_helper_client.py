@@ -11,17 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import (
-    MAX_MESSAGE,
-    MAX_PART,
-    MAX_SIGNED_PART,
-    VERSION,
-    Event,
-    HostsResult,
-    Op,
-    PeerStatus,
-    encode_event,
-)
+from privhelper.protocol import MAX_MESSAGE, MAX_PART, MAX_SIGNED_PART, VERSION, Event, HostsResult, Op, encode_event
 from tests.lab import bound
 from tests.lab.helper_protocol import (
     Bye,
@@ -42,6 +32,7 @@ from tests.lab.helper_side import decode_request, encode_reply
 from tests.unit.privhelper import helper_with_fakes as real
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
 from wesher.agent.tunnels.session import SessionError, open_session
+from wesher.mesh.peer_status import PeerStatus
 
 ADDRESS = OwnAddress(IPv4Address("10.1.2.3"))
 IDLE_TURNS = 20

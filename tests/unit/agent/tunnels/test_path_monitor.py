@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import PeerStatus
 from tests.unit.mesh.members import POLICY, hide, member, metadata
 from tests.unit.swim.single_node import make_node_with, sealed
 from tests.unit.swim.virtual_network import START, endpoint
@@ -17,6 +16,7 @@ from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.metadata import RELAY_FLAG, AddressClaim
 from wesher.mesh.paths import HIGHER_KEY_DELAY_S
 from wesher.mesh.peer_selection import select_peers
+from wesher.mesh.peer_status import PeerStatus
 from wesher.swim.member import Member
 from wesher.wire.messages import Suspect
 

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from privhelper.policy import HostsVerdict, PeerVerdict, Pinned
-from privhelper.protocol import Backend, HostsResult, Op, Peer, PeerStatus
+from privhelper.options import Pinned
+from privhelper.protocol import HostsResult, Op, Peer
+from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.unit.agent.relay_packets import make_initiation, new_index
 from tests.unit.mesh.members import POLICY, hide, member
 from wesher.agent.relay.forwarding import PacketRelay
@@ -22,8 +23,10 @@ from wesher.agent.tunnels import peer_sync
 from wesher.agent.tunnels.gateways import SubnetGateways
 from wesher.agent.tunnels.helper_client import HelperRefused, PinnedPolicy
 from wesher.agent.tunnels.peer_sync import PeerSync
+from wesher.host.wireguard import Backend
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.peer_selection import Refusal, select_peers
+from wesher.mesh.peer_status import PeerStatus
 from wesher.mesh.retention import RetainedPeers
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member

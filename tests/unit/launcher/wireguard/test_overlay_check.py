@@ -10,7 +10,8 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from privhelper.addressing import derive, is_edge
-from privhelper.policy import Pinned, Surroundings, possible_addresses
+from privhelper.options import Pinned
+from privhelper.rules import Surroundings, possible_addresses
 from tests.unit.privhelper.helper_with_fakes import NET, PINNED
 from wesher.launcher.wireguard.overlay_check import OverlayConflict, check_overlay
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from privhelper.addressing import derive
-from privhelper.host_networks import HostAddress, HostLink, HostNetworks
+from privhelper.host_networks import HostNetworks
+from privhelper.rtnetlink import HostAddress, HostLink
 from tests.unit.privhelper.helper_with_fakes import PINNED
 from wesher.launcher.wireguard.link import is_stale_go_link
 

@@ -8,9 +8,17 @@ There are three kinds of statement, told apart by their first byte:
 
 A certificate is signed either by an owner, or by a token key that an owner has signed for a prefix of the peer's name.
 The peer's record already has its name, WireGuard key and address, so `Peer.certificate` holds only the rest (`Proof`).
+
+An owner signs with `ssh-keygen -Y sign`, whose signature covers more than the statement (PROTOCOL.sshsig in OpenSSH):
+
+    "SSHSIG" | namespace | "" | "sha512" | SHA-512 of the statement       each string preceded by its length, u32
+
+The namespace contains the overlay net, so a signature for one mesh isn't valid in another mesh of the same owner, as
+long as their nets differ. PyNaCl is imported on first use, so that a mesh without an owner doesn't load it.
 """
 
 import struct
+from functools import lru_cache
 from typing import Final, NamedTuple, Self
 
 from privhelper.addressing import Address, Network, is_derived
@@ -74,8 +82,35 @@ def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
     )
 
 
+@lru_cache(maxsize=8192)  # twice as many as there can be peers
 def is_signed(signers: tuple[bytes, ...], net: Network, statement: bytes, signature: bytes) -> bool:
     """Return whether one of the public Ed25519 keys `signers` has signed `statement` for the mesh with `net`."""
-    from privhelper import signatures  # noqa: PLC0415 - a mesh without an owner doesn't load PyNaCl
+    from nacl.bindings import crypto_sign_open  # noqa: PLC0415
+    from nacl.exceptions import CryptoError  # noqa: PLC0415
 
-    return signatures.is_signed(signers, net, statement, signature)
+    message = wrap_statement(net, statement)
+    for signer in signers:
+        try:
+            crypto_sign_open(signature + message, signer)
+        except CryptoError:
+            continue
+        return True
+    return False
+
+
+def wrap_statement(net: Network, statement: bytes) -> bytes:
+    """Return the bytes that a signature of `statement` covers."""
+    from nacl.bindings import crypto_hash_sha512  # noqa: PLC0415
+
+    strings = (make_namespace(net).encode("ascii"), b"", b"sha512", crypto_hash_sha512(statement))
+    return b"SSHSIG" + b"".join(len(string).to_bytes(4, "big") + string for string in strings)
+
+
+def make_namespace(net: Network) -> str:
+    """Return the namespace for `ssh-keygen -Y sign -n`, in a mesh with this overlay net."""
+    return f"wesher {net}"
+
+
+def load_library() -> None:
+    """Import PyNaCl now, because a sandbox allows no imports later."""
+    import nacl.bindings  # noqa: F401, PLC0415

@@ -1,0 +1,361 @@
+"""What each request changes on this host, and the check that keeps the host safe whatever the agent does.
+
+An address is *blocked* before it gets a tunnel or becomes this node's own: from then on, its packets go through a
+tunnel or nowhere (routes.py). No request unblocks it. Only time and the administrator do:
+
+    - it has had no tunnel for BLOCKED_FOR_S, or the administrator has configured a network that covers it (`check`)
+    - the administrator stops a helper that was started by hand (`shut_down`), or leaves the mesh
+"""
+
+import errno
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from privhelper import protocol, rules
+from privhelper.addressing import Address, Network
+from privhelper.names import Names
+from privhelper.options import Pinned
+from privhelper.owner import is_signed, revocation_statement
+from privhelper.peer_table import PeerTable
+from privhelper.protocol import LEARNED, Op, Peer, Topic, Violation
+from privhelper.rules import PeerVerdict, Surroundings
+
+if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
+    from privhelper.access import AccessSets
+    from privhelper.host_networks import Host
+    from privhelper.record import Record, RevokedKeys
+    from privhelper.routes import Routes
+    from privhelper.wireguard import Device
+
+BLOCKED_FOR_S: Final = 3 * 86400.0
+"""How long an address stays blocked after it has lost its tunnel. By then, programs have forgotten it."""
+
+MAX_BLOCKED: Final = 1 << 16
+"""The limit on blocked addresses, which take about 500 bytes each. An honest mesh doesn't go through that many in three
+days. Approved nodes are exempt, so that invented ones can't lock them out."""
+
+
+@dataclass(eq=False)
+class Mesh:
+    """This node's address, peers and names. It serves all agents, one after another.
+
+    Methods raise OSError if a change is refused. Each makes its changes in an order that is safe to break off.
+    """
+
+    pinned: Pinned
+    public_key: bytes
+    greeting: bytes = field(repr=False)
+    clock: Callable[[], float]  # monotonic, in seconds
+    host: "Host"
+    routes: "Routes"
+    device: "Device"
+    access: "AccessSets | None"  # None without --allow
+    names: Names
+    revoked: "RevokedKeys"
+    record: "Record"  # of the blocked addresses, for the next boot
+    blocked: dict[Address, float]  # when each last had a tunnel, counted from our start at the earliest
+    unconfirmed: dict[bytes, Address | None]
+    """The peers that WireGuard may have although we haven't accepted them, with their addresses, by public key. They
+    were inherited from the previous helper, or their SET_PEER has failed halfway."""
+    confirm_by: float  # when `check` stops waiting for an agent to set the inherited peers again
+
+    address: Address | None = None
+    peers: PeerTable = field(default_factory=PeerTable)
+    is_down: bool = False
+    has_news: bool = False  # the agent should be sent Event.CHANGED; the server resets this
+    failure_count: int = 0  # each may have left routes behind, which repairs.py then looks for
+    _endpoints: dict[bytes, Address] = field(default_factory=dict)  # the last that we gave WireGuard, by public key
+    _snapshot: bytes = field(default=b"", repr=False)
+    _is_link_deleted: bool = False
+
+    # --- the requests
+
+    def handle(self, op: Op, arguments: tuple[object, ...]) -> bytes:
+        """Carry out a decoded request, and return its result. Raises Violation."""
+        if self.is_down:
+            raise Violation("request after BYE")
+        handlers: dict[Op, Callable[..., bytes | None]] = {
+            Op.READ: self.read,
+            Op.SET_ADDR: lambda attempt: self.set_address(attempt).packed,
+            Op.SET_PEER: lambda peer: bytes([self.set_peer(peer)]),
+            Op.DROP_PEER: self.drop_peer,
+            Op.WRITE_HOSTS: self.write_hosts,
+            Op.REVOKE: self.revoke,
+            Op.BYE: self.take_down,
+        }
+        try:
+            return handlers[op](*arguments) or b""
+        except OSError:
+            self.failure_count += 1
+            raise
+
+    def read(self, topic: int, offset: int) -> bytes:
+        if offset == 0:
+            self._snapshot = self._describe(Topic(topic))
+        return self._snapshot[offset : offset + protocol.CHUNK_BYTES]
+
+    def set_address(self, attempt: int) -> Address:
+        """Give this node the overlay address for `attempt`, in place of any peer that has it or uses it as an endpoint.
+        Raises OSError (EADDRNOTAVAIL) if this host can't use it."""
+        address = rules.own_address(self.pinned, attempt)
+        # Taking an approved node's address would release its name, which the agent must not be able to do.
+        is_reserved = self.pinned.address is None and self.names.is_approved(address)
+        if is_reserved or address not in rules.possible_addresses(self.pinned, self.host.surroundings()):
+            raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
+        self._block(address)
+        self.names.vacate(address)
+        self.routes.assign(address)
+        former, self.address = self.address, address
+        if former is not None and former != address:
+            self._block(former)  # its three days begin now
+            self._drop_refused()
+        return address
+
+    def set_peer(self, peer: Peer) -> PeerVerdict:
+        """Give `peer` a tunnel, in place of its rivals (peer_table.py). If it is refused, its key loses any tunnel."""
+        if self.address is None:
+            raise Violation("peer before address")
+        key, address = peer.public_key, peer.overlay_addr
+        allowed_ips = rules.list_allowed_ips(self.pinned, peer)
+        rivals = self.peers.find_rivals(peer)
+        verdict = self._judge(peer) or self._judge_room(peer, rivals)
+        if verdict is not PeerVerdict.ACCEPTED:
+            if self._is_on_device(key):
+                self._drop(key)
+            return verdict
+        self._drop_unasked(rivals)
+
+        patterns = rules.list_access_patterns(self.pinned, peer)
+        self._block(address)
+        self.names.vacate(address, except_for=peer.name)
+        self.routes.add_tunnel(address)
+        if self.access is not None:  # an address loses its old rights before another peer can send from it
+            self.access.withdraw(address, except_for=patterns)
+        former_address = self._set_on_device(peer, allowed_ips)
+        self.names.claim(peer)
+        if self.access is not None:
+            self.access.grant(address, patterns)
+        self.release_address(former_address)
+        return verdict
+
+    def drop_peer(self, key: bytes, is_forgotten: bool = False) -> None:
+        """Remove the peer with `key`, even if another program has added it. Its name is held (names.py), unless the
+        node `is_forgotten` and the mesh has no owner: there, the agent could impersonate the node anyway."""
+        self._drop(key)
+        if is_forgotten and not self.pinned.owners:
+            self.names.release(*(address for address, entry in self.names.entries.items() if key in entry.keys))
+
+    def write_hosts(self) -> None:
+        """Drop the inherited peers, since the agent has now set all that it wants, and write the names."""
+        self._drop_unasked(self.unconfirmed)
+        self._write_names()
+
+    def revoke(self, key: bytes, signature: bytes) -> None:
+        """Refuse `key` from now on, even after a restart. Raises OSError (EBADMSG) unless an owner has signed that.
+
+        If the kernel refuses to remove the tunnel, the key is still saved, and `check` tries again. If the disk is
+        full, the tunnel is still removed, and the next call saves the key.
+        """
+        if not is_signed(self.pinned.owners, self.pinned.overlay_net, revocation_statement(key), signature):
+            raise OSError(errno.EBADMSG, "no owner has signed this revocation")
+        try:
+            if key not in self.revoked.keys:
+                self.revoked.add(key, signature)
+                self.confirm_by = self.clock()  # we can't tell which tokens admitted the inherited peers
+                self._drop_refused()
+                with suppress(OSError):  # `check` tries again
+                    self._write_names()
+        finally:
+            self.revoked.save()
+
+    def take_down(self) -> None:
+        """Remove the peers, the key and the link. Addresses stay blocked, and names are held. The access rules go last,
+        and only if nothing has failed."""
+        self.is_down = True
+        if self._is_link_deleted:
+            return
+        try_all(self.save, self.device.clear, lambda: self.routes.delete_link(self.blocked))
+        self._is_link_deleted = True
+        self.peers = PeerTable()
+        if self.access is not None:
+            with suppress(OSError):  # without tunnels, the table does no harm
+                self.access.delete_table()
+
+    # --- what happens without the agent
+
+    def check(self) -> None:
+        """Drop the peers that the rules now refuse, and let names and blocked addresses expire."""
+        try:
+            try_all(self._drop_refused, self._expire)
+        except OSError:
+            self.failure_count += 1
+            raise
+
+    def shut_down(self, *, keeps_names: bool, unblocks: bool) -> None:
+        """Finish a stop that the administrator has asked for, after `take_down`. A name must never point to an open
+        address, so only a service that blocks the recorded addresses at boot `keeps_names` in the hosts file."""
+        steps: list[Callable[[], None]] = [partial(self._close_hosts_file, keeps_names=keeps_names)]
+        if unblocks:  # the record of the addresses stays, so that the next start blocks them again
+            self.names.release(*self.names.entries)
+            steps += [self.save, lambda: self.routes.unblock_all(self.blocked, self.host.read_own_routes().direct)]
+        try_all(*steps)
+
+    def save(self) -> None:
+        """Write the records for the next helper. A name must not survive a power cut that its address doesn't."""
+        self.record.save(set(map(str, self.blocked)))
+        self.names.save()
+
+    # --- the steps that those have in common
+
+    def _describe(self, topic: Topic) -> bytes:
+        match topic:
+            case Topic.GREETING:
+                return self.greeting
+            case Topic.PEERS:
+                return b"".join(map(protocol.encode_peer, self.peers.by_key.values()))
+            case Topic.COUNTERS:
+                reading = self.device.read()
+                return reading.peers if reading.has_key else b""
+            case Topic.NAMES:
+                return self.names.report
+            case Topic.LANS:
+                around = self.host.surroundings()
+                return " ".join(map(str, around.lans + around.doubtful)).encode("ascii")
+
+    def _judge(self, peer: Peer) -> PeerVerdict:
+        address, endpoint = peer.overlay_addr, peer.endpoint
+        verdict = rules.judge_peer(
+            self.pinned, peer, own_key=self.public_key, own_address=self.address, revoked=self.revoked.keys
+        )
+        if verdict is not PeerVerdict.ACCEPTED:
+            return verdict
+        if rules.is_local_address(self.host.surroundings(), address, is_blocked=address in self.blocked):
+            return PeerVerdict.LOCAL_NETWORK
+        if not rules.may_use_endpoint(peer, self.peers.by_address.get(endpoint)):
+            return PeerVerdict.ENDPOINT_OVERLAY
+        if peer.relay_port or endpoint == LEARNED:
+            return PeerVerdict.ACCEPTED
+        return self.host.judge_route(endpoint)
+
+    def _judge_room(self, peer: Peer, rivals: set[bytes]) -> PeerVerdict:
+        others = len(self.peers.by_key) - len(rivals) - (peer.public_key in self.peers.by_key)
+        can_block = len(self.blocked) < MAX_BLOCKED or peer.overlay_addr in self.blocked
+        has_room = others < self.pinned.max_peers and (can_block or rules.is_approved(self.pinned, peer))
+        return PeerVerdict.ACCEPTED if has_room else PeerVerdict.TOO_MANY
+
+    def _is_on_device(self, key: bytes) -> bool:
+        return key in self.peers.by_key or key in self.unconfirmed
+
+    def _block(self, address: Address) -> None:
+        if address not in self.blocked:
+            self.routes.block(address)
+        self.blocked[address] = self.clock()
+
+    def _set_on_device(self, peer: Peer, allowed_ips: list[Network]) -> Address | None:
+        """Add or update the peer in WireGuard and in our books, and return the address that its key had before."""
+        key = peer.public_key
+        has_endpoint = peer.keeps_endpoint and self._is_on_device(key) and not peer.is_reset
+        sets_endpoint = peer.endpoint != LEARNED and not has_endpoint
+        former_address = self._forget(key)
+        self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer
+        if peer.is_reset:
+            self.device.remove_peer(key)  # the only way to drop a session
+        self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
+        del self.unconfirmed[key]
+        self.peers.add(peer)
+        if sets_endpoint:
+            self._endpoints[key] = peer.endpoint
+        return former_address
+
+    def _drop(self, key: bytes) -> None:
+        self.device.remove_peer(key)
+        self._endpoints.pop(key, None)
+        self.release_address(self._forget(key))
+
+    def _drop_unasked(self, keys: Iterable[bytes]) -> None:
+        drops = [partial(self._drop, key) for key in keys]
+        self.has_news |= bool(drops)
+        try_all(*drops)
+
+    def _drop_refused(self) -> None:
+        """Judge all peers again. The relayed ones come last, because they go with their relays."""
+
+        def drop(*, is_relayed: bool) -> None:
+            peers = [peer for peer in self.peers.by_key.values() if bool(peer.relay_port) == is_relayed]
+            self._drop_unasked(peer.public_key for peer in peers if self._judge(peer) is not PeerVerdict.ACCEPTED)
+
+        overdue = list(self.unconfirmed) if self.clock() >= self.confirm_by else []
+        try_all(lambda: self._drop_unasked(overdue), partial(drop, is_relayed=False), partial(drop, is_relayed=True))
+
+    def _forget(self, key: bytes) -> Address | None:
+        """Take the peer with `key` off our books, and return its address."""
+        peer = self.peers.by_key.get(key)
+        if peer is None:
+            return self.unconfirmed.pop(key, None)
+        self.peers.remove(peer)
+        self.blocked[peer.overlay_addr] = self.clock()
+        return peer.overlay_addr
+
+    def release_address(self, address: Address | None) -> None:
+        """Take the access rights and the tunnel route from `address`, unless a peer has it. The route goes last, so
+        that repairs.py can tell if this has failed."""
+        if address is None or address in self.peers.by_address:
+            return
+        if self.access is not None:
+            self.access.withdraw(address)
+        self.routes.remove_tunnel(address)
+
+    def _write_names(self) -> None:
+        """Release the names that are no longer to be held, and write the others."""
+        around = self.host.surroundings()
+        idle_s = {}
+        for address in self.names.entries.keys() - self.peers.by_address.keys():
+            if address in self.blocked and address not in around.taken and not self._is_needless(address, around):
+                idle_s[address] = self.clock() - self.blocked[address]
+            else:
+                self.names.release(address)
+        self.names.expire(idle_s, self.revoked.keys)
+        self.save()
+        self.names.write(held=idle_s.keys())
+
+    def _close_hosts_file(self, *, keeps_names: bool) -> None:
+        hosts = self.names.hosts
+        if hosts is not None and not keeps_names:
+            hosts.write({}, at_exit=True)
+        elif hosts is not None and not hosts.is_replaced():
+            self.names.release(*(address for address in self.names.entries if str(address) not in self.record.saved))
+            self.names.write(held=(), at_exit=True)
+
+    def _expire(self) -> None:
+        """Write the names, and then unblock the addresses that no longer need it."""
+        if self.unconfirmed:  # their names and addresses stay until they are set again or dropped
+            return
+        around = self.host.surroundings()
+        # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
+        in_use = {self.address, *self.peers.by_address, *self._endpoints.values()}
+        needless = [address for address in self.blocked.keys() - in_use if self._is_needless(address, around)]
+        report = self.names.report
+        with suppress(OSError):  # stale lines are disabled even so, and the agent learns of it from WRITE_HOSTS
+            self._write_names()
+        self.has_news |= self.names.report != report
+        for address in needless:
+            self.routes.unblock(address)
+            del self.blocked[address]
+
+    def _is_needless(self, address: Address, around: Surroundings) -> bool:
+        return self.clock() - self.blocked[address] > BLOCKED_FOR_S or rules.covers(around.networks, address)
+
+
+def try_all(*steps: Callable[[], object]) -> None:
+    """Run every step, and only then raise the first OSError."""
+    errors = []
+    for step in steps:
+        try:
+            step()
+        except OSError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]

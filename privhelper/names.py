@@ -1,0 +1,136 @@
+"""How long a name stays in the hosts file. Programs connect by name, and once a line is gone they ask the DNS instead,
+and talk to whatever it answers, unencrypted. So a name is *held* after its node has lost its tunnel, until:
+
+    - an owner revokes the node or its token
+    - it has been without a tunnel for as long as HELD_FOR_S says
+    - more than --max-peers names are held; approved nodes stay first, and then the most recent
+    - root releases it, by erasing its line in the record
+    - another node takes its name or its address, or the address is unblocked
+    - the agent reports the node as forgotten, which counts only in a mesh without an owner (`Mesh.drop_peer`)
+"""
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from enum import StrEnum, auto
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from privhelper import rules
+from privhelper.addressing import Address
+from privhelper.options import Pinned
+from privhelper.owner import list_revocable_keys
+from privhelper.protocol import NAME, Peer
+from privhelper.rules import HostsVerdict
+
+if TYPE_CHECKING:  # not at run time, so that this module imports nothing that does I/O
+    from privhelper.hosts import HostsFile
+    from privhelper.record import Record
+
+
+class Admission(StrEnum):
+    """How a node got into the mesh, with the most trusted first."""
+
+    APPROVED = auto()  # an owner has signed its certificate
+    UNSIGNED = auto()  # it needs none
+    TOKEN = auto()  # a token has signed it. Such nodes come and go, and the cloud reuses their names
+
+
+HELD_FOR_S: Final = {Admission.APPROVED: 3 * 86400.0, Admission.UNSIGNED: 3 * 86400.0, Admission.TOKEN: 600.0}
+
+
+class Entry(NamedTuple):
+    name: str  # the node's
+    admission: Admission
+    keys: tuple[bytes, ...]  # its public key, and that of its token if it has one
+    hosts_name: str
+    verdict: HostsVerdict  # on the name by itself
+    line: str  # in the record
+
+
+class Names:
+    """At most one name for each address that has or had a tunnel. `hosts` is None if there is no file to write."""
+
+    def __init__(self, pinned: Pinned, hosts: "HostsFile | None", record: "Record") -> None:
+        self.hosts = hosts
+        self.entries: dict[Address, Entry] = {}
+        self.report = b""  # for Topic.NAMES
+        self._pinned = pinned
+        self._record = record
+        self._address_of: dict[str, Address] = {}  # by hosts name, in lower case
+        for line in sorted(filter(str.isascii, record.saved)):
+            with suppress(ValueError):  # a damaged line
+                address, name, admission, key, *token_key = line.split()
+                self._add(ip_address(address), name, Admission(admission), *map(bytes.fromhex, (key, *token_key)))
+
+    def is_approved(self, address: Address) -> bool:
+        return address in self.entries and self.entries[address].admission is Admission.APPROVED
+
+    def vacate(self, address: Address, *, except_for: str = "") -> None:
+        """Make sure that no name but `except_for` points to `address`, before a node gets it. The file changes at once,
+        because the agent may never send WRITE_HOSTS."""
+        entry = self.entries.get(address)
+        if self.hosts is not None and (entry is None or entry.name != except_for):
+            self.release(address)
+            with suppress(OSError):  # a broken hosts file must not stop the tunnels
+                self.hosts.disable(address, except_for=rules.add_suffix(self._pinned, except_for))
+
+    def claim(self, peer: Peer) -> None:
+        """Give an accepted peer its name. Only a name that is new can be deferred, or that would release a held one."""
+        holder = self._address_of.get(rules.add_suffix(self._pinned, peer.name).lower())
+        is_new = holder is None or self.entries[holder].name != peer.name
+        if self.hosts is None or (peer.is_name_deferred and is_new):
+            return
+        if rules.needs_certificate(self._pinned, peer.name):
+            admission = Admission.APPROVED if rules.is_approved(self._pinned, peer) else Admission.TOKEN
+            self._add(peer.overlay_addr, peer.name, admission, *list_revocable_keys(peer.public_key, peer.certificate))
+        else:  # nothing has checked what its certificate says about a token
+            self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
+
+    def release(self, *addresses: Address) -> None:
+        for address in self.entries.keys() & addresses:
+            del self._address_of[self.entries.pop(address).hosts_name.lower()]
+
+    def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
+        """Release the held names whose time has come. `idle_s` says how long each has been without a tunnel."""
+
+        def may_stay(address: Address) -> bool:
+            entry = self.entries[address]
+            is_revoked = any(key in revoked for key in entry.keys)
+            is_valid = entry.verdict is HostsVerdict.ACCEPTED
+            return is_valid and not is_revoked and idle_s[address] <= HELD_FOR_S[entry.admission]
+
+        def rank(address: Address) -> tuple[int, float]:
+            return list(Admission).index(self.entries[address].admission), idle_s[address]
+
+        staying = sorted(filter(may_stay, idle_s), key=rank)[: self._pinned.max_peers]
+        self.release(*idle_s.keys() - staying)
+
+    def write(self, *, held: Collection[Address], at_exit: bool = False) -> None:
+        """Make the acceptable names our only lines. A name that the operator uses gets its line back once they stop.
+        Raises OSError."""
+        if self.hosts is None:
+            return
+        taken = self.hosts.read_taken_names()
+        lines, report = {}, []
+        for address, entry in self.entries.items():
+            verdict = entry.verdict or (HostsVerdict.TAKEN if entry.hosts_name.lower() in taken else None)
+            if verdict is None:
+                lines[address] = entry.hosts_name
+            if verdict is not None or address in held:
+                report.append(NAME.pack(entry.keys[0], entry.name.encode("ascii"), verdict or HostsVerdict.HELD))
+        self.report = b"".join(report)
+        self.hosts.write(lines, at_exit=at_exit)
+
+    def save(self) -> None:
+        """Release the names that root has erased from the record, and record the others."""
+        with suppress(OSError):
+            erased = self._record.saved - self._record.read()
+            self.release(*(address for address, entry in self.entries.items() if entry.line in erased))
+        self._record.save({entry.line for entry in self.entries.values()})
+
+    def _add(self, address: Address, name: str, admission: Admission, *keys: bytes) -> None:
+        hosts_name = rules.add_suffix(self._pinned, name)
+        self.release(address, self._address_of.get(hosts_name.lower(), address))
+        line = " ".join((str(address), name, admission, *(key.hex() for key in keys)))
+        self.entries[address] = Entry(name, admission, keys, hosts_name, rules.judge_name(self._pinned, name), line)
+        self._address_of[hosts_name.lower()] = address

@@ -1,0 +1,65 @@
+"""The options that the administrator *pinned* before the agent started. No request can change any of them."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from typing import Any, NamedTuple
+
+from privhelper.addressing import Address, Network
+
+
+class AcceptedSubnet(NamedTuple):
+    """A subnet of --accept-routes. Only nodes whose names match `gateways` may route to it (`rules.matches_name`)."""
+
+    network: Network
+    gateways: Sequence[str] = ()
+
+
+class AccessRule(NamedTuple):
+    """A rule of --allow. Nodes whose names match `pattern` (`rules.matches_name`) may connect to `ports`, which are
+    ranges of TCP and UDP ports, each as its first and last. Without any, they may send everything."""
+
+    pattern: str
+    ports: tuple[tuple[int, int], ...] = ()
+
+    def covers(self, port: int) -> bool:
+        return not self.ports or any(first <= port <= last for first, last in self.ports)
+
+
+@dataclass(frozen=True, slots=True)
+class Pinned:
+    node_name: str
+    overlay_net: Network
+    interface: str
+    wireguard_port: int
+    mtu: int
+    max_peers: int
+    keepalive: int  # seconds between keepalive packets to an idle peer; 0 for none
+    etc_hosts: bool
+    hosts_file: str = ""
+    hosts_suffix: str = ""
+    static_addresses: bool = False  # nodes may have addresses that aren't derived from their names
+    address: Address | None = None  # this node's overlay address, if --address is set; it requires `static_addresses`
+    owners: tuple[bytes, ...] = ()  # their public Ed25519 keys; without an owner, no peer needs a certificate
+    unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
+    accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways
+    allow: tuple[AccessRule, ...] = ()  # without any, nothing that comes from a tunnel is filtered
+
+    @property
+    def accepted_subnets(self) -> list[Network]:
+        """The subnets of --accept-routes, without the names of their gateways."""
+        return [subnet.network for subnet in self.accept_routes]
+
+
+def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
+    """Given `Pinned` as parsed JSON, return its fields with their real types. Other keys are passed through."""
+    return values | {
+        "overlay_net": ip_network(values["overlay_net"]),
+        "address": None if values["address"] is None else ip_address(values["address"]),
+        "owners": tuple(map(bytes.fromhex, values["owners"])),
+        "unsigned": tuple(values["unsigned"]),
+        "accept_routes": tuple(
+            AcceptedSubnet(ip_network(subnet), tuple(gateways)) for subnet, gateways in values["accept_routes"]
+        ),
+        "allow": tuple(AccessRule(pattern, tuple(map(tuple, ports))) for pattern, ports in values["allow"]),
+    }

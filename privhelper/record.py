@@ -1,0 +1,87 @@
+"""What the helper keeps on disk for its successors: the blocked addresses, their names, and the revoked keys.
+
+The launcher has opened the files. The sandbox doesn't allow replacing one, so they are updated in place.
+"""
+
+import errno
+import os
+from collections.abc import Callable, Collection, Set
+from itertools import chain, count
+from typing import Final
+
+BLOCKED_LINE_BYTES: Final = 64  # an address
+NAMES_LINE_BYTES: Final = 256  # an address, a name, an `Admission` (names.py), and one or two keys in hex
+MAX_LINES: Final = 1 << 17
+
+
+class Record:
+    """A set of lines in the file `fd`, which is None if it couldn't be opened. Reading raises OSError.
+
+    Lines are padded to `line_bytes`, which divides a disk sector. A power cut may lose the latest change, but can't
+    damage another line.
+    """
+
+    def __init__(self, fd: int | None, line_bytes: int, warn: Callable[[str], None] = lambda _: None) -> None:
+        self._fd = fd
+        self._line_bytes = line_bytes
+        self._warn = warn
+        self._has_failed = False
+        self.saved = self.read()
+        """The lines that we know to be on disk."""
+
+    def read(self) -> set[str]:
+        return set(self._read_slots()) - {""}
+
+    def save(self, lines: Set[str]) -> None:
+        """Make `lines` the file's content, and wait until it is on disk. A full disk must not stop the tunnels, so a
+        failure is only reported to `warn`, and once."""
+        if self._fd is None or (lines == self.saved and not self._has_failed):
+            return
+        try:
+            self._write(self._fd, lines)
+        except OSError as error:
+            if not self._has_failed:
+                self._warn(f"cannot record the blocked addresses and their names for the next boot: {error.strerror}")
+            self._has_failed = True
+            self.saved &= lines
+        else:
+            self._has_failed = False
+            self.saved = set(lines)
+
+    def _write(self, fd: int, lines: Set[str]) -> None:
+        slots = self._read_slots()
+        free = [number for number, line in enumerate(slots) if line not in lines]
+        changes = {number: "" for number in free if slots[number]}
+        changes.update(zip(chain(free, count(len(slots))), sorted(lines - set(slots)), strict=False))
+        for number, line in sorted(changes.items()):
+            padded = line.ljust(self._line_bytes - 1).encode("ascii") + b"\n"
+            if number >= MAX_LINES or os.pwrite(fd, padded, number * self._line_bytes) < len(padded):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        os.fdatasync(fd)
+
+    def _read_slots(self) -> list[str]:
+        if self._fd is None:
+            return []
+        size = self._line_bytes
+        content = os.pread(self._fd, min(os.fstat(self._fd).st_size // size, MAX_LINES) * size, 0)
+        return [content[at : at + size].decode("ascii", "replace").strip() for at in range(0, len(content), size)]
+
+
+class RevokedKeys:
+    """The public keys of the nodes and tokens that an owner has revoked. `fd` appends to their file, synchronously;
+    without an owner, there is none."""
+
+    def __init__(self, keys: Collection[bytes], fd: int | None) -> None:
+        self.keys = set(keys)
+        self._fd = fd
+        self._unsaved = b""
+
+    def add(self, key: bytes, signature: bytes) -> None:
+        """Add a new key, with the signature that the next launcher will verify."""
+        self.keys.add(key)
+        self._unsaved += f"{key.hex()} {signature.hex()}\n".encode("ascii")
+
+    def save(self) -> None:
+        """Raises OSError. A disk that is filling up takes only a part, and the next call writes the rest."""
+        while self._unsaved and self._fd is not None:
+            self._unsaved = self._unsaved[os.write(self._fd, self._unsaved) :]

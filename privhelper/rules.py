@@ -1,0 +1,283 @@
+"""Which peers get a tunnel, and which names a line in the hosts file. Nothing here does I/O or keeps state.
+
+A refusal is not a `Violation`, because a hostile node can provoke one through an honest agent. The agent applies the
+same rules before it asks, as far as it can without seeing the host's networks.
+"""
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from enum import IntEnum
+from ipaddress import IPv6Network, ip_network
+from typing import Final
+
+from privhelper.addressing import MAX_ATTEMPT, Address, Network, derive, is_derived, is_edge
+from privhelper.options import Pinned
+from privhelper.owner import get_prefix_length, is_certified, list_revocable_keys
+from privhelper.protocol import LEARNED, Peer, Violation
+
+
+class PeerVerdict(IntEnum):
+    """Whether a peer gets its tunnel and route, or why not. The numbers are part of the helper protocol."""
+
+    ACCEPTED = 0
+    OUTSIDE_NET = 1  # its overlay address is outside the overlay net
+    OWN_ADDRESS = 2  # its overlay address is this node's
+    NOT_DERIVED = 3  # its overlay address isn't derived from its name
+    LOCAL_NETWORK = 4  # its overlay address is in use on this host, or in one of the host's networks
+    ENDPOINT_CLASS = 5  # its endpoint isn't a unicast address of another host, or can't be a NAT's
+    ENDPOINT_LOCAL = 6  # its endpoint is an address of this host
+    ENDPOINT_OVERLAY = 7  # its endpoint is a node's overlay address, or its relay can't be one
+    OWN_KEY = 8  # its public key is this node's
+    WEAK_KEY = 9  # its public key has a low order, or isn't in canonical form
+    TOO_MANY = 10  # it would exceed --max-peers, or the limit on blocked addresses
+    ENDPOINT_TUNNELLED = 11  # the route to its endpoint goes through the mesh's own interface
+    NOT_SIGNED = 12  # no owner has approved it
+    REVOKED = 13  # an owner has revoked its key, or the token that admitted it
+
+
+class HostsVerdict(IntEnum):
+    """Whether a name gets its line in the hosts file, or why not. The numbers are part of the protocol too."""
+
+    ACCEPTED = 0
+    HELD = 1  # it keeps its line, although its node has no tunnel (names.py)
+    NOT_A_HOST_NAME = 2
+    ADDRESS_LITERAL = 3  # it could be read as an IP address
+    RESERVED = 4  # it has a special meaning, like `localhost`
+    OWN_NAME = 5  # it is this node's
+    TAKEN = 6  # it is in one of the operator's lines, or is this host's
+    OTHER_DOMAIN = 7
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """The networks and addresses of this host that concern the overlay. No network is wider than the overlay net."""
+
+    networks: tuple[Network, ...] = ()  # configured by the administrator: routes, their gateways, and addresses
+    taken: frozenset[Address] = frozenset()  # routed or used by other instances of wesher
+    needed: frozenset[Address] = frozenset()  # not configured, but in use: own addresses, gateways and resolvers
+    lans: tuple[Network, ...] = ()  # learned from DHCP or a router, not configured by the administrator
+    doubtful: tuple[Network, ...] = ()  # the same, but too wide to be trusted (host_networks.py)
+    addresses: frozenset[Address] = frozenset()  # this host's own, in any network
+
+
+# --- peers -----------------------------------------------------------------------------------------------------------
+
+_PRIME: Final = 2**255 - 19
+_LOW_ORDER: Final = (
+    0,
+    1,
+    _PRIME - 1,
+    _PRIME,
+    _PRIME + 1,
+    0x00B8495F16056286FDB1329CEB8D09DA6AC49FF1FAE35616AEB8413B7C7AEBE0,
+    0x57119FD0DD4E22D8868E1C58C45C44045BEF839C55B1D0B1248C50A3BC959C5F,
+)
+"""Public keys whose shared secret is the same for every private key (RFC 7748 section 6.1; the seven encodings below
+2**255 that Curve25519's small subgroup has). Anybody could read the traffic to a peer with such a key."""
+
+
+def judge_peer(
+    pinned: Pinned, peer: Peer, *, own_key: bytes, own_address: Address | None, revoked: Collection[bytes]
+) -> PeerVerdict:
+    """Return the first reason to refuse `peer` that depends neither on the host's networks nor on other peers.
+    `revoked` holds the keys of the nodes and tokens that an owner has revoked."""
+    address, endpoint, net = peer.overlay_addr, peer.endpoint, pinned.overlay_net
+    if any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
+        return PeerVerdict.REVOKED
+    if needs_certificate(pinned, peer.name) and not is_certified(pinned.owners, net, peer):
+        return PeerVerdict.NOT_SIGNED
+    fits_name = pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
+    has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
+    refusals = (
+        (PeerVerdict.ENDPOINT_CLASS, endpoint != LEARNED and not is_foreign_unicast(endpoint)),
+        (PeerVerdict.ENDPOINT_CLASS, peer.nat_port and not is_nat_endpoint(pinned, endpoint, peer.nat_port)),
+        (PeerVerdict.OUTSIDE_NET, address not in net),
+        (PeerVerdict.OWN_ADDRESS, address == own_address),
+        (PeerVerdict.NOT_DERIVED, not fits_name),
+        (PeerVerdict.ENDPOINT_OVERLAY, endpoint in (own_address, address)),
+        (PeerVerdict.OWN_KEY, peer.public_key == own_key),
+        (PeerVerdict.WEAK_KEY, has_top_bit or is_low_order(peer.public_key)),
+    )
+    return next((verdict for verdict, applies in refusals if applies), PeerVerdict.ACCEPTED)
+
+
+def needs_certificate(pinned: Pinned, name: str) -> bool:
+    """Return whether a node with this name is admitted only after an owner has approved it."""
+    return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
+
+
+def is_approved(pinned: Pinned, peer: Peer) -> bool:
+    """Return whether an owner has signed the certificate of the accepted `peer` in person, and not through a token."""
+    return needs_certificate(pinned, peer.name) and not get_prefix_length(peer)
+
+
+def is_low_order(public_key: bytes) -> bool:
+    """Return whether everybody knows the shared secret for `public_key`. Like X25519, this ignores the top bit."""
+    return int.from_bytes(public_key, "little") % 2**255 in _LOW_ORDER
+
+
+def list_allowed_ips(pinned: Pinned, peer: Peer) -> list[Network]:
+    """Return what WireGuard may send to `peer` and accept from it: its overlay address, and the accepted subnets for
+    which it is the gateway. Raises Violation if it may not be."""
+    if peer.subnets >> len(pinned.accept_routes):
+        raise Violation("subnet not accepted")
+    subnets = [subnet for bit, subnet in enumerate(pinned.accept_routes) if peer.subnets & (1 << bit)]
+    if not all(matches_name(subnet.gateways, peer.name, get_prefix_length(peer)) for subnet in subnets):
+        raise Violation("subnet not accepted")
+    return [ip_network(peer.overlay_addr.packed), *(subnet.network for subnet in subnets)]
+
+
+def list_access_patterns(pinned: Pinned, peer: Peer) -> set[str]:
+    """Return the patterns of --allow whose rights the accepted `peer` has."""
+    return {rule.pattern for rule in pinned.allow if matches_name([rule.pattern], peer.name, get_prefix_length(peer))}
+
+
+def matches_name(patterns: Collection[str], name: str, prefix_length: int = 0) -> bool:
+    """Return whether `name` matches one of `patterns`, or there are none. Case is ignored, and `*` matches any text.
+
+    A token-admitted node chooses all but the first `prefix_length` characters of its name. The chosen part counts only
+    for patterns that start with the token's prefix; otherwise a token for `web-*` could obtain whatever `*-admin`
+    allows.
+    """
+    if not patterns:
+        return True
+    prefix = name[:prefix_length].lower()
+    for pattern in patterns:
+        expression = ".*".join(re.escape(literal) for literal in pattern.split("*"))
+        vouched = name if pattern.lower().startswith(prefix) else prefix + "\0"  # only a * matches the NUL
+        if re.fullmatch(expression, vouched, re.IGNORECASE):
+            return True
+    return False
+
+
+# --- overlay addresses -----------------------------------------------------------------------------------------------
+
+
+def is_local_address(around: Surroundings, address: Address, *, is_blocked: bool) -> bool:
+    """Return whether `address` belongs to this host or its networks, so that no peer may have it. A stranger can
+    advertise any LAN, so those don't count against an address that has had a tunnel, and so `is_blocked`."""
+    if address in around.taken or address in around.needed or address in around.addresses:
+        return True
+    return covers(around.networks, address) or (not is_blocked and covers(around.lans, address))
+
+
+def own_address(pinned: Pinned, attempt: int) -> Address:
+    """Return this node's overlay address: the pinned one if there is one, or else the one derived for `attempt`."""
+    if pinned.address is not None:
+        return pinned.address
+    return derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
+
+
+def possible_addresses(pinned: Pinned, around: Surroundings) -> Collection[Address]:
+    """Return the overlay addresses that this node may take. Those in `around.lans` are only a last resort."""
+    candidates = {own_address(pinned, attempt) for attempt in range(MAX_ATTEMPT + 1)} - around.needed
+    free = {ip for ip in candidates if not is_edge(pinned.overlay_net, ip) and not covers(around.networks, ip)}
+    outside_lans = {ip for ip in free if not covers(around.lans, ip)}
+    return outside_lans or free
+
+
+def covers(networks: Iterable[Network], address: Address) -> bool:
+    return any(address in network for network in networks)
+
+
+# --- endpoints -------------------------------------------------------------------------------------------------------
+
+NOT_HOSTS: Final = (
+    ip_network("0.0.0.0/8"),  # "this network"
+    ip_network("127.0.0.0/8"),  # loopback
+    ip_network("224.0.0.0/3"),  # multicast and reserved
+    ip_network("::/96"),  # unspecified, loopback and IPv4-compatible
+    ip_network("::ffff:0:0/96"),  # IPv4-mapped
+    ip_network("fe80::/10"),  # link-local
+    ip_network("ff00::/8"),  # multicast
+)
+"""The ranges that can't contain an endpoint. 169.254.0.0/16 can, because two hosts joined by a cable use it."""
+
+MIN_NAT_PORT: Final = 1024
+_GLOBAL_UNICAST: Final = IPv6Network("2000::/3")
+_6TO4: Final = IPv6Network("2002::/16")  # embeds any IPv4 address; only recent Pythons know that it isn't global
+
+
+def is_foreign_unicast(address: Address) -> bool:
+    """Return whether `address` could be another host's unicast address."""
+    return not covers(NOT_HOSTS, address)
+
+
+def is_nat_endpoint(pinned: Pinned, address: Address, port: int) -> bool:
+    """Return whether a peer's NAT may be at this endpoint: an unprivileged port on the Internet.
+
+    The agent chooses both, so this keeps it from aiming WireGuard's socket at services that trust this host, which are
+    in private networks, in the mesh, or at a cloud's metadata address.
+    """
+    if address.version == 6 and (address not in _GLOBAL_UNICAST or address in _6TO4):
+        return False
+    is_public = is_foreign_unicast(address) and address.is_global
+    return is_public and address not in pinned.overlay_net and port >= MIN_NAT_PORT
+
+
+def can_relay(peer: Peer) -> bool:
+    return not peer.relay_port and peer.endpoint != LEARNED
+
+
+def may_use_endpoint(peer: Peer, holder: Peer | None) -> bool:
+    """Return whether `peer` may have its endpoint, which is the overlay address of `holder`, or of no peer.
+
+    Only a relayed peer's endpoint is inside the mesh, and a relay is never behind another, so tunnels form no loop.
+    """
+    if holder is None:
+        return not peer.relay_port
+    return bool(peer.relay_port) and can_relay(holder)
+
+
+# --- names -----------------------------------------------------------------------------------------------------------
+
+_LABEL: Final = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
+"""A label as glibc accepts it in the hosts file. RFC 952 doesn't allow the underscore, but many hosts have one."""
+_MAX_HOST_NAME: Final = 253
+
+_NUMBER: Final = re.compile(r"[0-9]+|0x[0-9a-f]*")
+"""inet_aton(3) reads one to four of these as an address, such as `0x7f.1` or `10`."""
+
+_RESERVED: Final = re.compile(
+    r"localhost[46]?|localdomain|broadcasthost|wpad|isatap|loopback|(ip[46]-|_).*"
+    r"|.*\.(localhost|localdomain[46]?|onion|invalid|(?<!\.home\.)arpa)"
+)
+"""Names that no peer gets a line for. systemd resolves `_gateway`, `_outbound` and the like itself, but the hosts file
+would take priority. `home.arpa` is allowed, because it is the domain for home networks (RFC 8375)."""
+
+
+def judge_name(pinned: Pinned, name: str) -> HostsVerdict:
+    """Return the first reason to refuse a hosts line for the node `name`, whatever else is in the file."""
+    full = add_suffix(pinned, name).lower()
+    verdict = judge_host_name(full)
+    if verdict is not HostsVerdict.ACCEPTED:
+        return verdict
+    own = pinned.node_name.lower()
+    if full in (own, own.partition(".")[0], add_suffix(pinned, own).lower()):
+        return HostsVerdict.OWN_NAME
+    return HostsVerdict.ACCEPTED if _is_in_our_domain(pinned, full) else HostsVerdict.OTHER_DOMAIN
+
+
+def judge_host_name(name: str) -> HostsVerdict:
+    """Return the first reason why no hosts file should have a line for `name`."""
+    labels = name.lower().split(".")
+    if not name.isascii() or len(name) > _MAX_HOST_NAME or not all(_LABEL.fullmatch(label) for label in labels):
+        return HostsVerdict.NOT_A_HOST_NAME
+    if len(labels) <= 4 and all(_NUMBER.fullmatch(label) for label in labels):
+        return HostsVerdict.ADDRESS_LITERAL
+    return HostsVerdict.RESERVED if _RESERVED.fullmatch(name.lower()) else HostsVerdict.ACCEPTED
+
+
+def add_suffix(pinned: Pinned, name: str) -> str:
+    """Return the name that the node `name` has in the hosts file: with a suffix, `a` becomes `a.suffix`."""
+    return f"{name}.{pinned.hosts_suffix}" if pinned.hosts_suffix and "." not in name else name
+
+
+def _is_in_our_domain(pinned: Pinned, name: str) -> bool:
+    """A node in another domain could impersonate a server that this host uses. `name` is in lower case."""
+    if pinned.hosts_suffix:
+        return name.endswith(f".{pinned.hosts_suffix.lower()}")
+    _, _, domain = name.partition(".")
+    _, _, our_domain = pinned.node_name.lower().partition(".")
+    return domain in ("", our_domain)

@@ -1,0 +1,46 @@
+"""When the helper checks the host: soon after another program has changed something, and regularly in any case."""
+
+from dataclasses import dataclass
+from typing import Final
+
+CHECK_INTERVAL_S: Final = 30.0  # nothing reports changes to WireGuard's settings or the hosts file, so we have to poll
+SETTLE_S: Final = 0.1  # between a notification and the check, because changes often come in bursts
+
+FIRST_PAUSE_S: Final = 1.0
+LONGEST_PAUSE_S: Final = 60.0
+"""The pause between two repairs doubles up to this limit while another program keeps undoing them. Checks go on during
+a pause, so that a tunnel goes at once if a new network covers its address, but they repair nothing."""
+
+REST_FACTOR: Final = 10
+"""A check is followed by a rest of ten times its duration, because a router's table may be long and change often."""
+
+
+@dataclass(slots=True)
+class Schedule:
+    """All times are in seconds, on one monotonic clock that doesn't start below zero."""
+
+    check_at: float = 0.0
+    _rest_until: float = 0.0
+    _repair_from: float = 0.0
+    _pause_s: float = FIRST_PAUSE_S
+    _found_at: float = 0.0  # when a check last found something to repair
+
+    def may_repair(self, now: float) -> bool:
+        return now >= self._repair_from
+
+    def on_change(self, now: float) -> None:
+        self.check_at = min(self.check_at, max(self._rest_until, now + SETTLE_S))
+
+    def on_checked(self, began: float, ended: float, *, has_found: bool) -> None:
+        was_paused = not self.may_repair(began)
+        if not was_paused:
+            if has_found:
+                self._pause_s = min(LONGEST_PAUSE_S, 2 * self._pause_s)
+                self._found_at = ended
+            elif ended - self._found_at > 2 * LONGEST_PAUSE_S:  # not sooner: the other program may be slower than us
+                self._pause_s = FIRST_PAUSE_S
+            self._repair_from = ended + self._pause_s
+        self._rest_until = ended + REST_FACTOR * (ended - began)
+        # After a repair, look again when the pause is over, to see whether the repair has lasted.
+        due_at = self._repair_from if has_found or was_paused else ended + CHECK_INTERVAL_S
+        self.check_at = max(due_at, self._rest_until)

@@ -1,0 +1,207 @@
+"""WireGuard's peers, in the kernel (linux/wireguard.h) or in wireguard-go (its UAPI socket).
+
+Both describe a device with its private key first, and then its peers. Only the peers are passed on, unparsed. The key
+is never stored or logged, and no exception quotes an answer. The methods of both devices raise OSError.
+"""
+
+import errno
+import os
+import re
+import socket
+import struct
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from privhelper.addressing import Network
+from privhelper.netlink import FAMILY, Netlink, attribute, attributes, nested, u32, unpack_int
+from privhelper.options import Pinned
+from privhelper.protocol import Peer
+
+
+class Reading(NamedTuple):
+    has_key: bool  # no other program has changed the key that the launcher gave the device
+    port: int
+    peers: bytes
+
+
+# --- the kernel ------------------------------------------------------------------------------------------------------
+
+_GET_DEVICE: Final = b"\0\1\0\0"  # struct genlmsghdr: command, version
+_SET_DEVICE: Final = b"\1\1\0\0"
+
+# Attributes and flags of a device, WGDEVICE_…
+_IFINDEX: Final = 1
+PRIVATE_KEY: Final = 3
+PUBLIC_KEY: Final = 4
+_DEVICE_FLAGS: Final = 5
+LISTEN_PORT: Final = 6
+PEERS: Final = 8
+_F_REPLACE_PEERS: Final = 1
+
+# Attributes and flags of a peer, WGPEER_…
+PEER_KEY: Final = 1
+_PEER_FLAGS: Final = 3
+ENDPOINT: Final = 4
+KEEPALIVE: Final = 5
+ALLOWED_IPS: Final = 9
+_F_REMOVE_ME: Final = 1
+_F_REPLACE_ALLOWED_IPS: Final = 2
+
+# Attributes of an allowed IP, WGALLOWEDIP_…
+_IP_FAMILY: Final = 1
+IP_ADDRESS: Final = 2
+IP_PREFIX: Final = 3
+
+_U16: Final = struct.Struct("=H")
+SOCKADDR: Final = {4: struct.Struct("=H 2s 4s 8x"), 6: struct.Struct("=H 2s 4x 16s 4x")}  # family, port, address
+
+
+def read_device(generic: Netlink, family: int, index: int) -> list[dict[int, bytes]]:
+    """Return the attributes of the device on the link `index`, in several parts if it has many peers. Raises OSError if
+    that isn't a WireGuard link."""
+    request = _GET_DEVICE + attribute(_IFINDEX, u32(index))
+    return generic.dump(family, request, lambda body: attributes(body, len(_GET_DEVICE)))
+
+
+class KernelDevice:
+    """The device on the link `index`. `family` is WireGuard's number on the generic netlink socket `generic`."""
+
+    def __init__(self, generic: Netlink, family: int, index: int, pinned: Pinned, public_key: bytes) -> None:
+        self._generic = generic
+        self._family = family
+        self._index = index
+        self._pinned = pinned
+        self._public_key = public_key
+
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
+        """Add or update `peer`. Any of `allowed_ips` that another peer has is taken from it."""
+        fields = [
+            attribute(PEER_KEY, peer.public_key),
+            attribute(_PEER_FLAGS, u32(_F_REPLACE_ALLOWED_IPS)),
+            attribute(KEEPALIVE, _U16.pack(self._pinned.keepalive)),
+            nested(ALLOWED_IPS, *map(_encode_allowed_ip, allowed_ips)),
+        ]
+        if sets_endpoint:
+            version, port = peer.endpoint.version, (peer.port or self._pinned.wireguard_port).to_bytes(2, "big")
+            fields.append(attribute(ENDPOINT, SOCKADDR[version].pack(FAMILY[version], port, peer.endpoint.packed)))
+        self._set(nested(PEERS, nested(0, *fields)))
+
+    def remove_peer(self, key: bytes) -> None:
+        self._set(nested(PEERS, nested(0, attribute(PEER_KEY, key), attribute(_PEER_FLAGS, u32(_F_REMOVE_ME)))))
+
+    def clear(self) -> None:
+        """Remove all peers and the private key, unless the link is gone."""
+        no_key = attribute(PRIVATE_KEY, bytes(32))
+        self._set(attribute(_DEVICE_FLAGS, u32(_F_REPLACE_PEERS)) + no_key, harmless=(errno.ENODEV,))
+
+    def listen(self) -> None:
+        self._set(attribute(LISTEN_PORT, _U16.pack(self._pinned.wireguard_port)))
+
+    def read(self) -> Reading:
+        parts = read_device(self._generic, self._family, self._index)
+        peers = b"".join(part.get(PEERS, b"") for part in parts)
+        return Reading(parts[0].get(PUBLIC_KEY) == self._public_key, unpack_int(parts[0][LISTEN_PORT]), peers)
+
+    def _set(self, changes: bytes, harmless: Sequence[int] = ()) -> None:
+        request = _SET_DEVICE + attribute(_IFINDEX, u32(self._index)) + changes
+        self._generic.change(self._family, request, harmless=harmless)
+
+
+def _encode_allowed_ip(network: Network) -> bytes:
+    return nested(
+        0,
+        attribute(_IP_FAMILY, _U16.pack(FAMILY[network.version])),
+        attribute(IP_ADDRESS, network.network_address.packed),
+        attribute(IP_PREFIX, bytes([network.prefixlen])),
+    )
+
+
+# --- wireguard-go ----------------------------------------------------------------------------------------------------
+
+ANSWER_TIMEOUT_S: Final = 20.0
+"""Each peer adds milliseconds. If wireguard-go is silent for this long, its tunnels aren't working either."""
+
+MAX_ANSWER_BYTES: Final = 16 * 1024 * 1024
+"""4000 peers take 1.4 MB, so only a broken or hostile wireguard-go sends more."""
+
+_END_OF_ANSWER: Final = re.compile(rb"errno=-?([0-9]{1,4})\n\n")  # a longer one would not fit into our reply
+
+
+class UserspaceDevice:
+    """The device behind wireguard-go's UAPI `socket`, which becomes readable when it exits, as it never speaks first.
+
+    A request is `set=1` or `get=1`, lines of key=value, and an empty line. The answer ends with `errno=N` and an empty
+    line.
+    """
+
+    def __init__(self, connection: socket.socket, pinned: Pinned) -> None:
+        self.socket = connection
+        self._pinned = pinned
+        self._key_hash: int | None = None  # of the private key at the first `read`, to detect a later change
+
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
+        lines = [f"public_key={peer.public_key.hex()}"]
+        if sets_endpoint:
+            host = f"[{peer.endpoint}]" if peer.endpoint.version == 6 else peer.endpoint
+            lines.append(f"endpoint={host}:{peer.port or self._pinned.wireguard_port}")
+        lines += [f"persistent_keepalive_interval={self._pinned.keepalive}", "replace_allowed_ips=true"]
+        self.exchange("set=1", *lines, *(f"allowed_ip={network}" for network in allowed_ips))
+
+    def remove_peer(self, key: bytes) -> None:
+        self.exchange("set=1", f"public_key={key.hex()}", "remove=true")
+
+    def clear(self) -> None:
+        # The peers go first, because wireguard-go deadlocks if its key changes during one of their handshakes.
+        self.exchange("set=1", "replace_peers=true", f"private_key={bytes(32).hex()}")
+
+    def listen(self) -> None:
+        self.exchange("set=1", f"listen_port={self._pinned.wireguard_port}")
+
+    def read(self) -> Reading:
+        own, peers = self.read_sections()
+        key_hash = hash(own.get(b"private_key"))
+        if self._key_hash is None:
+            self._key_hash = key_hash
+        port = own.get(b"listen_port", b"")
+        return Reading(key_hash == self._key_hash, int(port) if port.isdigit() and len(port) <= 5 else 0, peers)
+
+    def read_sections(self) -> tuple[dict[bytes, bytes], bytes]:
+        """Return the device's own fields by name, and the lines about its peers."""
+        own, separator, peers = (b"\n" + self.exchange("get=1")).partition(b"\npublic_key=")
+        return dict(line.partition(b"=")[::2] for line in own.split()), separator + peers
+
+    def exchange(self, *lines: str) -> bytes:
+        """Send a request, and return the answer without its errno.
+
+        A late or malformed answer also shuts the connection down, because the rest of it would be mistaken for the next
+        answer. The helper then exits.
+        """
+        answer = b""
+        with suppress(OSError):
+            answer = self._transfer("\n".join(lines).encode("ascii") + b"\n\n")
+        end = _END_OF_ANSWER.fullmatch(answer, max(0, answer.rfind(b"errno=")))
+        if end is None or answer.count(b"\n\n") != 1:
+            with suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
+            raise OSError(errno.EPROTO, "wireguard-go does not answer correctly")
+        if code := int(end[1]):
+            raise OSError(code, os.strerror(code))
+        return answer[: end.start()]
+
+    def _transfer(self, request: bytes) -> bytes:
+        """Send `request`, and receive until an empty line, EOF or MAX_ANSWER_BYTES. One timeout covers all of it."""
+        deadline = time.monotonic() + ANSWER_TIMEOUT_S
+        self.socket.settimeout(ANSWER_TIMEOUT_S)
+        self.socket.sendall(request)
+        received = bytearray()
+        while len(received) <= MAX_ANSWER_BYTES and (data := self.socket.recv(1 << 16)):
+            received += data
+            if received.endswith(b"\n\n"):
+                break
+            self.socket.settimeout(max(0.001, deadline - time.monotonic()))
+        return bytes(received)
+
+
+Device = KernelDevice | UserspaceDevice

@@ -1,0 +1,151 @@
+"""The agent's picture of the helper's peers, and the requests that turn them into the wanted ones.
+
+The helper takes one peer at a time, and leaves everything that is merely useful to us: finding out what has changed,
+deciding whether an endpoint that WireGuard has learned should stay, and noticing missing, foreign and looping peers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from privhelper.addressing import Address
+from privhelper.options import Pinned
+from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import can_relay
+from wesher.mesh.peer_status import AllowedIps, PeerStatus
+
+Statuses = Mapping[bytes, PeerStatus]
+"""What WireGuard reports, by public key."""
+
+
+@dataclass(slots=True)
+class Audit:
+    """The public keys of the peers that WireGuard doesn't have as it should."""
+
+    foreign: set[bytes] = field(default_factory=set)  # another program has added them
+    looping: set[bytes] = field(default_factory=set)  # their endpoint routes back into their own tunnel
+    damaged: set[bytes] = field(default_factory=set)  # another program has removed or changed them
+    astray: set[bytes] = field(default_factory=set)  # WireGuard has roamed to an endpoint that no longer works
+
+    @property
+    def labels(self) -> list[str]:
+        """What was wrong, for the log. Roaming is routine."""
+        return ["peers"] * bool(self.foreign or self.damaged) + ["tunnel loop"] * bool(self.looping)
+
+
+class InstalledPeers:
+    """`active` are the peers that the helper has, and `on_device` the keys that WireGuard has. Any others among those
+    were left by the previous helper, and keep their endpoints when they are set for the first time."""
+
+    def __init__(self, pinned: Pinned, active: Iterable[Peer], on_device: Iterable[bytes]) -> None:
+        self.active = {peer.public_key: peer for peer in active}
+        self._pinned = pinned
+        self._inherited = set(on_device) - self.active.keys()
+        self._in_doubt: set[bytes] = set(self.active)  # to be set again even if they haven't changed
+        self._without_endpoint: set[bytes] = set()  # to be given their endpoint even if it hasn't changed
+        self._former_endpoints: dict[bytes, Address] = {}  # a late packet from there makes WireGuard roam back
+        self._lost_addresses: set[Address] = set()  # of the peers that have gone since the last audit, such as relays
+
+    def list_unwanted(self, wanted: Sequence[Peer]) -> list[bytes]:
+        """Return the public keys to drop, which comes first because it makes room."""
+        return sorted((self.active.keys() | self._inherited) - {peer.public_key for peer in wanted})
+
+    def list_changed(self, wanted: Sequence[Peer]) -> list[Peer]:
+        """Return the peers to set. A relay has to be there before its clients, and should outlast them."""
+        changed = [
+            peer
+            for peer in wanted
+            if peer.is_reset or peer.public_key in self._in_doubt or self.active.get(peer.public_key) != peer
+        ]
+        return sorted(changed, key=lambda peer: (not can_relay(peer), not peer.relay_port))
+
+    def has_moved(self, peer: Peer) -> bool:
+        """Return whether the peer is to be reached directly, at another address than the one it was last given."""
+        before = self.active.get(peer.public_key)
+        return before is not None and not peer.port and peer.endpoint not in (before.endpoint, LEARNED)
+
+    def prepare(self, peer: Peer, statuses: Statuses) -> Peer:
+        """Return `peer` with `keeps_endpoint` decided. `statuses` is needed only if it `has_moved`: if WireGuard uses
+        the new address already, only it knows which port the peer's router has chosen."""
+        key, before = peer.public_key, self.active.get(peer.public_key)
+        if self.has_moved(peer):
+            keeps = key in statuses and statuses[key].endpoint == peer.endpoint
+        elif before is None:
+            keeps = key in self._inherited
+        else:
+            keeps = (before.endpoint, before.port) == (peer.endpoint, peer.port) and key not in self._without_endpoint
+        return replace(peer, keeps_endpoint=True) if keeps else peer
+
+    def on_set(self, peer: Peer) -> None:
+        key, before = peer.public_key, self.active.get(peer.public_key)
+        if before is not None and (before.endpoint, before.port) != (peer.endpoint, peer.port):
+            self._former_endpoints.pop(key, None)
+            if self.has_moved(peer):  # behind a relay or a NAT, WireGuard may roam to any path that works
+                self._former_endpoints[key] = before.endpoint
+        if before is not None and before.overlay_addr != peer.overlay_addr:
+            self._lost_addresses.add(before.overlay_addr)
+        self.active[key] = replace(peer, is_reset=False) if peer.is_reset else peer
+        for keys in (self._inherited, self._in_doubt, self._without_endpoint):
+            keys.discard(key)
+
+    def on_dropped(self, key: bytes) -> None:
+        if (peer := self.active.pop(key, None)) is not None:
+            self._lost_addresses.add(peer.overlay_addr)
+        self._former_endpoints.pop(key, None)
+        for keys in (self._inherited, self._in_doubt, self._without_endpoint):
+            keys.discard(key)
+
+    def on_failed(self, key: bytes) -> None:
+        """Note that a request about the peer has been carried out in part at most."""
+        if key in self.active:
+            self._in_doubt.add(key)
+            self._without_endpoint.add(key)
+        else:
+            self._inherited.discard(key)
+
+    def keep_only(self, keys: Collection[bytes]) -> bool:
+        """Forget the peers that the helper has dropped by itself, and return whether there were any."""
+        dropped = self.active.keys() - keys
+        for key in dropped:
+            self.on_dropped(key)
+        return bool(dropped)
+
+    def audit(self, statuses: Statuses) -> Audit:
+        """Compare WireGuard's peers with ours. The damaged and the astray are then among the changed, and the caller
+        drops the foreign and the looping."""
+        found = Audit(foreign=statuses.keys() - self.active.keys() - self._inherited)
+        # WireGuard roams to the source of any authentic packet, even one that came through a tunnel. Only removing a
+        # peer makes it forget the endpoint, and discards the keys of the packets that are circling.
+        key_at = {peer.overlay_addr: key for key, peer in self.active.items()}
+        found.looping = _find_cycles({key: key_at[s.endpoint] for key, s in statuses.items() if s.endpoint in key_at})
+
+        lost, self._lost_addresses = self._lost_addresses - key_at.keys(), set()
+        for key, peer in self.active.items():
+            status = statuses.get(key)
+            if status is None or (status.allowed_ips, status.keepalive_s) != self._describe(peer):
+                found.damaged.add(key)
+            if status is None or status.endpoint is None or peer.endpoint == LEARNED:
+                continue
+            if status.endpoint in lost or status.endpoint == self._former_endpoints.get(key):
+                found.astray.add(key)
+        found.damaged -= self._in_doubt
+        self._in_doubt |= found.damaged | found.astray
+        self._without_endpoint |= found.astray | (self.active.keys() - statuses.keys())
+        return found
+
+    def _describe(self, peer: Peer) -> tuple[AllowedIps, int]:
+        """Return the allowed IPs and the keepalive that WireGuard should report for `peer`."""
+        subnets = [subnet for bit, subnet in enumerate(self._pinned.accepted_subnets) if peer.subnets & (1 << bit)]
+        own = peer.overlay_addr, peer.overlay_addr.max_prefixlen
+        return frozenset([own, *((net.network_address, net.prefixlen) for net in subnets)]), self._pinned.keepalive
+
+
+def _find_cycles(successors: Mapping[bytes, bytes]) -> set[bytes]:
+    """Return the keys that lie on a cycle, by dropping those that no remaining key points to until none is left."""
+    keys = set(successors)
+    while True:
+        pointed_to = keys & {successors[key] for key in keys}
+        if pointed_to == keys:
+            return keys
+        keys = pointed_to
