@@ -1,22 +1,19 @@
-"""The helper with a fake device, a fake link and a fake hosts file. It gets requests as from an agent."""
+"""The helper's first tier on a fake machine, with a clock that the test moves. It gets requests as bytes."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
-
-import pytest
-from privhelper.monitor import Monitor
+from ipaddress import IPv4Network, ip_address
+from typing import Self
 
 from privhelper.addressing import Address, derive
-from privhelper.mesh import Tunnels
 from privhelper.options import Pinned
-from privhelper.protocol import LEARNED, Event, Peer, Violation
+from privhelper.protocol import LEARNED, NAME, Op, Peer, Topic, decode_request
+from privhelper.repairs import Repairs
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
-from tests.contract.fakes import FakeAccess, FakeDevice, FakeHosts, FakeLink, Kernel, public_half
-from tests.lab.helper_protocol import Hello, Reply, Request, SetAddr, SetPeers, decode_reply, encode_request
+from tests.contract.fakes import FakeMachine, public_half
 from tests.lab.owner import Owner
+from wesher.agent.tunnels.helper_client import encode_request
 
 NET = IPv4Network("10.0.0.0/8")
 PINNED = Pinned(
@@ -34,13 +31,16 @@ PINNED = Pinned(
 OWNER = Owner()
 OWNED = replace(PINNED, owners=(OWNER.public_key,))
 """The options in a mesh with an owner."""
+OWN_ADDRESS = derive(NET, b"self", 0)
+DAY_S = 86400.0
+LINGER_S = 300.0
+TOKEN = Owner(b"t" * 32)
 OWN_KEY = public_half(b"key 1")
 """The public key that the launcher gave to the device."""
-OK = (int(PeerVerdict.ACCEPTED), int(HostsVerdict.ACCEPTED))
 
 
 def peer(name: str, number: int = 1, host: int = 1) -> Peer:
-    """Return a peer that the policy accepts."""
+    """Return a peer that the rules accept."""
     return Peer(
         (number + 1).to_bytes(4, "big") * 7 + b"\x11" * 4,
         ip_address(0xC0000200 + host % 255),
@@ -62,115 +62,125 @@ def line(of: Peer) -> tuple[Address, str]:
     return of.overlay_addr, of.name
 
 
+def by_token(of: Peer, prefix: str = "node-") -> Peer:
+    """Return the peer with a certificate of TOKEN."""
+    return OWNER.certify(of, TOKEN, prefix)
+
+
+def moved(of: Peer, attempt: int = 1) -> Peer:
+    """Return the peer at another of the addresses of its name."""
+    return replace(of, overlay_addr=derive(NET, of.name.encode(), attempt))
+
+
 class Helper:
-    """Tunnels that are set up, the monitor of one agent, and a record of all steps since then."""
+    """One helper after another on the same machine. Requests raise Violation and OSError, as in the server."""
 
-    def __init__(self, pinned: Pinned = PINNED, surroundings: Surroundings | None = None) -> None:
-        self.kernel = Kernel()
-        self.device = FakeDevice(self.kernel, keepalive=pinned.keepalive, accepted=pinned.accepted_subnets)
-        self.device.reset(b"key 1")
-        self.link = FakeLink(self.kernel, around=surroundings or Surroundings())
-        self.hosts = FakeHosts(self.kernel)
-        hosts = self.hosts if pinned.etc_hosts else None
-        self.tunnels = Tunnels(pinned, OWN_KEY, self.device, self.link, hosts, lambda: 0.0, append_revoked=len)
-        self.tunnels.access = FakeAccess(self.kernel, pinned) if pinned.allow else None
-        self.tunnels.check()  # as the server does at its start
+    def __init__(
+        self, pinned: Pinned = PINNED, surroundings: Surroundings | None = None, machine: FakeMachine | None = None
+    ) -> None:
+        self.machine = machine = machine or FakeMachine()
+        self.kernel, self.device, self.link, self.hosts = machine.kernel, machine.device, machine.link, machine.hosts
+        self.link.around = surroundings or Surroundings()
+        self.now = 0.0
+        self.start(pinned)
+        self.check()
         self.kernel.forget()
-        self.next_agent()
 
-    def next_agent(self) -> Helper:
-        """Disconnect the agent without BYE, and connect the next one."""
-        self.monitor = Monitor(self.tunnels)
-        self._sequence = 0
+    def start(self, pinned: Pinned) -> None:
+        """Start a helper on whatever the last one has left. It has yet to run its first check."""
+        self.pinned = pinned
+        self.mesh = self.machine.start_helper(pinned, lambda: self.now, private_key=b"key 1", linger_s=LINGER_S)
+        self.repairs = Repairs(self.mesh)
+
+    def restarted(self, pinned: Pinned | None = None) -> Self:
+        """Hand everything over to the next helper, which may have other options."""
+        self.mesh.save()
+        self.start(pinned or self.pinned)
+        self.check()
         return self
 
-    def restarted(self) -> Helper:
-        """Start the next helper on the same machine. The last one has left everything as it was."""
-        link, access = self.link, self.tunnels.access
-        self.link = FakeLink(self.kernel, link.address, link.routes, blocked_in_kernel=link.blocked_in_kernel)
-        self.tunnels = Tunnels(
-            self.tunnels.pinned, OWN_KEY, self.device, self.link, self.tunnels.hosts, lambda: 0.0, append_revoked=len
+    def stop(self, *, is_service: bool) -> None:
+        """Do what the helper does after SIGTERM."""
+        self.mesh.take_down()
+        self.mesh.shut_down(keeps_names=is_service, unblocks=not is_service)
+
+    def rebooted(self) -> Self:
+        """Cut the power, and start the next helper."""
+        self.link.lose()
+        self.link.blocked.clear()
+        self.start(self.pinned)
+        self.check()
+        return self
+
+    def check(self) -> list[str]:
+        return self.repairs.check()
+
+    def wait(self, seconds: float) -> None:
+        """Let time pass, and run a check."""
+        self.now += seconds
+        self.check()
+
+    # --- requests
+
+    def send(self, op: Op, *fields: object) -> bytes:
+        return self.mesh.handle(*decode_request(encode_request(op, *fields), has_owner=bool(self.pinned.owners)))
+
+    def set(self, wanted: Peer) -> PeerVerdict:
+        return PeerVerdict(*self.send(Op.SET_PEER, wanted))
+
+    def drop(self, *peers: Peer, is_forgotten: bool = False) -> None:
+        """Drop the peers, and write the names."""
+        for one in peers:
+            self.send(Op.DROP_PEER, one.public_key, is_forgotten)
+        self.send(Op.WRITE_HOSTS)
+
+    def revoke(self, key: bytes) -> None:
+        self.send(Op.REVOKE, key, OWNER.revoke(key).signature)
+
+    def addressed(self) -> Self:
+        self.send(Op.SET_ADDR, 0)
+        return self
+
+    def configured(self, *peers: Peer) -> Self:
+        """Set the address and the peers, which must be accepted, write the names, and clear the record of steps."""
+        self.addressed()
+        assert [self.set(one) for one in peers] == [PeerVerdict.ACCEPTED] * len(peers)
+        self.send(Op.WRITE_HOSTS)
+        self.kernel.forget()
+        return self
+
+    def read_names(self) -> dict[str, HostsVerdict]:
+        """Return the names that the agent is told are held or refused."""
+        records = NAME.iter_unpack(self.send(Op.READ, Topic.NAMES, 0))
+        return {name.decode(): HostsVerdict(verdict) for _, name, verdict in records}
+
+    # --- the machine
+
+    def has(self, *peers: Peer) -> bool:
+        """Return whether the device and the routes have exactly what `peers` need. WireGuard may have learned any
+        endpoint for a peer behind NAT."""
+        found = self.device.peers
+        return (
+            found == {p.public_key: found.get(p.public_key) if p.endpoint == LEARNED else p.endpoint for p in peers}
+            and self.device.allowed == {p.overlay_addr: p.public_key for p in peers}
+            and self.link.routes == {p.overlay_addr for p in peers}
         )
-        if isinstance(access, FakeAccess):
-            self.tunnels.access = FakeAccess(self.kernel, self.tunnels.pinned, access.sets)
-        assert [] == self.tunnels.check()
-        return self.next_agent()
-
-    def send(self, request: Request) -> Reply:
-        """Send one request and return its reply. Both must have the same number."""
-        self._sequence += 1
-        answer = self.monitor.receive(encode_request(self._sequence, request))
-        sequence, reply = decode_reply(answer, has_owner=bool(self.tunnels.pinned.owners))
-        assert self._sequence == sequence
-        assert not isinstance(reply, Event)
-        return reply
-
-    def violation(self, request: Request) -> str:
-        """Return the code of the violation that `request` causes."""
-        with pytest.raises(Violation) as raised:
-            self.send(request)
-        return raised.value.code.value
-
-    def greeted(self) -> Helper:
-        """Send HELLO."""
-        self.send(Hello("test"))
-        return self
-
-    def addressed(self) -> Helper:
-        """Send HELLO and SET_ADDR."""
-        self.greeted().send(SetAddr(0))
-        return self
-
-    def configured(self, *peers: Peer) -> Helper:
-        """Send HELLO, SET_ADDR and SET_PEERS, and clear the record of steps."""
-        self.addressed().send(SetPeers(peers))
-        self.kernel.forget()
-        return self
 
     @property
-    def device_peers(self) -> dict[bytes, tuple[Address | None, Address]]:
-        """The device's peers by public key, each with its endpoint and its allowed address."""
-        allowed = {key: address for address, key in self.device.allowed.items()}
-        return {
-            key: (endpoint, address)
-            for key, endpoint in self.device.peers.items()
-            if isinstance(address := allowed.get(key), IPv4Address | IPv6Address)
-        }
-
-    def has(self, peers: Iterable[Peer]) -> bool:
-        """Return whether the device and the routes have exactly what `peers` need. A hidden peer can have any
-        endpoint."""
-        wanted, found = list(peers), self.device.peers
-        places = {p.public_key: found.get(p.public_key) if p.endpoint == LEARNED else p.endpoint for p in wanted}
-        return (
-            self.device_peers == {p.public_key: (places[p.public_key], p.overlay_addr) for p in wanted}
-            and len(self.device.peers) == len(self.device.allowed) == len(wanted)
-            and self.link.routes == {p.overlay_addr for p in wanted}
-        )
-
-    def is_link_intact(self) -> bool:
-        """Return whether the link, its settings, the key and the port are correct. The peers do not matter."""
-        return (
-            self.link.is_there
-            and all(self.link.state.values())
-            and (OWN_KEY, 51820) == (self.device.key, self.device.port)
-        )
+    def lines(self) -> frozenset[tuple[Address, str]]:
+        return frozenset(self.hosts.lines)
 
     def is_down(self) -> bool:
-        """Return whether the peers, the key, the link, the routes and the hosts lines are gone."""
+        """Return whether the peers, the key, the link and its routes are gone."""
         is_device_empty = not self.device.peers and not self.device.allowed and self.device.key is None
-        is_link_gone = not self.link.is_there and self.link.address is None and not self.link.routes
-        return is_device_empty and is_link_gone and self.hosts.lines == ()
-
-    def lose_link(self) -> None:
-        """Delete the link, as another program does. This also removes its peers and routes."""
-        self.link.lose()
-        self.device.key = None
-        self.device.peers.clear()
-        self.device.allowed.clear()
+        return is_device_empty and not self.link.is_there and self.link.address is None and not self.link.routes
 
     def pop_steps(self) -> list[tuple[str, object]]:
         """Return the steps since the last call, without reads."""
         steps = [step for step in self.kernel.done if step[0] != "read"]
         self.kernel.forget()
         return steps
+
+
+def lines_of(*peers: Peer) -> frozenset[tuple[Address, str]]:
+    return frozenset(map(line, peers))

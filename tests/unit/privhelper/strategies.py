@@ -4,29 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 from ipaddress import ip_network
-from typing import Any
 
 from hypothesis import strategies as st
 
 from privhelper.addressing import Network
 from privhelper.options import Pinned
-from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer
-from tests.lab.helper_protocol import (
-    Bye,
-    GetActivePeers,
-    Hello,
-    Request,
-    SetAddr,
-    SetPeers,
-    Status,
-    WriteHosts,
-)
+from privhelper.protocol import LEARNED, Peer
 
 PRINTABLE = [chr(code) for code in range(0x21, 0x7F)]
 
 keys = st.binary(min_size=32, max_size=32)
 addresses = st.ip_addresses()
-sequences = st.integers(0, 2**32 - 1)
 u16 = st.integers(0, 2**16 - 1)
 
 
@@ -45,22 +33,6 @@ def networks(draw: st.DrawFn) -> Network:
 peers = st.builds(Peer, keys, addresses | st.just(LEARNED), addresses, printable(64), relay_port=u16, subnets=u16)
 peers |= st.builds(Peer, keys, addresses, addresses, printable(64), nat_port=u16, is_name_deferred=st.booleans())
 
-
-def tuples_of(elements: st.SearchStrategy[Any], most: int = 4) -> st.SearchStrategy[tuple[Any, ...]]:
-    """Return a strategy for short tuples."""
-    return st.lists(elements, max_size=most).map(tuple)
-
-
-requests: st.SearchStrategy[Request] = st.one_of(
-    st.builds(Hello, printable(31)),
-    st.builds(GetActivePeers, u16),
-    st.builds(SetAddr, st.integers(0, 15) | st.just(FIXED_ADDRESS)),
-    st.builds(SetPeers, tuples_of(peers)),
-    st.builds(SetPeers, st.lists(peers, min_size=1, max_size=4).map(tuple), st.just(True)),
-    st.just(WriteHosts()),
-    st.builds(Status, u16),
-    st.just(Bye()),
-)
 
 labels = st.from_regex(r"(?!-)[A-Za-z0-9-]{1,20}(?<!-)", fullmatch=True)
 suffixes = st.just("") | st.lists(labels, min_size=1, max_size=3).map(".".join)
