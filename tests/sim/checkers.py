@@ -5,8 +5,8 @@ Safety. After each step, the cluster checks each honest machine that has changed
     view           No overlay address, key or name belongs to two peers, in the helper's list or on the device. Routes
                    lead only to active peers, and each address is closed without its tunnel. After the helper has taken
                    everything down, nothing is left, unless the kernel refused
-    hosts          Hosts lines exist only for active peers. Between two requests, and while the kernel refuses, a line
-                   may be outdated, but not for longer than MAX_STALE_HOSTS_S
+    names          A name in the hosts file never points to an open address or to another node. Once written, it stays
+                   until there is a reason to release it, across stops and boots too, and then it goes
     incarnation    It never falls while the agent runs. A restarted agent begins above the saved incarnation, if its
                    clock explains that one. It also begins above all earlier ones, if its clock was never set back and
                    nobody forges accusations
@@ -24,14 +24,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from privhelper.addressing import Address, Network
-from privhelper.options import AccessRule
-from privhelper.owner import PROOF, list_revocable_keys
+from privhelper.owner import PROOF, get_prefix_length, list_revocable_keys
 from privhelper.protocol import Peer
-from privhelper.rules import HostsVerdict, name_verdict, select_access_rules
+from privhelper.rules import HostsVerdict, judge_name, list_access_patterns, list_allowed_ips
+from privhelper.schedule import LONGEST_PAUSE_S
+from tests.sim.helper import Helper
 from tests.sim.machine import Life, Machine
 from wesher.mesh.metadata import is_revoked
 from wesher.swim.admission import MAX_PROBED_NEWCOMERS
@@ -46,8 +47,12 @@ from wesher.wire.limits import MAX_COMPOUND_PARTS, UDP_BUFFER_SIZE
 from wesher.wire.messages import MessageType, NodeState
 from wesher.wire.packet import decode_packet
 
-MAX_STALE_HOSTS_S: Final = 35.0
-"""Seconds. If an agent dies between two requests, its hosts line stays until the helper's next check, every 30 s."""
+HELD_FOR_S: Final = 3 * 86400.0
+HELD_FOR_TOKEN_S: Final = 600.0
+"""How long the documents promise that a name outlasts its tunnel. These are not imported, so that a change shows."""
+
+RELEASE_WITHIN_S: Final = LONGEST_PAUSE_S + 15
+"""From a reason to release a name to the helper's next check, on a machine that may stand still for a moment."""
 
 
 # --- safety
@@ -55,53 +60,118 @@ MAX_STALE_HOSTS_S: Final = 35.0
 
 def view(machine: Machine) -> Iterator[str]:
     """Report faults of the peers on a machine: in the helper's list, on the device, and in the routes."""
-    helper = machine.helper
+    helper, system = machine.helper, machine.system
     if helper is None:
         return
-    if helper.is_down:
-        if not helper.tunnels.failures and (helper.device.peers or helper.link.is_there or helper.hosts.lines):
+    if opened := {*system.link.routes, system.link.address} - {None, *system.link.blocked}:
+        yield f"addresses that would be open without their tunnels: {sorted(map(str, opened))}"
+    if helper.mesh.is_down:
+        if not helper.is_half_applied and (helper.device.peers or helper.link.is_there):
             yield "something is left of what was taken down"
         return
-    peers = helper.tunnels.active_peers
+    peers, unconfirmed = helper.peers, helper.mesh.unconfirmed
     yield from (
         f"two peers in force have the address {a}" for a in _find_duplicates(peer.overlay_addr for peer in peers)
     )
     yield from (
-        f"two peers in force have the key {key!r}" for key in _find_duplicates(peer.public_key for peer in peers)
-    )
-    yield from (
         f"two peers in force have the name {name}" for name in _find_duplicates(peer.name.lower() for peer in peers)
     )
+    rights = {(allowed, peer.public_key) for peer in peers for allowed in _list_allowed(helper, peer)}
+    for allowed, key in helper.device.allowed.items():
+        if (allowed, key) not in rights and key not in unconfirmed:
+            yield f"WireGuard gives {allowed} to a peer that has no right to it"
     if helper.is_half_applied:
         return
-    owners = {peer.overlay_addr: peer.public_key for peer in peers}
-    allowed = owners | _list_networks(machine, peers)
-    for address, key in helper.device.allowed.items():
-        if allowed.get(address) != key:
-            yield f"WireGuard gives {address} to a peer that has no right to it"
-    for pattern, addresses in helper.access.sets.items() if helper.access else ():
-        if addresses != {peer.overlay_addr for peer in peers if select_access_rules([AccessRule(pattern)], peer)}:
+    inherited = set(unconfirmed.values())
+    for pattern, addresses in system.access.sets.items() if system.access else ():
+        named = {peer.overlay_addr for peer in peers if pattern in list_access_patterns(helper.mesh.pinned, peer)}
+        if addresses - inherited != named - inherited:
             yield f"the access rule {pattern} applies to other addresses than those of the peers that it names"
-    if strays := helper.link.routes - owners.keys():
+    if strays := helper.link.routes - inherited - {peer.overlay_addr for peer in peers}:
         yield f"routes to nobody in force: {sorted(map(str, strays))}"
-    if opened := helper.link.routes - helper.link.blocked_in_kernel.keys():
-        yield f"addresses that would be open without their tunnels: {sorted(map(str, opened))}"
 
 
-def hosts(machine: Machine, now: float) -> Iterator[str]:
-    """Report outdated hosts lines of a machine."""
-    helper = machine.helper
-    if helper is None or helper.is_down:
-        return
-    names = {peer.overlay_addr: peer.name for peer in helper.tunnels.active_peers}
-    stale = [(address, name) for address, name in helper.hosts.lines if names.get(address) != name]
-    if not stale:
-        helper.stale_since = None
-        return
-    if helper.stale_since is None:
-        helper.stale_since = now
-    elif now - helper.stale_since > MAX_STALE_HOSTS_S and not helper.is_in_trouble:
-        yield f"hosts lines for nobody in force: {', '.join(name for _, name in stale)}"
+def _list_allowed(helper: Helper, peer: Peer) -> list[Address | Network]:
+    _, *subnets = list_allowed_ips(helper.mesh.pinned, peer)
+    return [peer.overlay_addr, *subnets]
+
+
+@dataclass
+class _WrittenName:
+    peer: Peer
+    tunnel_seen_at: float  # the first moment without a tunnel, or the last check if it has one
+    has_tunnel: bool = True
+    may_go: bool = False
+    overdue_since: float | None = None
+
+
+class Names:
+    """The history of one machine's hosts file."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._written: dict[tuple[Address, str], _WrittenName] = {}
+
+    def check(self, now: float, forgotten: Collection[str] | None) -> Iterator[str]:
+        """Report wrong, lost and outdated names. `forgotten` has the names of the nodes that have left or that an
+        operator has forgotten. It is None if an attacker can forge that."""
+        system, helper = self._machine.system, self._machine.helper
+        peers = {peer.overlay_addr: peer for peer in (helper.peers if helper is not None else ())}
+        lines = set(system.hosts.lines)
+        for address, name in system.hosts.lines:
+            peer = peers.get(address)
+            if address not in system.link.blocked:
+                yield f"the name {name} points to an open address"
+            elif address == system.link.address or (peer is not None and peer.name != name):
+                yield f"the name {name} points to another node"
+            elif peer is not None:
+                self._written[address, name] = _WrittenName(peer, now)
+
+        held_count = sum(address not in peers for address, _ in lines)
+        for (address, name), written in list(self._written.items()):
+            has_tunnel = address in peers and peers[address].name == name
+            if written.has_tunnel or has_tunnel:
+                written.tunnel_seen_at, written.has_tunnel = now, has_tunnel
+            is_forgotten = self._machine.owner is None and (forgotten is None or name in forgotten)
+            is_due = self._is_due(written, now)
+            written.may_go |= is_due or is_forgotten or self._is_displaced(written.peer, peers.values())
+            if (address, name) not in lines:
+                del self._written[address, name]
+                if not written.may_go and held_count < self._machine.max_peers:
+                    yield f"the name {name} was released for no reason"
+            elif is_due and helper is not None and not helper.is_half_applied and not helper.mesh.unconfirmed:
+                written.overdue_since = written.overdue_since or now
+                if now > written.overdue_since + RELEASE_WITHIN_S + self._get_allowance(written, helper):
+                    yield f"the name {name} is held for too long"
+            else:
+                written.overdue_since = None
+
+    def _is_due(self, written: _WrittenName, now: float) -> bool:
+        return self._is_revoked(written.peer) or now - written.tunnel_seen_at > _get_held_for_s(written.peer)
+
+    def _is_revoked(self, peer: Peer) -> bool:
+        return not self._machine.revoked_in_helper.isdisjoint(list_revocable_keys(peer.public_key, peer.certificate))
+
+    def _get_allowance(self, written: _WrittenName, helper: Helper) -> float:
+        """A new helper has no trustworthy clock for the time before it, and starts counting again."""
+        return 0.0 if self._is_revoked(written.peer) else max(0.0, helper.started_at - written.tunnel_seen_at)
+
+    def _is_displaced(self, peer: Peer, peers: Iterable[Peer]) -> bool:
+        """Return whether the address has been unblocked, or another node has taken it or the name."""
+        link, helper = self._machine.system.link, self._machine.helper
+        if peer.overlay_addr not in link.blocked or peer.overlay_addr == link.address:
+            return True
+        if helper is not None and helper.is_half_applied:  # the node that was about to take it may have got no tunnel
+            return True
+        return any(
+            (other.overlay_addr, other.name) != (peer.overlay_addr, peer.name)
+            and (other.overlay_addr == peer.overlay_addr or other.name.lower() == peer.name.lower())
+            for other in peers
+        )
+
+
+def _get_held_for_s(peer: Peer) -> float:
+    return HELD_FOR_TOKEN_S if get_prefix_length(peer) else HELD_FOR_S
 
 
 def revocations(machine: Machine) -> Iterator[str]:
@@ -110,7 +180,7 @@ def revocations(machine: Machine) -> Iterator[str]:
         others = (member for member in machine.agent.core.node.members() if member.name != machine.name)
         yield from (f"{member.name} is revoked, but a member" for member in others if is_revoked(member.meta, revoked))
     if machine.helper is not None and not machine.helper.is_half_applied and (revoked := machine.revoked_in_helper):
-        for peer in machine.helper.tunnels.active_peers:
+        for peer in machine.helper.peers:
             if not revoked.isdisjoint(list_revocable_keys(peer.public_key, peer.certificate)):
                 yield f"{peer.name} is revoked, but a peer"
 
@@ -226,7 +296,7 @@ def _problems(
             yield f"has old news of {other.name}"
     if len({other.keys.primary.key for other in machines if other.keys is not None}) > 1:
         yield "does not seal with the same key as all others"
-    in_force = {peer.name: replace(peer, subnets=0, is_name_deferred=False) for peer in helper.tunnels.active_peers}
+    in_force = {peer.name: replace(peer, subnets=0, is_name_deferred=False) for peer in helper.peers}
     for name, peer in wanted.items():
         if name != machine.name and (peer is None or in_force.get(name) != peer):
             yield f"does not have {name} in force as it is"
@@ -235,41 +305,31 @@ def _problems(
         yield f"has {sorted(strays)} in force for no reason"
     if left := extra & gone:
         yield f"still has {sorted(left)}, who left"
-    yield from _check_device(machine, helper.tunnels.active_peers)
+    yield from _check_device(machine, helper)
 
 
-def _check_device(machine: Machine, in_force: Collection[Peer]) -> Iterator[str]:
-    helper = machine.helper
-    assert helper is not None
-    owners = {peer.overlay_addr: peer.public_key for peer in in_force}
-    if helper.device.allowed != owners | _list_networks(machine, in_force):
+def _check_device(machine: Machine, helper: Helper) -> Iterator[str]:
+    in_force = helper.peers
+    if helper.device.allowed != {one: peer.public_key for peer in in_force for one in _list_allowed(helper, peer)}:
         yield "WireGuard does not have what is in force"
     if helper.device.peers != {peer.public_key: peer.endpoint for peer in in_force}:
         yield "WireGuard has other endpoints than are in force"
-    if helper.link.routes != owners.keys():
+    if helper.link.routes != {peer.overlay_addr for peer in in_force}:
         yield "has other routes than peers in force"
-    if dict(helper.hosts.lines) != {peer.overlay_addr: peer.name for peer in in_force if _has_line(peer, machine)}:
-        yield "has other hosts lines than peers in force"
-
-
-def _list_networks(machine: Machine, peers: Iterable[Peer]) -> dict[Address | Network, bytes]:
-    """Return the accepted networks, each with the public key of the peer that leads there."""
-    accepted = [one.network for one in machine.accepted]
-    return {
-        network: peer.public_key for peer in peers for bit, network in enumerate(accepted) if peer.subnets >> bit & 1
-    }
+    lines = {(peer.overlay_addr, peer.name) for peer in in_force if _needs_line(peer, helper)}
+    if missing := lines - set(machine.system.hosts.lines):
+        yield f"has no hosts lines for {sorted(name for _, name in missing)}"
 
 
 def _expected_peer(machine: Machine) -> Peer | None:
     helper, agent = machine.helper, machine.agent
     address = machine.overlay_addr
-    if helper is None or helper.is_down or address is None or agent is None:
+    if helper is None or helper.mesh.is_down or address is None or agent is None:
         return None
     proof = agent.core.local_node.ownership.certificate
     certificate = b"" if proof is None else proof.ljust(PROOF.size, b"\0")
-    return Peer(helper.tunnels.public_key, machine.at.ip, address, machine.name, certificate)
+    return Peer(helper.public_key, machine.at.ip, address, machine.name, certificate)
 
 
-def _has_line(peer: Peer, machine: Machine) -> bool:
-    is_valid = name_verdict(peer.name, machine.name, frozenset()) is HostsVerdict.ACCEPTED
-    return is_valid and not peer.is_name_deferred and "." not in peer.name  # no machine here has a domain
+def _needs_line(peer: Peer, helper: Helper) -> bool:
+    return judge_name(helper.mesh.pinned, peer.name) is HostsVerdict.ACCEPTED and not peer.is_name_deferred

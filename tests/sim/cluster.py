@@ -58,6 +58,7 @@ class Cluster:
         self._touched: dict[Machine, None] = {}
         self._known_lives: dict[Machine, object] = {}
         self._extra_checks: list[Callable[[], Iterable[str]]] = []
+        self._names: dict[Machine, checkers.Names] = {}
         self._memory_seen: dict[Machine, float] = {}
         self.recoveries: list[tuple[float, float]] = []
         """Seconds that the mesh needed to be complete, and the limit, for each time."""
@@ -110,6 +111,7 @@ class Cluster:
             can_handshake=self._can_handshake,
             owner=self.owner,
         )
+        self._names[machine] = checkers.Names(machine)
         if self.owner is not None and self.approves_machines:
             machine.install(machine.get_certificate(self.owner))
         return machine
@@ -258,9 +260,8 @@ class Cluster:
         if machine.view_changed:
             machine.view_changed = False
             yield from checkers.view(machine)
-            yield from checkers.hosts(machine, now)
-        elif machine.helper is not None and machine.helper.stale_since is not None:
-            yield from checkers.hosts(machine, now)
+            forgotten = {name for one in self.machines.values() for name in one.forget_commands}
+            yield from self._names[machine].check(now, None if self.forged else forgotten)
         if life is not None and node is not None:
             if self._known_lives.get(machine) is not life:
                 self._known_lives[machine] = life

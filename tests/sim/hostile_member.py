@@ -227,7 +227,7 @@ class Attacker:
         """Invent members that claim the victim's address, key or name."""
         if len(self._fakes) >= MAX_FAKES:
             return
-        peer_key = victim.helper.tunnels.public_key if victim.helper is not None else None
+        peer_key = victim.helper.public_key if victim.helper is not None else None
         address = derive(OVERLAY_NET, victim.name.encode(), 0)
         names = [
             victim.name.upper(),

@@ -2,7 +2,9 @@
 
     agent     The real class Agent of wesher.agent with all its parts. Only the steps before it are missing: opening
               descriptors and entering the sandbox
-    helper    See helper.py. In the split layout, it keeps running when the agent ends
+    helper    See helper.py. In the split layout, it is a service, and keeps running when the agent ends
+    system    What outlives a helper: the link and its routes until the power goes, and the hosts file and the helper's
+              records for good
     disk      One state file. Writing takes some time, and happens completely or not at all
 
 A service manager uses `stop`, which stops both processes. `stop_agent` sends a signal to the agent only. After
@@ -19,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_address
 from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
@@ -29,9 +31,9 @@ from privhelper.options import AcceptedSubnet, AccessRule, Pinned
 from privhelper.protocol import Violation
 from privhelper.rules import Surroundings
 from privhelper.service_manager import ServiceManager
-from tests.contract.fakes import FakeDevice, Kernel, public_half
+from tests.contract.fakes import FakeDevice, FakeMachine, Kernel, public_half
 from tests.lab.owner import Owner, as_argument
-from tests.sim.helper import Helper, SilentDevice
+from tests.sim.helper import LINGER_S, Helper, NotifyingLink, SilentDevice
 from tests.sim.loop import VirtualLoop
 from tests.sim.network import KEY, PORT
 from tests.sim.sockets import LineEnd, Ports
@@ -155,11 +157,14 @@ class Machine:
         self._can_handshake = can_handshake
         self.owner = owner
         self._node_keys = 1
-        self._revocations = bytearray()
         self._highest: int | None = None
         self._helpers = 0
         self._effort = 0.0
         self._stopped_until = 0.0
+        self.forget_commands: set[str] = set()
+        """The names for which `forget` has been run here, and this machine's own after `leave`."""
+        self.system = FakeMachine()
+        self._reset_kernel()
 
     @property
     def node(self) -> Node | None:
@@ -174,7 +179,7 @@ class Machine:
     @property
     def overlay_addr(self) -> Address | None:
         """Return the overlay address that the helper has given to this machine."""
-        return self.helper.tunnels._own_address if self.helper is not None else None
+        return self.helper.mesh.address if self.helper is not None else None
 
     # --- actions of the administrator
 
@@ -203,10 +208,13 @@ class Machine:
             self._agent_exited(life, -signal.SIGKILL)
 
     def kill_helper(self) -> None:
-        """Send SIGKILL to the helper. The agent reads EOF. The link disappears now, or when the next helper starts."""
+        """Send SIGKILL to the helper. The agent reads EOF. A service's next helper inherits the link."""
         if self.helper is not None:
             helper, self.helper = self.helper, None
             helper.kill()
+            if not self.split:
+                self.system.device.reset(bytes(32))
+                self.system.link.lose()
             if self.life is not None:
                 self.life.line.end()
 
@@ -220,6 +228,14 @@ class Machine:
             life.ports.close(silently=True)
         if helper is not None:
             helper.kill()
+        self._reset_kernel()
+        self._on_view()
+
+    def _reset_kernel(self) -> None:
+        """Lose all that isn't on disk. The next boot blocks the recorded addresses before any program runs."""
+        system = self.system
+        system.device, system.access = self._make_device(system.kernel), None
+        system.link = NotifyingLink(system.kernel, blocked=set(map(ip_address, system.blocked_record)))
 
     def move(self, at: Endpoint) -> None:
         """Use another address from the next start on."""
@@ -231,6 +247,7 @@ class Machine:
         self.at = at
         assert self.helper is not None
         self.helper.link.around = Surroundings(addresses=frozenset((at.ip,)))
+        self.helper.notify()
         if self.life is not None:
             self._underlay.renumber(self.life.ports, at, keeps_old=keeps_old)
 
@@ -263,7 +280,7 @@ class Machine:
 
     @property
     def revoked_in_helper(self) -> frozenset[bytes]:
-        return frozenset(map(bytes.fromhex, self._revocations.decode().split()[::2]))
+        return frozenset(map(bytes.fromhex, self.system.revocations.decode().split()[::2]))
 
     def copy_disk_from(self, original: Machine) -> None:
         """Get the node key and the state file of another machine, as the clone of a virtual machine does."""
@@ -297,6 +314,7 @@ class Machine:
     def forget(self, name: str) -> None:
         """Run `wesher forget`. If the agent refuses, nothing happens."""
         if self.life is not None and self.agent is not None:
+            self.forget_commands.add(name)
             self.life.loop.create_task(_forget(self.agent, name))
             self.life.loop.wake()
 
@@ -343,27 +361,30 @@ class Machine:
     # --- processes
 
     def _start_helper(self) -> None:
-        self._helpers += 1
+        self._helpers += self.system.device.key is None or not self.system.link.is_there
         pinned = Pinned(
             *(self.name, self._overlay_net, "wgoverlay", 51820, 1420, self.max_peers, 0, True, "/etc/hosts", ""),
             owners=() if self.owner is None else (self.owner.public_key,),
             accept_routes=tuple(self.accepted),
             allow=() if self.owner is None else ACCESS_RULES,
         )
+        mesh = self.system.start_helper(
+            pinned,
+            lambda: self._underlay.now,
+            private_key=self._life_of_key.encode(),
+            private_gossip_key=self._private_gossip_key,
+            linger_s=LINGER_S,
+        )
         self.helper = helper = Helper(
             self._underlay,
-            pinned,
+            self.system,
+            mesh,
             split=self.split,
-            life=self._life_of_key,
-            private_gossip_key=self._private_gossip_key,
-            revocations=self._revocations,
             rng=Random(self._rng.getrandbits(64)),
             on_violation=self._on_violation,
             on_change=self._on_view,
-            on_end=lambda _: self._helper_ended(helper),
-            make_device=self._make_device,
+            on_end=lambda: self._helper_ended(helper),
         )
-        helper.device.accepted = [one.network for one in self.accepted]
         helper.link.around = Surroundings(addresses=frozenset((self.at.ip,)))
         helper.pause(self._stopped_until)
 
@@ -468,7 +489,7 @@ class Machine:
         node.handle_timer = watched  # type: ignore[method-assign]
 
     def _on_violation(self, violation: Violation) -> None:
-        self._report_fault(self, f"an honest agent committed a violation: {violation.code.value}")
+        self._report_fault(self, f"an honest agent committed a violation: {violation}")
 
     def _on_view(self) -> None:
         self.view_changed = True

@@ -116,7 +116,7 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
 
 
 def _has_tunnels(machine: Machine) -> bool:
-    return machine.helper is not None and bool(machine.helper.tunnels.active_peers)
+    return machine.helper is not None and bool(machine.helper.peers)
 
 
 SCENARIOS: Final = {

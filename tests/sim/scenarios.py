@@ -352,7 +352,7 @@ def agents_are_restarted(cluster: Cluster) -> None:
 
 def _in_force(machine: Machine) -> list:
     assert machine.helper is not None
-    return machine.helper.tunnels.active_peers
+    return machine.helper.peers
 
 
 def _keeps_its_peers(machine: Machine, names: set[str]) -> Iterator[str]:

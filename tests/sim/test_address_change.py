@@ -33,7 +33,7 @@ def send_messages(cluster: Cluster, to: Machine, *messages: Message) -> None:
 def has_tunnel(machine: Machine, name: str) -> bool:
     """Return whether the machine has a tunnel to the member `name`."""
     assert machine.helper is not None
-    return name in {peer.name for peer in machine.helper.tunnels.active_peers}
+    return name in {peer.name for peer in machine.helper.peers}
 
 
 def find_lost_tunnel(machine: Machine, name: str) -> list[str]:

@@ -51,8 +51,8 @@ def find_lost_tunnel(machine: Machine, victim: Machine) -> list[str]:
     """Report if `machine` has no tunnel to `victim`, or one with another key."""
     assert machine.helper is not None
     assert victim.helper is not None
-    keys = {peer.name: peer.public_key for peer in machine.helper.tunnels.active_peers}
-    return [] if keys.get(victim.name) == victim.helper.tunnels.public_key else [f"{machine.name} has lost the victim"]
+    keys = {peer.name: peer.public_key for peer in machine.helper.peers}
+    return [] if keys.get(victim.name) == victim.helper.public_key else [f"{machine.name} has lost the victim"]
 
 
 @pytest.mark.guards("T-51")
@@ -80,7 +80,7 @@ def test_a_false_address_claim_breaks_no_working_tunnel(monkeypatch, claim, prov
         assert get_overlay_addr(victim) != before
         for other in others:
             assert other.helper is not None
-            owners = {peer.overlay_addr: peer.name for peer in other.helper.tunnels.active_peers}
+            owners = {peer.overlay_addr: peer.name for peer in other.helper.peers}
             assert (owners[get_overlay_addr(victim)], owners[before]) == (victim.name, colliding_name(before))
 
 

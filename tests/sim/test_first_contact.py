@@ -45,7 +45,7 @@ def is_wireguard(_sender: Host, _receiver: Host, packet: Packet) -> bool:
 
 def has_peer(one: Computer, other: Computer) -> bool:
     """Return whether `one` has the key that `other` has made at its latest start."""
-    return bool(one.helper and other.helper and other.helper.tunnels.public_key in one.helper.device.peers)
+    return bool(one.helper and other.helper and other.helper.public_key in one.helper.device.peers)
 
 
 def ping_once(one: Computer, other: Computer, replies: set[tuple[str, str]]) -> None:

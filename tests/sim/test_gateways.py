@@ -60,7 +60,7 @@ class Gateways:
 
     def _look(self) -> Iterator[str]:
         helper = self.member.helper
-        for peer in helper.tunnels.active_peers if helper is not None else ():
+        for peer in helper.peers if helper is not None else ():
             if peer.subnets and self.used[-1:] != [peer.name]:
                 self.used.append(peer.name)
         yield from ()
@@ -115,6 +115,6 @@ def test_a_network_is_used_although_all_its_gateways_are_silent(answers: Answers
     answers.update(first=lambda _: False, second=lambda _: False)
     mesh.cluster.run(60)
     assert mesh.member.helper is not None
-    assert any(peer.subnets for peer in mesh.member.helper.tunnels.active_peers)
+    assert any(peer.subnets for peer in mesh.member.helper.peers)
     assert len(mesh.used) <= len(before) + 2
     mesh.cluster.end()

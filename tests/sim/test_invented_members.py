@@ -89,7 +89,7 @@ def are_connected(*machines: Machine) -> bool:
     names = {machine.name for machine in machines}
     return all(
         machine.helper is not None
-        and names <= {machine.name, *(peer.name for peer in machine.helper.tunnels.active_peers)}
+        and names <= {machine.name, *(peer.name for peer in machine.helper.peers)}
         for machine in machines
     )
 

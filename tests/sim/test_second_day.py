@@ -232,11 +232,11 @@ def test_a_relayed_session_outlives_a_crash_of_the_relays_agent(cluster: Cluster
     laptop, desk = (world.add_computer(world.add_site(Kind.HOME, IPV4)) for _ in range(2))
     world.set_up()
     cluster.run(10)
-    session = laptop.helper.device.handshakes[desk.helper.tunnels.public_key]
+    session = laptop.helper.device.handshakes[desk.helper.public_key]
     world.hub.kill_agent()
     world.hub.power_on()
     world.expect_healing()
-    assert laptop.helper.device.handshakes[desk.helper.tunnels.public_key] == session
+    assert laptop.helper.device.handshakes[desk.helper.public_key] == session
 
 
 def test_peers_find_a_node_whose_wireguard_port_was_changed_and_restored(cluster: Cluster) -> None:

@@ -30,8 +30,8 @@ class Computer(Machine):
     """A machine on `host`. `contacts` is its setting --join."""
 
     def __init__(self, *arguments: Any, host: Host, **options: Any) -> None:
-        super().__init__(*arguments, **options)
         self.host = host
+        super().__init__(*arguments, **options)
         self.contacts: Sequence[str] = ()
         self.allows_direct = True
         self.follows_addresses = True
@@ -54,8 +54,7 @@ class Computer(Machine):
 
     def resolve(self, name: str) -> Address | None:
         """Return the address that /etc/hosts has for `name`."""
-        lines = () if self.helper is None else self.helper.hosts.lines
-        return next((address for address, host_name in lines if host_name == name), None)
+        return next((address for address, host_name in self.system.hosts.lines if host_name == name), None)
 
     def list_problems(self) -> list[str]:
         """Return the problems that `wesher status` would show."""
@@ -83,26 +82,21 @@ class Computer(Machine):
 
     def describe_path(self, other: Computer) -> str:
         """Return where WireGuard sends the packets for `other`."""
-        tunnels = self._get_tunnels()
-        if tunnels is None or other.helper is None:
+        if self.helper is None or self.helper.mesh.is_down or other.helper is None:
             return "down"
-        endpoint = tunnels[0].get_endpoint(other.helper.tunnels.public_key)
-        return (
-            "nowhere"
-            if endpoint is None
-            else f"{'relayed' if endpoint.ip in tunnels[1].blocked else 'direct'} {endpoint}"
-        )
+        device, link = self._get_tunnels()
+        endpoint = device.get_endpoint(other.helper.public_key)
+        return "nowhere" if endpoint is None else f"{'relayed' if endpoint.ip in link.blocked else 'direct'} {endpoint}"
 
-    def _get_tunnels(self) -> tuple[WireGuard, FakeLink] | None:
-        if self.helper is None or self.helper.is_down:
-            return None
-        assert isinstance(self.helper.device, WireGuard)
-        return self.helper.device, self.helper.link
+    def _get_tunnels(self) -> tuple[WireGuard, FakeLink]:
+        assert isinstance(self.system.device, WireGuard)
+        return self.system.device, self.system.link
 
     def _tell_helper_of_addresses(self) -> None:
         if self.helper is not None:
             self.helper.link.around = Surroundings(addresses=frozenset(self.host.addresses.values()))
             self.helper.link.refused = dict.fromkeys(self.host.addresses.values(), PeerVerdict.ENDPOINT_LOCAL)
+            self.helper.notify()
 
     # --- what differs from a machine on the flat network
 

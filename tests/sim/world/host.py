@@ -75,8 +75,8 @@ class Host:
         """Return the source address of packets to `to`, or None if there is no route."""
         tunnels = self.get_tunnels()
         if tunnels is not None:
-            device, link = tunnels
-            if to == link.address or to in link.routes or any(to in subnet for subnet in device.accepted):
+            _, link = tunnels
+            if to == link.address or to in link.routes or any(to in subnet for subnet in link.accepted):
                 return link.address
             if to in link.blocked:
                 return None

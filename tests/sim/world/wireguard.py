@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import IPv4Network, IPv6Network
 from math import inf
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.protocol import LEARNED, Peer
+from privhelper.addressing import Address, Network
+from privhelper.protocol import Peer
 from tests.contract.fakes import FakeDevice, Kernel
 from tests.sim.world.host import TUNNEL_INDEX, Host
 from tests.sim.world.internet import Packet
 from wesher.host.clock import EPOCH_2020
-from wesher.mesh.peer_status import AllowedIps, PeerStatus
+from wesher.mesh.peer_status import PeerStatus
 from wesher.swim.io import Endpoint
 
 REKEY_AFTER_TIME_S: Final = 120.0
@@ -81,20 +81,19 @@ class WireGuard(FakeDevice):
         super().reset(private_key)
         self._tunnels.clear()
 
-    def apply(self, removed: Sequence[bytes], changed: Sequence[Peer], placed: Collection[bytes] = ()) -> None:
-        super().apply(removed, changed, placed)
-        for key in removed:
-            self._tunnels.pop(key, None)
-        for peer in changed:
-            tunnel = self._tunnels.setdefault(peer.public_key, _Tunnel(peer.public_key))
-            if peer.public_key not in placed and peer.endpoint != LEARNED:
-                tunnel.endpoint = Endpoint(peer.endpoint, peer.port or PORT)
-            if tunnel.staged:
-                self._flush(tunnel)
+    def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
+        super().set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
+        tunnel = self._tunnels.setdefault(peer.public_key, _Tunnel(peer.public_key))
+        if sets_endpoint:
+            tunnel.endpoint = Endpoint(peer.endpoint, peer.port or PORT)
+        self._flush(tunnel)
 
-    def read(self, only: Collection[bytes] = ()) -> dict[PeerStatus, AllowedIps] | None:
-        found = super().read(only)
-        return found and {self._complete(status): ips for status, ips in found.items()}
+    def remove_peer(self, key: bytes) -> None:
+        super().remove_peer(key)
+        self._tunnels.pop(key, None)
+
+    def list_statuses(self) -> list[PeerStatus]:
+        return list(map(self._complete, super().list_statuses()))
 
     def _complete(self, status: PeerStatus) -> PeerStatus:
         tunnel = self._tunnels[status.public_key]
