@@ -27,7 +27,8 @@ class Log:
 
     def _write(self, prefix: str, text_level: str, json_level: str, message: str) -> None:
         entry = {"level": json_level, "logger": "helper", "message": message}
-        text = f"{text_level} helper: {message.encode('unicode_escape').decode('ascii')}"
+        escaped = "".join(character if " " <= character <= "~" else ascii(character)[1:-1] for character in message)
+        text = f"{text_level} helper: {escaped}"  # not the codec unicode_escape, which the sandbox wouldn't let us load
         if not self.is_journal:
             seconds, milliseconds = divmod(int(time.time() * 1000), 1000)
             entry = {"time": time.strftime("%FT%T", time.gmtime(seconds)) + f".{milliseconds:03d}Z"} | entry
