@@ -15,7 +15,7 @@ Graph = Mapping[str, Set[str]]
 LAYERS = tuple(  # each may import only those before it
     f"wesher.{name}"
     for name in """
-    version text faults bounded_json messages
+    version text faults bounded_json log messages
     wire swim mesh options
     host control gateway agent launcher owner diagnosis check settings joining installer cli __main__
     """.split()
@@ -46,36 +46,30 @@ PURE = (
     "wesher.launcher.start_options",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",
-    "privhelper.certificates",
     "privhelper.lifetime",
+    "privhelper.mesh",
+    "privhelper.names",
+    "privhelper.options",
+    "privhelper.owner",
+    "privhelper.peer_table",
     "privhelper.protocol",
-    "privhelper.policy",
-    "privhelper.monitor",
-    "privhelper.tunnels",
+    "privhelper.repairs",
+    "privhelper.rules",
+    "privhelper.schedule",
 )
 SHARED = {  # the helper's modules that each part may import; the launcher may import all of them, and other parts none
-    "wesher.messages": {"log"},
-    "wesher.mesh": {"addressing", "certificates", "policy", "protocol"},
-    "wesher.options": {"addressing", "policy", "protocol"},
-    "wesher.host": {"addressing", "netlink", "policy", "sandbox"},
+    "wesher.mesh": {"addressing", "options", "owner", "protocol", "rules"},
+    "wesher.options": {"addressing", "options", "protocol", "rules"},
+    "wesher.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
     "wesher.control": {"addressing"},
-    "wesher.gateway": {"addressing", "host_networks", "netlink", "routes"},
-    "wesher.agent": {
-        "addressing",
-        "certificates",
-        "log",
-        "policy",
-        "protocol",
-        "sandbox",
-        "service_manager",
-        "signatures",
-    },
-    "wesher.owner": {"addressing", "certificates", "policy", "protocol", "signatures"},
-    "wesher.diagnosis": {"access", "addressing", "sandbox"},
-    "wesher.check": {"addressing", "hosts", "policy", "sandbox"},
-    "wesher.settings": {"addressing", "netlink", "policy"},
-    "wesher.cli": {"addressing", "certificates", "policy"},
-    "wesher.joining": {"addressing", "certificates", "policy"},
+    "wesher.gateway": {"addressing", "host_networks", "netlink", "rtnetlink"},
+    "wesher.agent": {"addressing", "options", "owner", "protocol", "rules", "sandbox", "service_manager"},
+    "wesher.owner": {"addressing", "options", "owner", "protocol", "rules"},
+    "wesher.diagnosis": {"addressing", "sandbox"},
+    "wesher.check": {"addressing", "hosts", "options", "rules", "sandbox"},
+    "wesher.settings": {"addressing", "hosts", "netlink", "options", "rules"},
+    "wesher.cli": {"addressing", "options", "owner", "rules"},
+    "wesher.joining": {"addressing", "options", "owner", "rules"},
 }
 IO_LIBRARIES = frozenset(  # with these, a module can reach a clock, a file, a socket, random numbers or another process
     "asyncio ctypes datetime fcntl http importlib io multiprocessing os pathlib random secrets select selectors shutil "
@@ -89,7 +83,7 @@ HOMES = {  # a library, and the only modules that may import it
     "landlockpy": {"wesher.launcher.sandbox.landlock"},
     "cryptography": {"wesher.wire.keyring"},
     "nacl": {
-        "privhelper.signatures",
+        "privhelper.owner",
         "wesher.wire.envelope",
         "wesher.launcher.approved_name",
         "wesher.launcher.wireguard.link_setup",
@@ -107,15 +101,15 @@ HOMES = {  # a library, and the only modules that may import it
     "shutil": {"wesher.launcher.wireguard.wireguard_go", "wesher.installer"},
 }
 HELPER_IO = {  # the helper's modules that may import each of these; all but the pure ones may also use `os`
-    "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard_userspace"},
-    "time": {"hosts", "log", "sandbox", "server", "service_manager", "__main__", "wireguard_userspace"},
+    "socket": {"host_networks", "netlink", "sandbox", "server", "service_manager", "__main__", "wireguard"},
+    "time": {"hosts", "log", "sandbox", "server", "service_manager", "__main__", "wireguard"},
     "signal": {"server"},
-    "selectors": {"server"},
+    "select": {"server"},
     "fcntl": {"hosts"},
 }
 HELPER_MAY_IMPORT = frozenset(  # in addition to its own modules; a longer list must be a decision
-    "collections contextlib copy ctypes dataclasses enum errno fcntl functools ipaddress json logging nacl os "
-    "prctl re selectors signal socket struct time traceback typing".split()
+    "collections contextlib copy ctypes dataclasses enum errno fcntl functools ipaddress itertools json nacl os "
+    "prctl re select signal socket struct sys time traceback typing".split()
 )
 
 
@@ -277,7 +271,7 @@ def test_only_the_listed_modules_of_the_helper_do_io() -> None:
 
 
 def test_the_helper_never_uses_the_wireguard_private_key() -> None:
-    """It can only verify signatures. The devices write the key that the launcher passes to `reset`, and the one for
+    """It can only verify signatures. The devices can erase the key, and the one for
     wireguard-go compares a hash to notice that another program has replaced it."""
     sources = {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
     primitives = {name for source in sources.values() for name in find_imports(source) if is_inside(name, {"nacl"})}
@@ -290,7 +284,33 @@ def test_the_helper_never_uses_the_wireguard_private_key() -> None:
         for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.FunctionDef) and "private_key" in ast.unparse(node).lower()
     }
-    assert users == {"wireguard_kernel.reset", "wireguard_userspace.reset", "wireguard_userspace._parse_device"}
+    assert users == {"wireguard.clear", "wireguard.read"}
+
+
+def test_only_the_protocol_decodes_requests() -> None:
+    """The server receives a request, looks at its version, and hands it over. No other module can get at its bytes."""
+    sources = {path.stem: path.read_text() for path in (ROOT / "privhelper").glob("*.py")}
+    assert {name for name, source in sources.items() if re.search(r"LAYOUTS|decode_peer", source)} == {"protocol"}
+    assert {name for name, source in sources.items() if re.search(r"agent\.recv|decode_request", source)} == {
+        "protocol",
+        "server",
+    }
+    server = ast.parse(sources["server"])
+    uses = {
+        ast.unparse(parent)
+        for parent in ast.walk(server)
+        for node in ast.iter_child_nodes(parent)
+        if isinstance(node, ast.Name) and node.id == "request" and isinstance(node.ctx, ast.Load)
+    }
+    assert {use.partition("(")[0] for use in uses} == {"not request", "request[0]", "protocol.decode_request"}
+
+
+def test_security_md_gives_the_size_of_each_tier_of_the_helper() -> None:
+    lines = {path.stem: len(path.read_text().splitlines()) for path in (ROOT / "privhelper").glob("*.py")}
+    rows = re.findall(r"^\| what [^|]+\|([^|]+)\| ([\d,]+) \|$", (ROOT / "SECURITY.md").read_text(), re.MULTILINE)
+    sizes = [sum(lines[name] for name in re.findall(r"`(\w+)`", modules)) for modules, _ in rows[:2]]
+    sizes.append(sum(lines.values()) - sum(sizes))
+    assert all(abs(size - int(stated.replace(",", ""))) < 100 for size, (_, stated) in zip(sizes, rows, strict=True))
 
 
 def test_each_answer_of_another_process_is_read_by_its_types() -> None:
@@ -362,7 +382,7 @@ def test_the_checks_themselves_can_fail() -> None:
     assert find_impurities({"wesher.swim.node": {"wesher.swim.helper"}, "wesher.swim.helper": {"time"}})
     assert find_cycles({"a": {"b"}, "b": {"a"}})
     assert find_misplaced_imports({"wesher.mesh.peer_selection": {"cryptography.hazmat"}})
-    assert find_forbidden_imports({"wesher.agent": {"privhelper.link"}})
+    assert find_forbidden_imports({"wesher.agent": {"privhelper.routes"}})
     assert find_forbidden_imports({"wesher.cli.status": {"privhelper.server.Server"}})
     assert not find_forbidden_imports({"wesher.agent": {"privhelper", "privhelper.protocol"}})
     assert set(find_imports("if TYPE_CHECKING:\n    import os\nelse:\n    import time\nfrom socket import socket")) == {
