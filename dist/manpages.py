@@ -123,7 +123,7 @@ wesher\-privhelper \- change tunnels, routes and names for the agent of wesher
 The helper creates the WireGuard interface with its address, peers and routes, and writes the nodes' names to the
 hosts file. It needs CAP_NET_ADMIN, and reads nothing from the network. The agent,
 .BR wesher (1),
-can send it eight kinds of requests. The helper checks each of them against its own options.
+can send it seven kinds of requests. The helper checks each of them against its own options.
 .PP
 The helper waits for one agent on the socket that a service manager passes, or on that of
 .BR \-\-listen .

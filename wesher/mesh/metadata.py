@@ -14,7 +14,7 @@ that use the other. This module reads both, and writes whichever the caller choo
                         | number u8 | that many fingerprints of cluster keys, 4 bytes each
                         | fields: kind u8 | length u8 | that many bytes
 
-    kind 2              the start of a `Proof` (privhelper/certificates.py): the gossip key alone while the node isn't
+    kind 2              the start of a `Proof` (privhelper/owner.py): the gossip key alone while the node isn't
                         approved, 32 bytes; with an owner's signature, 96; with a token's, 193. Only nodes with an
                         owner have this field. They keep their public keys across restarts
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises

@@ -1,6 +1,6 @@
 """The statements that the mesh's owners sign, and the set of them that every member keeps.
 
-privhelper/certificates.py has their bytes. A certificate admits one node, a token admits every node whose name has its
+privhelper/owner.py has their bytes. A certificate admits one node, a token admits every node whose name has its
 prefix, and a revocation excludes a node's key or a token's for good.
 
 A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
