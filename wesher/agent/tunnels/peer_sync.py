@@ -164,7 +164,7 @@ class PeerSync:
         is_written = name in self.active_peers or name in self.names or not self.synced.is_set()
         if is_written and not self._local_node.session.pinned.owners:
             self._forgotten_names.add(name)
-        self.request_sync(resend=name in self._forgotten_names)
+        self.request_sync()
 
     def on_member_suspected(self, member: Member) -> None:
         """Test the member's tunnel, and choose again if it may be one of this node's relays or gateways."""
@@ -238,6 +238,7 @@ class PeerSync:
     async def _sync(self) -> None:
         """Choose the peers, their paths and gateways, apply them if they changed, and schedule a retry on failure."""
         began_at = monotonic()
+        forgotten = set(self._forgotten_names)  # any that come later may still be among these peers
         selection = await self._select_with_handshakes()
         peers = await self.paths.choose(selection.peers, self._rejected_names)
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
@@ -245,12 +246,13 @@ class PeerSync:
             peers = self._new_names.defer(peers, self._known_nodes.get, monotonic())
             doubles = find_double_names(peers, self._local_node.session.pinned)
             peers = tuple(replace(peer, is_name_deferred=True) if peer.name in doubles else peer for peer in peers)
-        if peers != self._last_applied or any(peer.is_reset for peer in peers):
+        if peers != self._last_applied or forgotten or any(peer.is_reset for peer in peers):
             self._last_applied, resend_count = None, self._resend_count
-            await self._apply(peers)
+            await self._apply(peers, forgotten)
             self.paths.setup_times_s.append(monotonic() - began_at)
             if not self.failures:
                 self.synced.set()
+                self._forgotten_names -= forgotten
                 if resend_count == self._resend_count:  # otherwise something has changed meanwhile
                     self._last_applied = peers
             else:
@@ -304,7 +306,7 @@ class PeerSync:
             *(node.proven_addr for node in known),
         }
 
-    async def _apply(self, peers: Sequence[Peer]) -> None:
+    async def _apply(self, peers: Sequence[Peer], forgotten_names: Collection[str]) -> None:
         """Install the peers, have the helper write the hosts file, and process its verdicts or `failures`."""
         verdicts, failures = None, []
         try:
@@ -313,7 +315,7 @@ class PeerSync:
             failures.append(refusal)
         try:
             await self._write_hosts()
-            if await self._release_forgotten_names():
+            if await self._release_held_names(forgotten_names):
                 await self._write_hosts()
         except HelperRefused as refusal:
             failures.append(refusal)
@@ -337,10 +339,9 @@ class PeerSync:
             self._is_hosts_file_replaced = False
         self.names = await self._helper.read_names()
 
-    async def _release_forgotten_names(self) -> bool:
+    async def _release_held_names(self, names: Collection[str]) -> bool:
         """Return whether any were held. A node that has a tunnel again has come back, and keeps its name."""
-        forgotten, self._forgotten_names = self._forgotten_names, set()
-        keys = [self.names[name].public_key for name in sorted(forgotten) if name in self.names]
+        keys = [self.names[name].public_key for name in sorted(names) if name in self.names]
         keys = [key for key in keys if not self._installer.is_active(key)]
         for key in keys:
             await self._helper.drop_peer(key, is_forgotten=True)
