@@ -57,7 +57,7 @@ def test_a_node_that_was_away_learns_who_has_left_and_who_has_failed(cluster: Cl
     away.power_on()
     cluster.run(60)
     assert away.check_status() == [expect(Fault.FAILED, name=crashed.name)]
-    assert away.resolve(leaver.name) is None
+    assert leaver.name not in {peer.name for peer in away.helper.peers}
 
 
 def test_a_leave_does_not_hide_a_later_failure(cluster: Cluster):

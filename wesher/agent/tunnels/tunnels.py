@@ -111,6 +111,7 @@ class Tunnels:
                     paths.doubt(event.member.name)
             case MemberForgotten(name):
                 self.release(name)
+                peer_sync.release_name(name)
             case MemberSuspected(member):
                 peer_sync.on_member_suspected(member)
             case LocalNodeSuspected():
@@ -135,9 +136,9 @@ class Tunnels:
             self._rendezvous.on_message(message, source)
 
     def release(self, name: str) -> None:
-        """Stop keeping the tunnel and the name of a missing node, because it isn't expected back."""
+        """Stop keeping the tunnel of a missing node, because it has left or been forgotten."""
         self._retained.forget(name)
-        self.peer_sync.release_name(name)
+        self.peer_sync.request_sync()
 
     def on_host_moved(self) -> None:
         """Choose the paths again, because this host has a new address."""
