@@ -54,7 +54,7 @@ def test_each_change_of_the_mesh_is_an_event(make_lab: Callable[[int], Lab]) -> 
     second.wesher("key", "rotate")
     await_event(watching, "key")
     second.wesher("leave")
-    await_event(watching, "left", second.name)
+    await_event(watching, "forgotten", second.name)
     daemon.kill()
     await_event(watching, "failed", third.name, times=2)
     first.wesher("forget", third.name)
@@ -65,7 +65,7 @@ def test_each_change_of_the_mesh_is_an_event(make_lab: Callable[[int], Lab]) -> 
     assert seen == [
         [second.name, "joined"],
         *([third.name, kind] for kind in ("joined", "failed", "returned")),
-        [second.name, "left"],
+        *([second.name, kind] for kind in ("left", "forgotten")),
         *([third.name, kind] for kind in ("failed", "forgotten")),
     ]
     for key in (CLUSTER_KEY_TEXT, first.wesher("key", "show").stdout.strip()):
@@ -83,7 +83,7 @@ def test_a_problem_is_an_event_and_the_command_ends_with_the_daemon(make_lab: Ca
     await_event(watching, "problem", detail=problem)
     first.run("sh", "-c", f"rmdir {file} && mv /tmp/kept {file}")
     second.wesher("leave")
-    until(lambda: states(first) == {second.name: "left"}, 10, "the other member has left")
+    until(lambda: not states(first), 10, "the other member has left")
     await_event(watching, "solved", detail=problem)
 
     first.daemons[0].signal(signal.SIGTERM)

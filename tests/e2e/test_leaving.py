@@ -42,7 +42,7 @@ pytestmark = pytest.mark.root
 def test_the_leave_command_takes_a_node_out_of_the_mesh_and_ends_its_daemon(
     layout: Layout, make_lab: Callable[[int], Lab]
 ) -> None:
-    """When the command returns, nothing of wesher is left on the node. The other node knows that it has left."""
+    """When the command returns, nothing of wesher is left on the node. The other node forgets it."""
     first, second = nodes = make_lab(2).nodes
     running, _ = join_up(layout.start, nodes)
 
@@ -50,8 +50,9 @@ def test_the_leave_command_takes_a_node_out_of_the_mesh_and_ends_its_daemon(
 
     assert done.stdout.startswith("this node has left the mesh")
     assert layout.leaves_no_trace(first)
-    until(lambda: states(second) == {first.name: "left"}, 2, "the other node knows that it has left")
+    until(lambda: not states(second), 2, "the other node has forgotten it")
     until(lambda: not peer_keys(second), 2, "the other node has dropped its peer")
+    until(lambda: not managed_names(second), 2, "and released its name")
     if layout.name == "launched":
         assert running.wait(5) == 0
     again = first.wesher("leave", check=False)
@@ -67,7 +68,8 @@ def test_a_restarted_node_remembers_which_member_left_and_which_failed(make_lab:
     """Gossip does not report these members to the new agent. The state file has their last state."""
     first, second, third = nodes = make_lab(3).nodes
     running = start_mesh(nodes)
-    first.wesher("leave")
+    running[0].signal(signal.SIGTERM)
+    assert running[0].wait(10) == 0
     running[1].kill()
     for name, state in ((first.name, "left"), (second.name, "failed")):
         until(lambda n=name, s=state: members(third)[n]["state"] == s, 30, f"{name} has {state}")
@@ -142,7 +144,7 @@ def test_the_leave_command_fails_if_the_helper_ends_too_early(make_lab: Callable
     running, _ = start_mesh(nodes)
     running.signal(signal.SIGSTOP)
     leaving = nodes[0].start("leave")
-    until(lambda: states(nodes[1]) == {nodes[0].name: "left"}, 10, "it has left")
+    until(lambda: not states(nodes[1]), 10, "it has left")
     running.signal(signal.SIGKILL)
     assert leaving.wait(10) == 1
 
@@ -182,7 +184,7 @@ def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[
     assert closed_addresses(first) == 0
     assert [] == [what for what, decoy in decoys.items() if not has_helper(decoy)]
     assert other.alive()
-    until(lambda: states(second) == {first.name: "left"}, 2, "the other node knows that it has left")
+    until(lambda: not states(second), 2, "the other node has forgotten it")
 
 
 @pytest.mark.guards("F-85")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Callable
 
 import pytest
@@ -207,7 +208,8 @@ def test_a_member_that_does_not_run_is_named(make_lab: Callable[[int], Lab], end
     if end == "killed":
         running[1].kill()
     else:
-        second.wesher("leave")
+        running[1].signal(signal.SIGTERM)
+        assert running[1].wait(10) == 0
         until(lambda: states(first) == {"node2": "left"}, 10, "it has left")
     found = why(first, "node2")
     assert found.link == ("gossip" if end == "killed" else "member")

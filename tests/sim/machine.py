@@ -191,9 +191,17 @@ class Machine:
             self._start_agent(tuple(Contact(str(contact.at.ip), 0) for contact in contacts))
 
     def stop(self) -> None:
-        """Leave the mesh. The helper gets SIGTERM, and asks the agent to leave."""
+        """Stop both processes. The helper gets SIGTERM, and asks the agent to announce a leave."""
         if self.helper is not None:
             self.helper.terminate()
+
+    def leave(self) -> None:
+        """Run `wesher leave`, as far as it concerns the agent."""
+        assert self.life is not None
+        assert self.agent is not None
+        self.forget_commands.add(self.name)
+        self.life.loop.create_task(self.agent.api.get_commands()["/leave"]({}))
+        self.life.loop.wake()
 
     def stop_agent(self) -> None:
         """Send SIGTERM to the agent only. In the split layout, the helper keeps the tunnels."""

@@ -461,6 +461,8 @@ def some_are_forgotten(cluster: Cluster) -> None:
     for machine in there:
         if strays := machine.known_names & names:
             raise Fault(f"{machine.name} still remembers {sorted(strays)}")
+        if strays := names.intersection(name for _, name in machine.system.hosts.lines):
+            raise Fault(f"{machine.name} still holds the names {sorted(strays)}")
 
 
 # --- addresses

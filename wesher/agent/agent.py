@@ -93,7 +93,7 @@ class Agent:
         self.addresses = Addresses(core, interfaces, self.tunnels.on_host_moved)
         self.discovery = MemberDiscovery.from_core(core, self.addresses.outer.ask_before_join)
         self.missed_leaves = MissedLeaves(core, self.tunnels.release)
-        self.leave = LeaveCommand(core.node, core.gossip, helper, signals)
+        self.leave = LeaveCommand(core.node, core.gossip, helper, signals, has_owner=bool(session.pinned.owners))
         self.api = ControlApi(
             core, helper, self.tunnels, self.keys, self.subnets, self.leave, history, self.list_problems
         )

@@ -5,6 +5,9 @@
     3   on BYE, the helper takes everything down and reports whether it succeeded
     4   a waiting `wesher leave` gets its answer
 
+Every stop takes these steps, but only `wesher leave` in a mesh without an owner has the others forget this node, which
+releases its name (privhelper/names.py). An owner revokes the node instead.
+
 An agent that detaches only saves its state. The helper keeps the tunnels, and a waiting `wesher leave` fails.
 """
 
@@ -29,11 +32,15 @@ log = logging.getLogger("agent")
 class LeaveCommand:
     """Takes `node` out of the mesh, once, and reports the outcome to `wesher leave`."""
 
-    def __init__(self, node: Node, gossip: GossipTransport, helper: HelperClient, signals: Signals) -> None:
+    def __init__(
+        self, node: Node, gossip: GossipTransport, helper: HelperClient, signals: Signals, *, has_owner: bool
+    ) -> None:
         self._node = node
         self._gossip = gossip
         self._helper = helper
         self._signals = signals
+        self._has_owner = has_owner
+        self._is_for_good = False
         self._is_announced = asyncio.Event()
         self._stopped = asyncio.Event()
         self._failure: str | None = Fault.LEAVE_INTERRUPTED.encode()
@@ -41,6 +48,7 @@ class LeaveCommand:
     async def handle_request(self, _: Mapping[str, Any]) -> dict[str, bool]:
         """Handle `wesher leave`: return once the node has left, or raise CommandRefused."""
         log.info("leaving the mesh, as requested by wesher leave")
+        self._is_for_good = not self._has_owner
         self._signals.request_leave()
         await self._stopped.wait()
         if self._failure is not None:
@@ -50,7 +58,7 @@ class LeaveCommand:
     async def announce_leave(self) -> None:
         """Announce the leave, and return once gossip has spread it. Raise HelperGone if the helper exits first."""
         log.debug("leaving")
-        self._node.leave(monotonic())
+        self._node.leave(monotonic(), is_for_good=self._is_for_good)
         self._gossip.process_output()
         waiting: set[asyncio.Future[Any]] = {asyncio.create_task(self._is_announced.wait()), self._helper.gone}
         done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

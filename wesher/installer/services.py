@@ -79,6 +79,7 @@ def restart(units: list[str]) -> list[str]:
 def stop_everything() -> None:
     """Leave every mesh, disable the units, and undo what outlives them: forwarding rules and blocked routes."""
     if has_systemd():
+        _leave_every_mesh()  # after a mere stop, the other nodes would hold this node's name
         # take-over.sh may just have given the name wesher.service back to a Go wesher.
         is_ours = "--helper-socket" in read_text(_show("wesher.service", "FragmentPath") or os.devnull)
         others = (*_OTHERS, "wesher.service") if is_ours else _OTHERS
@@ -97,11 +98,15 @@ def stop_everything() -> None:
         run_program("wg-quick", "down", "wesher-guests")
     if os.path.isdir("/run/wesher.gateway"):
         _run_wesher("gateway", "--remove")
+    _leave_every_mesh()  # no helper can start and block the addresses again now
     for directory in Path("/var/lib").glob("wesher-priv*"):
-        for record in directory.glob("*.blocked"):
-            _run_wesher("leave", "--interface", record.stem, WESHER_KEY_DIR=str(directory))
         with suppress(OSError):  # it may hold a node key
             directory.rmdir()
+
+
+def _leave_every_mesh() -> None:
+    for record in Path("/var/lib").glob("wesher-priv*/*.blocked"):
+        _run_wesher("leave", "--interface", record.stem, WESHER_KEY_DIR=str(record.parent))
 
 
 def _run_wesher(*arguments: str, **variables: str) -> None:

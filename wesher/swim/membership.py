@@ -142,12 +142,16 @@ class Membership:
         if is_ahead_of_clock(self.me.incarnation - INCARNATION_RESET_MARGIN_S, today) and not self._is_leaving:
             self._announce(self.me.meta, today)
 
-    def leave(self, now: float) -> None:
-        """Mark this node as left and broadcast that, cancelling any address change."""
+    def leave(self, now: float, *, is_for_good: bool) -> None:
+        """Mark this node as left and broadcast that, cancelling any address change. If it `is_for_good`, also have all
+        nodes forget this one. They ignore that until they have the leave, but both messages are repeated."""
         # During a change of address, some members have the next incarnation already.
         incarnation = self._next_incarnation() if self._address_change.is_in_progress else self.me.incarnation
         self._address_change.end()
         self._mark_dead_or_left(self.me, Dead(incarnation, self._identity.name, self._identity.name), now)
+        if is_for_good:
+            today = self._seconds_since_2020(now)
+            self._store_and_broadcast(ForgetMessage(self._identity.name, max(today, incarnation)), today)
 
     def advertise_address(self, meta: bytes, direct_recipients: Collection[str], now: float) -> None:
         """Leave at the old address, then announce the identity's new one with `meta` once the leave has spread.

@@ -356,10 +356,11 @@ class Node:
         if not self._leave_broadcast.has_begun:
             self._membership.reset_incarnation_if_ahead(now)
 
-    def leave(self, now: float) -> None:
-        """Announce that this node leaves. A LeaveFinished event follows. This object cannot join again."""
+    def leave(self, now: float, *, is_for_good: bool = False) -> None:
+        """Announce that this node leaves, and if it `is_for_good`, that the others should forget it. A LeaveFinished
+        event follows. This object cannot join again."""
         if self._leave_broadcast.begin(now):
-            self._membership.leave(now)
+            self._membership.leave(now, is_for_good=is_for_good)
             self._gossip_at = now
             self._finish_leave_if_done(now)
 
