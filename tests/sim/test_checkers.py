@@ -7,13 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from tests.contract.fakes import FakeDevice, FakeLink
-from tests.sim.checkers import find_mesh_problems
+from privhelper.protocol import Op
+from tests.lab.owner import Owner
+from tests.sim.checkers import Names, find_mesh_problems
 from tests.sim.cluster import Cluster, Fault
 from tests.sim.run import run
 from tests.sim.scenarios import start_mesh, stop
 from tests.sim.virtual_system import virtual_system
-from wesher.agent.tunnels import peer_sync as runtime_peers
+from wesher.agent.tunnels.helper_client import HelperClient
 from wesher.swim.membership import Membership
 
 
@@ -28,59 +29,66 @@ def keep_duplicates(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_violation_by_an_honest_agent_is_a_fault(monkeypatch):
-    """Without the removal of duplicates, a hostile member makes the agent request one key, address or name twice."""
-    keep_duplicates(monkeypatch)
-    assert ends_with_fault("an honest agent committed a violation: duplicate", "one_is_hostile")
+    """The agent asks for a topic that doesn't exist here."""
+    monkeypatch.setattr(HelperClient, "read_lans", lambda self: self._request(Op.READ, 99, 0))
+    assert ends_with_fault("an honest agent committed a violation", "start_together")
 
 
 def test_two_peers_with_one_address_are_a_fault(monkeypatch):
     """Neither the agent nor the helper rejects duplicates here."""
     keep_duplicates(monkeypatch)
-    monkeypatch.setattr("privhelper.monitor.check_unique", lambda peers: None)
+    monkeypatch.setattr("privhelper.peer_table.PeerTable.find_rivals", lambda self, peer: set())
     assert ends_with_fault("two peers in force have the", "one_is_hostile")
 
 
-def test_a_route_without_an_active_peer_is_a_fault(monkeypatch):
-    """Routes stay here when their peer is removed."""
-    route = FakeLink.route
-    monkeypatch.setattr(FakeLink, "route", lambda self, wanted: route(self, {*wanted, *self._routes}))
-    assert ends_with_fault("routes to nobody in force", "one_moves")
+@pytest.mark.parametrize(
+    ("broken", "fault"),
+    [
+        ("tests.contract.fakes.FakeLink.remove_tunnel", "routes to nobody in force"),
+        ("tests.contract.fakes.FakeLink.block", "addresses that would be open without their tunnels"),
+        ("tests.contract.fakes.FakeDevice.clear", "something is left of what was taken down"),
+        ("privhelper.mesh.Mesh._close_hosts_file", "the name n1 points to an open address"),
+    ],
+)
+def test_a_step_that_the_helper_leaves_out_is_a_fault(monkeypatch, broken, fault):
+    def start_and_stop() -> None:
+        cluster = Cluster(1)
+        _, other = start_mesh(cluster, 2, split=False)
+        stop(cluster, other)
+        cluster.run(5)
+
+    monkeypatch.setattr(broken, lambda *args, **kwargs: None)
+    with virtual_system(), pytest.raises(Fault, match=fault):
+        start_and_stop()
 
 
-def test_an_address_that_is_open_without_its_tunnel_is_a_fault(monkeypatch):
-    """The link leaves all addresses open here."""
-    monkeypatch.setattr(FakeLink, "_block", lambda self, address: None)
-    assert ends_with_fault("addresses that would be open without their tunnels", "one_moves")
-
-
-def test_peers_that_remain_after_the_end_are_a_fault(monkeypatch):
-    """The device keeps its peers here when it loses its key."""
-    reset = FakeDevice.reset
-    monkeypatch.setattr(FakeDevice, "reset", lambda self, key: reset(self, key) if any(key) else None)
-    assert ends_with_fault("something is left of what was taken down", "one_moves", range(20))
-
-
-def test_a_hosts_line_without_an_active_peer_is_a_fault(monkeypatch):
-    """After a few hosts lines, the agent does not request new ones here. The helper does not remove or check the old
-    ones."""
-    apply = runtime_peers.PeerSync._apply
-
-    async def forgetful(self, peers):
-        if len(peers) > 2:
-            await apply(self, peers)
-        else:
-            self._process_verdicts(peers, await self._helper.set_peers(peers))
-
-    monkeypatch.setattr(runtime_peers.PeerSync, "_apply", forgetful)
-    monkeypatch.setattr("privhelper.tunnels.Tunnels._repair_names", lambda self: [])
-    monkeypatch.setattr("tests.contract.fakes.FakeHosts.keep_only", lambda self, lines: None)
+def test_a_name_that_points_to_another_node_is_a_fault():
     with virtual_system():
         cluster = Cluster(1)
-        machines = start_mesh(cluster, 4)
-        stop(cluster, machines[2])
-        stop(cluster, machines[3])
-        with pytest.raises(Fault, match="hosts lines for nobody in force: n3"):
-            cluster.run(60)
+        one, other = start_mesh(cluster, 2)
+        one.system.hosts.lines += ((other.overlay_addr, "former"),)
+        assert list(Names(one).check(cluster.underlay.now, ())) == ["the name former points to another node"]
+
+
+def test_a_name_that_goes_with_its_tunnel_is_a_fault(monkeypatch):
+    monkeypatch.setattr("privhelper.names.Names.expire", lambda self, idle_s, revoked: self.release(*idle_s))
+    with virtual_system():
+        cluster = Cluster(1)
+        _, other = start_mesh(cluster, 2)
+        other.stop()
+        with pytest.raises(Fault, match="the name n2 was released for no reason"):
+            cluster.run(10)
+
+
+def test_a_name_that_outlives_a_revocation_is_a_fault(monkeypatch):
+    monkeypatch.setattr("privhelper.names.Names.expire", lambda self, idle_s, revoked: None)
+    with virtual_system():
+        cluster = Cluster(1)
+        cluster.owner, cluster.approves_machines = Owner(net=cluster.overlay_net), True
+        one, other = start_mesh(cluster, 2)
+        cluster.publish(one, cluster.owner.revoke(other.node_key))
+        with pytest.raises(Fault, match="the name n2 is held for too long"):
+            cluster.run(120)
 
 
 def test_a_falling_incarnation_is_a_fault(monkeypatch):

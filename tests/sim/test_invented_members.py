@@ -88,8 +88,7 @@ def are_connected(*machines: Machine) -> bool:
     """Return whether each machine has a tunnel to all others."""
     names = {machine.name for machine in machines}
     return all(
-        machine.helper is not None
-        and names <= {machine.name, *(peer.name for peer in machine.helper.peers)}
+        machine.helper is not None and names <= {machine.name, *(peer.name for peer in machine.helper.peers)}
         for machine in machines
     )
 
