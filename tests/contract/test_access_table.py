@@ -15,11 +15,12 @@ import pytest
 from privhelper.access import AccessSets
 from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.protocol import LEARNED, Peer
+from privhelper.rules import matches_name
 from privhelper.service_manager import ServiceManager
 from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
+from wesher.host.access_names import name_set, name_table
 from wesher.launcher.wireguard import access_table
 from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER, open_access_table
 from wesher.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
@@ -55,12 +56,19 @@ class Bench:
         pinned = replace(self.pinned, allow=parse_access_rules(rules) if rules else ())
         with inside(self.host.inside):
             self.owner = open_access_table(pinned, GOSSIP_PORT, self.owner, has_successor=True)
-        return self.owner and AccessSets(Netlink(self.stack.enter_context(self.owner)), pinned)
+        sets = {rule.pattern: name_set(pinned, rule.pattern) for rule in pinned.allow}
+        table = name_table(pinned.interface)
+        return self.owner and AccessSets(Netlink(self.stack.enter_context(self.owner)), table, sets)
 
     def start_with(self, rules: str, *names: str) -> AccessSets:
         sets = self.start(rules)
         assert sets is not None
-        sets.admit([Peer(bytes(32), LEARNED, self.pinned.overlay_net[NUMBERS[name]], name) for name in names])
+        for name in NUMBERS:
+            address = ip_address(self.locate(name))
+            patterns = [rule.pattern for rule in parse_access_rules(rules) if matches_name([rule.pattern], name)]
+            granted = patterns if name in names else []
+            sets.withdraw(address, except_for=granted)
+            sets.grant(address, granted)
         return sets
 
     def open(self, node: Node, kind: int, address: str = "", port: int = 0) -> socket.socket:
@@ -297,7 +305,8 @@ def test_set_learns_only_forwarded_connections_from_connection_tracking(bench: B
 def test_a_saved_ruleset_loads_and_neither_it_nor_a_flush_changes_the_rules(bench: Bench) -> None:
     sets = bench.start_with(RULES, "web1")
     bench.nft("nft add table inet own; (echo flush ruleset; nft list ruleset) >/run/saved")
-    sets.admit([Peer(bytes(32), LEARNED, bench.pinned.overlay_net[NUMBERS["other1"]], "web2")])
+    sets.withdraw(ip_address(bench.locate("web1")))
+    sets.grant(ip_address(bench.locate("other1")), ["web*"])
     bench.nft("nft flush ruleset; nft -f /run/saved; nft list table inet own")
     assert [bench.arrives(name, 5432) for name in ("web1", "other1")] == [False, True]
 
@@ -326,5 +335,7 @@ def test_the_largest_rules_and_the_largest_mesh_fit(bench: Bench) -> None:
     bench.pinned = replace(bench.pinned, accept_routes=tuple(subnets))
     sets = bench.start_with(rules)
     first = bench.pinned.overlay_net[NUMBERS["web1"]]
-    sets.admit([Peer(bytes(32), LEARNED, first + number, "." * 62) for number in reversed(range(4000))])
+    patterns = [rule.pattern for rule in parse_access_rules(rules)]
+    for number in reversed(range(4000)):
+        sets.grant(first + number, patterns)
     assert [bench.arrives("web1", port) for port in (709, 710)] == [True, False]

@@ -23,10 +23,12 @@ from tests.contract.device_contract import (
     Subject,
     Tampering,
     check_device,
+    set_peers,
 )
 from tests.contract.fakes import FakeDevice, public_half
 from tests.contract.machine import Machine
 from tests.lab.keys import public_key_of
+from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 
 IDS = [check.__name__ for check in CLAIMS]
@@ -36,8 +38,10 @@ INTERFACE = "wgcontract"
 class FakeSubject:
     """The fake device of the unit tests. Its attributes are the second way to read and change it."""
 
+    backend = Backend.USERSPACE
+
     def __init__(self) -> None:
-        self.device = FakeDevice(keepalive=KEEPALIVE, accepted=PINNED.accepted_subnets)
+        self.device = FakeDevice(keepalive=KEEPALIVE)
         self.device.reset(PRIVATE)
 
     def read(self) -> Reading:
@@ -70,6 +74,8 @@ class FakeSubject:
 
 class UserspaceSubject:
     """A real wireguard-go, with a second connection to read and change it."""
+
+    backend = Backend.USERSPACE
 
     def __init__(self, device: UserspaceDevice) -> None:
         self.device = device
@@ -140,10 +146,10 @@ def make_userspace(machine: Machine) -> AbstractContextManager[Subject]:
     def make() -> Iterator[Subject]:
         machine.start_wireguard(INTERFACE)
         with link.connect_uapi(INTERFACE) as uapi:
-            device = UserspaceDevice(uapi, PINNED)
-            device.reset(PRIVATE)
-            assert {} == device.read()
-            yield UserspaceSubject(device)
+            subject = UserspaceSubject(UserspaceDevice(uapi, PINNED))
+            subject.tamper(Tampering(private_key=PRIVATE, port=PORT))
+            assert subject.device.read().has_key  # the helper's first check
+            yield subject
 
     return make()
 
@@ -171,10 +177,10 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_device_still_works(mac
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
             taken.bind(("0.0.0.0", PORT))
             with pytest.raises(OSError, match=r"\w"):
-                device.reset(PRIVATE)
-        device.reset(PRIVATE)
-        device.apply([], [A])
-        assert [A.public_key] == [peer.public_key for peer in device.read() or {}]
+                device.listen()
+        device.listen()
+        set_peers(device, A)
+        assert A.public_key.hex().encode() in device.read().peers
 
 
 @pytest.mark.root
@@ -183,7 +189,6 @@ def test_the_connection_is_readable_when_wireguard_go_ends(machine: Machine) -> 
     machine.start_wireguard(INTERFACE)
     with link.connect_uapi(INTERFACE) as uapi:
         device = UserspaceDevice(uapi, PINNED)
-        device.reset(PRIVATE)
         machine.ip(f"link del {INTERFACE}")
         uapi.settimeout(10)
         assert b"" == uapi.recv(1)

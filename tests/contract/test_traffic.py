@@ -13,10 +13,11 @@ import pytest
 
 from privhelper.protocol import LEARNED, Peer
 from privhelper.wireguard import UserspaceDevice
-from tests.contract.device_contract import PINNED, Device
+from tests.contract.device_contract import PINNED, Device, set_peers
 from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
+from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 
 pytestmark = pytest.mark.root
@@ -27,6 +28,13 @@ def far(machine: Machine) -> Iterator[Machine]:
     """Yield a machine that is connected to the one of the test by a wire."""
     with wired(machine) as made:
         yield made
+
+
+def restart(device: UserspaceDevice, private_key: bytes) -> None:
+    """Remove the peers, and set the key and the port, as the launcher does."""
+    device.clear()
+    device.exchange("set=1", f"private_key={private_key.hex()}")
+    device.listen()
 
 
 @pytest.mark.smoke
@@ -42,10 +50,10 @@ def test_packets_pass_through_wireguard_go(
             there.start_wireguard(INTERFACE)
             uapi = opened.enter_context(link.connect_uapi(INTERFACE))
             device = UserspaceDevice(uapi, PINNED)
-            device.reset(private_key)
+            restart(device, private_key)
             return device
 
-        check_traffic(families, machine, far, make)
+        check_traffic(families, machine, far, make, Backend.USERSPACE)
 
 
 def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: Machine) -> None:
@@ -62,9 +70,9 @@ def test_wireguard_go_can_be_reset_in_the_middle_of_a_handshake(machine: Machine
         others = [Peer(os.urandom(32), LEARNED, overlay + number, "other") for number in range(1, 9)]
         for attempt in range(300):
             key = os.urandom(32)
-            far.reset(far_key)
-            far.apply([], [Peer(public_key_of(key), LEARNED, overlay, "near")])
-            near.reset(key)
-            near.apply([], [*others, Peer(public_key_of(far_key), loopback, overlay, "far", relay_port=far_port)])
+            restart(far, far_key)
+            set_peers(far, Peer(public_key_of(key), LEARNED, overlay, "near"))
+            restart(near, key)
+            set_peers(near, *others, Peer(public_key_of(far_key), loopback, overlay, "far", relay_port=far_port))
             time.sleep(attempt % 20 * 50e-6)
-            near.reset(bytes(32))
+            near.clear()

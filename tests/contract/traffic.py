@@ -13,10 +13,11 @@ from ipaddress import ip_address
 
 from privhelper.addressing import Address
 from privhelper.protocol import LEARNED, Peer
-from tests.contract.device_contract import Device
+from tests.contract.device_contract import Device, set_peers
 from tests.contract.machine import SET_UP, Machine
 from tests.lab.keys import public_key_of
 from tests.lab.namespaces import Namespaces, inside
+from wesher.host.wireguard import Backend, parse_peers
 
 INTERFACE = "wgcontract"
 FAMILIES = {
@@ -41,9 +42,11 @@ def wired(near: Machine) -> Iterator[Machine]:
         namespaces.close()
 
 
-def check_traffic(families: str, near: Machine, far: Machine, make: Callable[[Machine, bytes], Device]) -> None:
+def check_traffic(
+    families: str, near: Machine, far: Machine, make: Callable[[Machine, bytes], Device], backend: Backend
+) -> None:
     """Check that a ping passes, and that both devices have counted it. The second one does not know the first one's
-    endpoint, and learns it. `make` adds a link called INTERFACE to a machine, and sets its private key."""
+    endpoint, and learns it. `make` adds a link called INTERFACE to a machine, and sets its key and port."""
     overlay, underlay = FAMILIES[families]
     private = [os.urandom(32) for _ in range(2)]
     devices = [make(near, private[0])]
@@ -54,7 +57,7 @@ def check_traffic(families: str, near: Machine, far: Machine, make: Callable[[Ma
     theirs = [_address(underlay, number) for number in (1, 2)]
     for here, there, machine in ((0, 1, near), (1, 0, far)):
         endpoint = theirs[there] if machine is near else LEARNED
-        devices[here].apply([], [Peer(keys[there], endpoint, ours[there], "node")])
+        set_peers(devices[here], Peer(keys[there], endpoint, ours[there], "node"))
         machine.ip(
             _assign(theirs[here], "lan", 24 if theirs[here].version == 4 else 64),
             "link set lan up",
@@ -67,7 +70,7 @@ def check_traffic(families: str, near: Machine, far: Machine, make: Callable[[Ma
     )
     assert ping.returncode == 0, ping.stdout
     for here, there in ((0, 1), (1, 0)):
-        (status,) = devices[here].read() or {}
+        (status,) = parse_peers(devices[here].read().peers, backend).values()
         assert (keys[there], theirs[there]) == (status.public_key, status.endpoint)
         assert min(status.last_handshake, status.rx_bytes, status.tx_bytes) > 0
 

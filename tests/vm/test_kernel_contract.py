@@ -15,8 +15,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.protocol import Peer
-from privhelper.wireguard import PEERS_PER_MESSAGE, KernelDevice
+from privhelper.wireguard import KernelDevice
 from tests.contract.device_contract import (
     CLAIMS,
     PINNED,
@@ -29,10 +28,11 @@ from tests.contract.device_contract import (
     Reading,
     Subject,
     Tampering,
-    assert_has,
     check_device,
+    set_peers,
 )
 from tests.contract.machine import Machine
+from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 from wesher.launcher.wireguard.link import is_unconfigured
 
@@ -56,12 +56,14 @@ def encoded(key: bytes) -> str:
 class KernelSubject:
     """A link of the kernel's WireGuard. wg(8) reads and changes it."""
 
+    backend = Backend.KERNEL
+
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self._generic = link.open_generic_netlink()
         self.make_link()
         self.device = self.connect()
-        self.device.reset(PRIVATE)
+        self.tamper(Tampering(private_key=PRIVATE, port=PORT))
 
     def make_link(self) -> None:
         """Make the link, and set it up, so that it listens."""
@@ -136,18 +138,18 @@ def test_the_device_changes_only_its_own_link(subject: KernelSubject, machine: M
     before = wg("show", "other", "dump")
     device = subject.device
     machine.ip(f"link set {INTERFACE} down", f"link set {INTERFACE} name away", f"link set other name {INTERFACE}")
-    device.apply([], [A, B])
-    device.reset(bytes(32))
+    set_peers(device, A, B)
+    device.clear()
     assert before == wg("show", INTERFACE, "dump")
 
 
 def test_a_link_without_key_and_peers_is_unconfigured(subject: KernelSubject) -> None:
     """Only such a link can be an unfinished one of an earlier start."""
-    subject.device.reset(bytes(32))
+    subject.device.clear()
     assert is_unconfigured(subject.index())
     subject.tamper(Tampering(private_key=b"\x42" * 32))
     assert not is_unconfigured(subject.index())
-    subject.device.reset(bytes(32))
+    subject.device.clear()
     assert is_unconfigured(subject.index())
     subject.tamper(Tampering(allowed_ips={A.public_key: []}))
     assert not is_unconfigured(subject.index())
@@ -162,9 +164,10 @@ def test_a_check_of_another_link_raises_os_error(subject: KernelSubject) -> None
 
 
 CALLS = {
-    "reset": lambda device: device.reset(PRIVATE),
+    "listen": lambda device: device.listen(),
     "read": lambda device: device.read(),
-    "apply": lambda device: device.apply([A.public_key], [B]),
+    "set": lambda device: set_peers(device, B),
+    "remove": lambda device: device.remove_peer(A.public_key),
 }
 
 
@@ -179,16 +182,9 @@ def test_a_missing_link_raises_os_error_and_a_new_one_works(name: str, subject: 
     CALLS[name](subject.connect())
 
 
-def test_more_peers_than_fit_into_one_message_are_sent_completely(subject: KernelSubject) -> None:
-    """The addresses are as long as possible, and there is one peer too many for a single message."""
-    peers = [
-        Peer((i + 256).to_bytes(2, "big") * 16, ip_address(f"2001:db8::1:{i:x}"), ip_address(f"fd00::{i:x}"), "n")
-        for i in range(PEERS_PER_MESSAGE + 1)
-    ]
-    subject.device.apply([], peers)
-    assert_has(subject, *peers)
-    subject.device.apply([peer.public_key for peer in peers], [A])
-    assert_has(subject, A)
+def test_a_missing_link_needs_no_clearing(subject: KernelSubject) -> None:
+    subject.delete_link()
+    subject.device.clear()
 
 
 def test_a_port_in_use_raises_os_error(subject: KernelSubject) -> None:
@@ -197,13 +193,13 @@ def test_a_port_in_use_raises_os_error(subject: KernelSubject) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("0.0.0.0", PORT))
         with pytest.raises(OSError, match="in use") as raised:
-            subject.device.reset(PRIVATE)
+            subject.device.listen()
     assert errno.EADDRINUSE == raised.value.errno
 
 
 def test_the_helper_keeps_no_private_key(subject: KernelSubject) -> None:
     """The kernel's answer has the key. After each kind of request, no part of it is left in the device."""
-    subject.device.apply([], [A])
+    set_peers(subject.device, A)
     subject.device.read()
     forms = (PRIVATE, PRIVATE.hex().encode(), encoded(PRIVATE).encode())
     held = [repr(value).encode() for value in vars(subject.device).values()] + [repr(subject.device).encode()]

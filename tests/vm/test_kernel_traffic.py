@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
@@ -13,6 +15,7 @@ from tests.contract.device_contract import PINNED, Device
 from tests.contract.machine import Machine
 from tests.contract.traffic import FAMILIES, INTERFACE, check_traffic, wired
 from tests.lab.keys import public_key_of
+from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard import link
 
 pytestmark = pytest.mark.vm
@@ -36,7 +39,9 @@ def test_packets_pass_through_the_kernels_wireguard(families: str, machine: Mach
             family = link.find_wireguard_family()
             assert family is not None
             device = KernelDevice(generic, family, socket.if_nametoindex(INTERFACE), PINNED, public_key_of(private_key))
-            device.reset(private_key)
+            command = ["wg", "set", INTERFACE, "private-key", "/dev/stdin"]
+            subprocess.run(command, input=b64encode(private_key), check=True, timeout=60)
+            device.listen()
             return device
 
-        check_traffic(families, machine, far, make)
+        check_traffic(families, machine, far, make, Backend.KERNEL)

@@ -1,4 +1,4 @@
-"""The link and the networks of the host, over rtnetlink and with a real TUN device.
+"""`Routes`, `Host` and what the launcher hands them, over rtnetlink and with a real TUN device.
 
 The tests read the real state with `ip -json`. This program runs in the same network as the test's thread.
 """
@@ -12,22 +12,28 @@ import socket
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from typing import Any
 
 import pytest
 
 from privhelper.addressing import Address, Network
-from privhelper.host_networks import ALIAS, GROUPS, Changes, read_networks
+from privhelper.host_networks import ALIAS, GROUPS, Host, read_networks
 from privhelper.host_networks import surroundings as surroundings_of
+from privhelper.lifetime import TunnelsLost
 from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.routes import Link
+from privhelper.protocol import LEARNED, Peer
+from privhelper.routes import Routes
 from privhelper.rtnetlink import HostLink
-from privhelper.rules import PeerVerdict, Surroundings
+from privhelper.rules import PeerVerdict, Surroundings, is_local_address
+from privhelper.wireguard import UserspaceDevice
 from tests.contract.machine import Machine
+from tests.lab import until
+from wesher.host.wireguard import Backend
 from wesher.launcher.wireguard import link as links
+from wesher.launcher.wireguard.inheritance import Inheritance, take_inheritance
 from wesher.launcher.wireguard.link_setup import IPRoute, configure_link, empty_link
 from wesher.launcher.wireguard.unblocking import remove_former_subnets, unblock_addresses
 
@@ -76,6 +82,63 @@ def overlay(request: pytest.FixtureRequest) -> tuple[Network, list[Address]]:
     return OVERLAYS[request.param]
 
 
+@dataclass
+class Link:
+    """`Routes` and `Host` on one link, and the books that `Mesh` keeps for them, but without its rules."""
+
+    pinned: Pinned
+    routes: Routes
+    host: Host
+    blocked: set[Address] = field(default_factory=set)
+    tunnelled: set[Address] = field(default_factory=set)
+
+    def assign(self, address: Address) -> None:
+        self._block(address)
+        self.routes.assign(address)
+
+    def route(self, wanted: Collection[Address]) -> None:
+        for address in self.tunnelled.difference(wanted):
+            self.routes.remove_tunnel(address)
+        for address in wanted:
+            self._block(address)
+            self.routes.add_tunnel(address)
+        self.tunnelled = set(wanted)
+
+    def unblock(self, addresses: Collection[Address]) -> None:
+        for address in addresses:
+            self.routes.unblock(address)
+            self.blocked.remove(address)
+
+    def unblock_all(self) -> None:
+        self.routes.unblock_all(self.blocked, self.host.read_own_routes().direct)
+
+    def delete(self) -> None:
+        self.routes.delete_link(self.blocked)
+
+    def check(self) -> list[str]:
+        return self.routes.repair_link() + self.routes.repair(self.host.read_own_routes(), self.blocked, self.tunnelled)
+
+    def _block(self, address: Address) -> None:
+        if address not in self.blocked:
+            self.routes.block(address)
+            self.blocked.add(address)
+
+
+def inherit(netlink: Netlink, options: Pinned, index: int) -> Inheritance:
+    with links.connect_uapi(NAME) as uapi:
+        return take_inheritance(netlink, None, options, links.WireGuardLink(Backend.USERSPACE, index, b"", uapi=uapi))
+
+
+def open_link(
+    netlink: Netlink, options: Pinned, index: int, resolvers: Collection[Address] = (), *, keep: bool = False
+) -> Link:
+    """Start as a helper does, with what the last one has left."""
+    NOTIFICATIONS.append(connect(socket.NETLINK_ROUTE, GROUPS))
+    left = inherit(netlink, options, index)
+    host = Host(netlink, NOTIFICATIONS[-1], options, index, resolvers)
+    return Link(options, Routes(netlink, options, index, left.address, keeps_link=keep), host, set(left.blocked))
+
+
 def make_link(
     netlink: Netlink,
     index: int,
@@ -88,13 +151,7 @@ def make_link(
     """Return the helper's link on an existing TUN device."""
     known = [ip_address(resolver) for resolver in resolvers]
     options = replace(pinned(NAME, net, mtu), accept_routes=tuple(AcceptedSubnet(ip_network(one)) for one in accepted))
-    return Link(netlink, options, index, listen(netlink, net, index), known, keep=keep)
-
-
-def listen(netlink: Netlink, net: Network, index: int) -> Changes:
-    """Return what tells a link about changes, as in the running helper."""
-    NOTIFICATIONS.append(connect(socket.NETLINK_ROUTE, GROUPS))
-    return Changes(NOTIFICATIONS[-1], netlink, net, index)
+    return open_link(netlink, options, index, known, keep=keep)
 
 
 def pinned(name: str, net: Network, mtu: int = 1380) -> Pinned:
@@ -113,7 +170,7 @@ def link(netlink: Netlink, index: int, overlay: tuple[Network, list[Address]]) -
 
 
 def repair(link: Link, own: Address, peers: Collection[Address]) -> Sequence[str]:
-    """Repair the link, as the tunnels do at each check. Return the names of what had changed."""
+    """Repair the link, as the helper does at each check. Return the names of what had changed."""
     found = link.check()
     link.assign(own)
     link.route(peers)
@@ -239,7 +296,8 @@ def test_a_deleted_link_gets_no_address_and_no_route(
     """The caller gets the error of the kernel, even if another link has the same name now."""
     link.assign(overlay[1][0])
     machine.ip(f"link del {NAME}", f"link add {NAME} type bridge", f"link set {NAME} up")
-    assert link.check() is None
+    with pytest.raises(TunnelsLost):
+        link.check()
     for call in (lambda: link.assign(overlay[1][1]), lambda: link.route([overlay[1][2]])):
         with pytest.raises(OSError, match=r"\w") as raised:
             call()
@@ -306,12 +364,11 @@ def test_a_link_of_the_administrator_is_emptied_at_the_start_and_at_the_end(
         f"address add {old}/{old.max_prefixlen} dev {NAME}",
         f"route add {older} dev {NAME}",
     )
-    link = make_link(netlink, index, overlay[0], keep=True)
     with IPRoute() as routing:
         empty_link(routing, index)
+    link = make_link(netlink, index, overlay[0], keep=True)
     assert (set(), set()) == (addresses(), routes())
     repair(link, own, [])
-    link.surroundings()
     link.route([peer])
     assert {f"{own}/{own.max_prefixlen}"} == addresses()
     link.delete()
@@ -326,7 +383,7 @@ def test_a_link_of_the_administrator_is_emptied_at_the_start_and_at_the_end(
 
 def surroundings(netlink: Netlink, index: int, net: Network, *resolvers: str) -> Surroundings:
     """Return the networks and addresses that the helper finds on this host."""
-    return make_link(netlink, index, net, *resolvers).surroundings()
+    return make_link(netlink, index, net, *resolvers).host.surroundings()
 
 
 def test_a_host_without_networks_has_only_its_loopback_addresses(netlink: Netlink, index: int) -> None:
@@ -461,6 +518,11 @@ def test_the_addresses_of_all_links_are_found(netlink: Netlink, index: int, mach
     assert {ip_address(a) for a in ("192.168.7.1", "2001:db8::1", "127.0.0.1", "192.168.9.1")} <= own
 
 
+def list_refused(link: Link, *endpoints: str) -> dict[Address, PeerVerdict]:
+    verdicts = {endpoint: link.host.judge_route(endpoint) for endpoint in map(ip_address, endpoints)}
+    return {endpoint: verdict for endpoint, verdict in verdicts.items() if verdict is not PeerVerdict.ACCEPTED}
+
+
 @pytest.mark.guards("F-27")
 @pytest.mark.parametrize(
     ("commands", "inside", "out"),
@@ -478,7 +540,7 @@ def test_an_endpoint_that_belongs_to_this_host_is_refused(
 ) -> None:
     """The endpoint is an address of the host, a broadcast address, or in a range that is routed to the host itself."""
     machine.ip(*LAN, "address add 192.168.7.1/25 brd + dev lan", *commands)
-    refused = link.refused_endpoints([ip_address(text) for text in (*inside, *out)])
+    refused = list_refused(link, *inside, *out)
     assert dict.fromkeys(map(ip_address, inside), PeerVerdict.ENDPOINT_LOCAL) == refused
 
 
@@ -504,18 +566,22 @@ def test_an_endpoint_behind_the_helpers_own_link_is_refused(
 ) -> None:
     """Packets to this endpoint would go into the tunnel that carries them."""
     machine.ip(*LAN, "address add 192.168.7.1/24 dev lan", *(command.format(name=NAME) for command in commands))
-    refused = link.refused_endpoints([ip_address(text) for text in (*tunnelled, *past)])
+    refused = list_refused(link, *tunnelled, *past)
     assert dict.fromkeys(map(ip_address, tunnelled), PeerVerdict.ENDPOINT_TUNNELLED) == refused
 
 
-def test_the_link_does_not_judge_an_endpoint_that_is_a_peers_address(
-    link: Link, overlay: tuple[Network, list[Address]]
+def test_only_other_programs_routes_count_as_changes(
+    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
 ) -> None:
-    """The policy does this, because it knows the wanted set."""
-    own, *peers = overlay[1]
-    link.assign(own)
-    link.route(peers)
-    assert {} == link.refused_endpoints(peers)
+    """Otherwise each new peer would make the helper read all routes again."""
+    _, peer, theirs, *_ = overlay[1]
+    before = link.host.count_changes()
+    link.route([peer])
+    link.route([])
+    machine.ip("route add blackhole 192.0.2.0/24")
+    assert before == link.host.count_changes()
+    machine.ip(f"route add blackhole {theirs}")
+    assert before < link.host.count_changes()
 
 
 def test_resolvers_inside_the_overlay_net_are_found(netlink: Netlink, index: int) -> None:
@@ -536,11 +602,11 @@ def test_only_single_addresses_count_on_the_links_of_other_instances(
         "route add 10.1.1.3 nexthop dev wgother nexthop dev wgother",
     )
     link = make_link(netlink, index, NET)
-    found = link.surroundings()
+    found = link.host.surroundings()
     assert () == found.networks
     assert {ip_address(f"10.1.1.{n}") for n in (1, 2, 3)} == found.taken
     machine.ip("link set wgother alias wesher2")
-    assert {"10.1.1.1/32", "10.1.1.2/32", "10.1.1.3/32"} <= get_blocked_networks(link.surroundings())
+    assert {"10.1.1.1/32", "10.1.1.2/32", "10.1.1.3/32"} <= get_blocked_networks(link.host.surroundings())
 
 
 @pytest.mark.guards("F-03", "T-11")
@@ -588,9 +654,23 @@ def test_an_address_without_its_tunnel_leads_nowhere(
     machine.ip(f"link del {NAME}")
     assert {None} == set(map(get_outgoing_link, peers))
     link.delete()
-    assert set(peers) == set(link.blocked)
     link.unblock(peers)
     assert {"lan"} == set(map(get_outgoing_link, peers))
+
+
+def test_the_nodes_own_address_leads_nowhere_once_it_is_gone(
+    link: Link, overlay: tuple[Network, list[Address]], machine: Machine
+) -> None:
+    """Until then, its blocking route doesn't keep local programs from it."""
+    first, second, *_ = overlay[1]
+    machine.ip(*LAN, f"route add {overlay[0]} dev lan")
+    for address in (first, second):
+        link.assign(address)
+        until(lambda own=address: get_outgoing_link(own) == "lo", 5, "the kernel has added its local route")
+        assert [] == link.check()
+    assert get_outgoing_link(first) is None
+    link.delete()
+    assert get_outgoing_link(second) is None
 
 
 @pytest.mark.parametrize("metric", ["", "metric 3", "metric 100", "metric 1024"])
@@ -663,9 +743,11 @@ def test_no_routing_table_of_another_vpn_takes_an_overlay_address(
 
 
 @pytest.mark.guards("F-89")
-def test_each_instance_has_its_own_routing_rule(link: Link, overlay: tuple[Network, list[Address]]) -> None:
+def test_each_instance_has_its_own_routing_rule(
+    link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink, index: int
+) -> None:
     """Otherwise the stop of one would remove the rule of the other."""
-    other = Link(link.routing, pinned("wgother", overlay[0]), link.index, link.changes)
+    other = open_link(netlink, pinned("wgother", overlay[0]), index)
     for instance in (link, link, other):
         instance.check()
     rules = [row for row in ip(f"-{overlay[0].version}", "rule") if row["priority"] == 100]
@@ -707,7 +789,7 @@ def test_a_new_start_takes_over_only_the_closed_addresses_of_its_own_instance(
     mine, theirs, both, *_ = overlay[1]
 
     def instance(name: str) -> Link:
-        started = Link(netlink, pinned(name, overlay[0]), index, listen(netlink, overlay[0], index))
+        started = open_link(netlink, pinned(name, overlay[0]), index)
         started.check()
         return started
 
@@ -738,15 +820,44 @@ def test_the_next_helper_takes_over_the_address_and_the_routes_of_the_last_one(
     link.route([peer, gone])
     before = addresses(), routes()
 
-    later = Link(netlink, link.pinned, index, listen(netlink, overlay[0], index))
+    later = open_link(netlink, link.pinned, index)
+    later.tunnelled = {peer, gone}
 
     assert [] == later.check()
     assert before == (addresses(), routes())
     later.route([peer])
     assert (NAME, None) == (get_outgoing_link(peer), get_outgoing_link(gone))
     later.assign(other)
-    assert 1 == len(addresses())
-    assert before[0] != addresses()
+    assert {f"{other}/{other.max_prefixlen}"} == addresses()
+
+
+def test_every_inherited_peer_is_listed_and_its_address_blocked(
+    link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink, index: int, machine: Machine
+) -> None:
+    """Routes into a former overlay net are removed, and a gateway's subnet doesn't pass for its address."""
+    net, (own, routed, unrouted, idle, _) = overlay
+    former = ip_address("192.0.2.7")
+    link.assign(own)
+    link.route([idle])
+    link.route([])
+    machine.ip(*LAN, f"route add {net} dev lan")
+    for address in (routed, former):
+        link.routes.add_tunnel(address)
+    peers = {bytes([number]) * 32: address for number, address in enumerate((routed, unrouted, former), 1)}
+    with links.connect_uapi(NAME) as uapi:
+        for key, address in peers.items():
+            allowed = [ip_network(address), next(net.subnets(8))]
+            UserspaceDevice(uapi, link.pinned).set_peer(Peer(key, LEARNED, address, "n"), allowed, sets_endpoint=False)
+
+    left = inherit(netlink, link.pinned, index)
+
+    assert left.address == own
+    assert left.peers == {key: address if address in net else None for key, address in peers.items()}
+    assert set(left.blocked) == {own, routed, unrouted, idle}
+    assert routes() == {str(routed)}
+    assert get_outgoing_link(routed) == NAME
+    link.delete()
+    assert {None} == set(map(get_outgoing_link, left.blocked))
 
 
 def test_closed_addresses_do_not_count_as_networks_of_the_host(
@@ -755,7 +866,7 @@ def test_closed_addresses_do_not_count_as_networks_of_the_host(
     """Otherwise no member could come back. This holds for all instances."""
     link.route(overlay[1][1:])
     link.route([])
-    assert set() == get_blocked_networks(link.surroundings())
+    assert set() == get_blocked_networks(link.host.surroundings())
     assert set() == get_blocked_networks(surroundings_of(read_networks(netlink, overlay[0]), overlay[0]))
 
 
@@ -763,8 +874,7 @@ def test_the_helpers_own_link_does_not_count(link: Link, overlay: tuple[Network,
     """The link's address and routes are the overlay itself."""
     link.assign(overlay[1][0])
     link.route(overlay[1][1:])
-    assert () == link.surroundings().networks
-    assert overlay[1][0] not in link.surroundings().addresses
+    assert () == link.host.surroundings().networks
 
 
 @pytest.mark.parametrize(
@@ -884,10 +994,9 @@ def test_no_member_gets_an_address_in_an_accepted_network(
 ) -> None:
     """Otherwise the member would take this address from the network."""
     _, inside, single, _ = map(ip_network, ACCEPTED[overlay[0].version])
-    around = accepting.surroundings()
-    assert around.uses(inside[7])
-    assert around.uses(single[0])
-    assert not around.uses(overlay[1][1])
+    around = accepting.host.surroundings()
+    addresses = inside[7], single[0], overlay[1][1]
+    assert [is_local_address(around, address, is_blocked=True) for address in addresses] == [True, True, False]
 
 
 def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
@@ -901,7 +1010,7 @@ def test_an_accepted_address_that_had_a_tunnel_before_is_opened(
     later.check()
     assert get_outgoing_link(peer) is None
     assert [peer] == list(later.blocked)
-    later.unblock([peer])  # the tunnels do this, because a configured network covers the address
+    later.unblock([peer])  # the helper's check does this, because a configured network covers the address
     assert get_outgoing_link(peer) == NAME
     later.route([])
     assert [] == later.check()
@@ -944,12 +1053,12 @@ def test_two_instances_can_accept_the_same_network(
     other_link = links.find_link(netlink, "wgother")
     assert other_link is not None
     options = replace(accepting.pinned, interface="wgother")
-    other = Link(netlink, options, other_link.index, listen(netlink, overlay[0], other_link.index))
+    other = open_link(netlink, options, other_link.index)
     host = ip_network(ACCEPTED[overlay[0].version][0])[5]
     other.check()
     first = get_outgoing_link(host)
     for _ in range(3):
-        assert [] == [*(accepting.check() or ()), *(other.check() or ())]
+        assert [] == accepting.check() + other.check()
         assert first == get_outgoing_link(host)
     ended, running = (other, accepting) if first == "wgother" else (accepting, other)
     ended.delete()
