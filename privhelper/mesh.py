@@ -107,6 +107,7 @@ class Mesh:
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
         self._block(address)
         self.names.vacate(address)
+        self.save()  # the address outlives a crash, so the next helper must not bring the name back
         self.routes.assign(address)
         former, self.address = self.address, address
         if former is not None and former != address:
