@@ -8,7 +8,7 @@ tunnel or nowhere (routes.py). No request unblocks it. Only time and the adminis
 """
 
 import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -178,7 +178,7 @@ class Mesh:
         self.is_down = True
         if self._is_link_deleted:
             return
-        try_all(self.save, self.device.clear, lambda: self.routes.delete_link(self.blocked))
+        try_all(self._release_names, self.save, self.device.clear, lambda: self.routes.delete_link(self.blocked))
         self._is_link_deleted = True
         self.peers = PeerTable()
         if self.access is not None:
@@ -310,7 +310,12 @@ class Mesh:
         self.routes.remove_tunnel(address)
 
     def _write_names(self) -> None:
-        """Release the names that are no longer to be held, and write the others."""
+        held = self._release_names()
+        self.save()
+        self.names.write(held=held)
+
+    def _release_names(self) -> Collection[Address]:
+        """Release the names that are no longer to be held, and return the addresses that may still have a held one."""
         around = self.host.surroundings()
         idle_s = {}
         for address in self.names.entries.keys() - self.peers.by_address.keys():
@@ -319,8 +324,7 @@ class Mesh:
             else:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
-        self.save()
-        self.names.write(held=idle_s.keys())
+        return idle_s.keys()
 
     def _close_hosts_file(self, *, keeps_names: bool) -> None:
         hosts = self.names.hosts
