@@ -347,6 +347,7 @@ class Mesh:
             self._write_names()
         self.has_news |= self.names.report != report
         for address in needless:
+            self.release_address(address)  # in case that has failed; repairs.py looks only at blocked addresses
             self.routes.unblock(address)
             del self.blocked[address]
 
