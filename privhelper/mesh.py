@@ -340,7 +340,8 @@ class Mesh:
             return
         around = self.host.surroundings()
         # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
-        in_use = {self.address, *self.peers.by_address, *self._endpoints.values()}
+        relays = [ip for ip in self.blocked.keys() & self._endpoints.values() if not rules.covers(around.networks, ip)]
+        in_use = {self.address, *self.peers.by_address, *relays}
         needless = [address for address in self.blocked.keys() - in_use if self._is_needless(address, around)]
         report = self.names.report
         with suppress(OSError):  # stale lines are disabled even so, and the agent learns of it from WRITE_HOSTS
