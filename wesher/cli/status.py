@@ -278,7 +278,7 @@ def format_event(event: Event) -> str:
 @pass_daemon
 def leave(daemon: Daemon) -> None:
     """Returns once the tunnels, routes and hosts entries are gone. Needs root or the agent's group, and exits with
-    status 1 if leaving fails.
+    status 1 if leaving fails. In a mesh without an owner, the other nodes forget this one and release its name.
 
     As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
     addresses. It does both even if the daemon is not running.
