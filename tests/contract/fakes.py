@@ -93,7 +93,9 @@ class FakeDevice:
 
     def clear(self) -> None:
         self.kernel.step("destroy", None)
+        given = self._given
         self.reset(bytes(32))
+        self._given = given
 
     def list_statuses(self) -> list[PeerStatus]:
         owned: dict[bytes, set[tuple[Address, int]]] = {key: set() for key in self.peers}
