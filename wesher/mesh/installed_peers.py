@@ -26,7 +26,7 @@ class Audit:
     foreign: set[bytes] = field(default_factory=set)  # another program has added them
     looping: set[bytes] = field(default_factory=set)  # their endpoint routes back into their own tunnel
     damaged: set[bytes] = field(default_factory=set)  # another program has removed or changed them
-    astray: set[bytes] = field(default_factory=set)  # WireGuard has roamed to an endpoint that no longer works
+    astray: set[bytes] = field(default_factory=set)  # WireGuard has no endpoint for them, or one that no longer works
 
     @property
     def labels(self) -> list[str]:
@@ -41,15 +41,16 @@ class InstalledPeers:
     def __init__(self, pinned: Pinned, active: Iterable[Peer], on_device: Iterable[bytes]) -> None:
         self.active = {peer.public_key: peer for peer in active}
         self._pinned = pinned
-        self._inherited = set(on_device) - self.active.keys()
+        self._unconfirmed = set(on_device) - self.active.keys()  # later also new peers whose SET_PEER has failed
         self._in_doubt: set[bytes] = set(self.active)  # to be set again even if they haven't changed
         self._without_endpoint: set[bytes] = set()  # to be given their endpoint even if it hasn't changed
+        self._looping: set[bytes] = set()  # to be reset
         self._former_endpoints: dict[bytes, Address] = {}  # a late packet from there makes WireGuard roam back
         self._lost_addresses: set[Address] = set()  # of the peers that have gone since the last audit, such as relays
 
     def list_unwanted(self, wanted: Sequence[Peer]) -> list[bytes]:
         """Return the public keys to drop, which comes first because it makes room."""
-        return sorted((self.active.keys() | self._inherited) - {peer.public_key for peer in wanted})
+        return sorted((self.active.keys() | self._unconfirmed) - {peer.public_key for peer in wanted})
 
     def list_changed(self, wanted: Sequence[Peer]) -> list[Peer]:
         """Return the peers to set. A relay has to be there before its clients, and should outlast them."""
@@ -60,49 +61,60 @@ class InstalledPeers:
         ]
         return sorted(changed, key=lambda peer: (not can_relay(peer), not peer.relay_port))
 
-    def has_moved(self, peer: Peer) -> bool:
-        """Return whether the peer is to be reached directly, at another address than the one it was last given."""
-        before = self.active.get(peer.public_key)
-        return before is not None and not peer.port and peer.endpoint not in (before.endpoint, LEARNED)
+    def needs_statuses(self, wanted: Sequence[Peer]) -> bool:
+        """Return whether the requests for `wanted` depend on the endpoints that WireGuard has now."""
+        is_unsure = bool(self._unconfirmed or self._in_doubt)
+        return is_unsure or bool(self.list_unwanted(wanted)) or any(map(self._has_moved, wanted))
+
+    def review_endpoints(self, wanted: Sequence[Peer], statuses: Statuses) -> None:
+        """Count a peer among the changed if WireGuard has no endpoint for it, or uses a relay that is about to go."""
+        unwanted = statuses.keys() & self.list_unwanted(wanted)
+        leaving = {address for key in unwanted for address, _ in statuses[key].allowed_ips}
+        leaving -= {peer.overlay_addr for peer in wanted}
+        stranded = {peer.public_key for peer in wanted if _is_stranded(peer, statuses.get(peer.public_key), leaving)}
+        stranded &= self.active.keys() | self._unconfirmed
+        self._in_doubt |= stranded
+        self._without_endpoint |= stranded
 
     def prepare(self, peer: Peer, statuses: Statuses) -> Peer:
-        """Return `peer` with `keeps_endpoint` decided. `statuses` is needed only if it `has_moved`: if WireGuard uses
-        the new address already, only it knows which port the peer's router has chosen."""
+        """Return `peer` with its one-off commands decided. If it has moved, and WireGuard uses the new address already,
+        the endpoint stays: only WireGuard knows which port the peer's router has chosen."""
         key, before = peer.public_key, self.active.get(peer.public_key)
-        if self.has_moved(peer):
+        if key in self._looping:
+            return replace(peer, is_reset=True)
+        if self._has_moved(peer):
             keeps = key in statuses and statuses[key].endpoint == peer.endpoint
+        elif key in self._without_endpoint:
+            keeps = False
         elif before is None:
-            keeps = key in self._inherited
+            keeps = key in self._unconfirmed
         else:
-            keeps = (before.endpoint, before.port) == (peer.endpoint, peer.port) and key not in self._without_endpoint
+            keeps = (before.endpoint, before.port) == (peer.endpoint, peer.port)
         return replace(peer, keeps_endpoint=True) if keeps else peer
 
     def on_set(self, peer: Peer) -> None:
         key, before = peer.public_key, self.active.get(peer.public_key)
         if before is not None and (before.endpoint, before.port) != (peer.endpoint, peer.port):
             self._former_endpoints.pop(key, None)
-            if self.has_moved(peer):  # behind a relay or a NAT, WireGuard may roam to any path that works
+            if self._has_moved(peer):  # behind a relay or a NAT, WireGuard may roam to any path that works
                 self._former_endpoints[key] = before.endpoint
         if before is not None and before.overlay_addr != peer.overlay_addr:
             self._lost_addresses.add(before.overlay_addr)
         self.active[key] = replace(peer, is_reset=False) if peer.is_reset else peer
-        for keys in (self._inherited, self._in_doubt, self._without_endpoint):
-            keys.discard(key)
+        self._clear_doubts(key)
 
     def on_dropped(self, key: bytes) -> None:
         if (peer := self.active.pop(key, None)) is not None:
             self._lost_addresses.add(peer.overlay_addr)
         self._former_endpoints.pop(key, None)
-        for keys in (self._inherited, self._in_doubt, self._without_endpoint):
-            keys.discard(key)
+        self._clear_doubts(key)
 
     def on_failed(self, key: bytes) -> None:
         """Note that a request about the peer has been carried out in part at most."""
-        if key in self.active:
-            self._in_doubt.add(key)
-            self._without_endpoint.add(key)
-        else:
-            self._inherited.discard(key)
+        self._in_doubt.add(key)
+        self._without_endpoint.add(key)
+        if key not in self.active:
+            self._unconfirmed.add(key)
 
     def keep_only(self, keys: Collection[bytes]) -> bool:
         """Forget the peers that the helper has dropped by itself, and return whether there were any."""
@@ -112,9 +124,9 @@ class InstalledPeers:
         return bool(dropped)
 
     def audit(self, statuses: Statuses) -> Audit:
-        """Compare WireGuard's peers with ours. The damaged and the astray are then among the changed, and the caller
-        drops the foreign and the looping."""
-        found = Audit(foreign=statuses.keys() - self.active.keys() - self._inherited)
+        """Compare WireGuard's peers with ours. The caller drops the foreign ones, and the others are then among the
+        changed."""
+        found = Audit(foreign=statuses.keys() - self.active.keys() - self._unconfirmed)
         # WireGuard roams to the source of any authentic packet, even one that came through a tunnel. Only removing a
         # peer makes it forget the endpoint, and discards the keys of the packets that are circling.
         key_at = {peer.overlay_addr: key for key, peer in self.active.items()}
@@ -125,20 +137,34 @@ class InstalledPeers:
             status = statuses.get(key)
             if status is None or (status.allowed_ips, status.keepalive_s) != self._describe(peer):
                 found.damaged.add(key)
-            if status is None or status.endpoint is None or peer.endpoint == LEARNED:
-                continue
-            if status.endpoint in lost or status.endpoint == self._former_endpoints.get(key):
+            former = self._former_endpoints.get(key)
+            if _is_stranded(peer, status, lost if former is None else {former, *lost}):
                 found.astray.add(key)
         found.damaged -= self._in_doubt
-        self._in_doubt |= found.damaged | found.astray
-        self._without_endpoint |= found.astray | (self.active.keys() - statuses.keys())
+        self._in_doubt |= found.damaged | found.astray | found.looping
+        self._without_endpoint |= found.astray
+        self._looping |= found.looping
         return found
+
+    def _has_moved(self, peer: Peer) -> bool:
+        """Return whether the peer is to be reached directly, at another address than the one it was last given."""
+        before = self.active.get(peer.public_key)
+        return before is not None and not peer.port and peer.endpoint not in (before.endpoint, LEARNED)
+
+    def _clear_doubts(self, key: bytes) -> None:
+        for keys in (self._unconfirmed, self._in_doubt, self._without_endpoint, self._looping):
+            keys.discard(key)
 
     def _describe(self, peer: Peer) -> tuple[AllowedIps, int]:
         """Return the allowed IPs and the keepalive that WireGuard should report for `peer`."""
         subnets = [subnet for bit, subnet in enumerate(self._pinned.accepted_subnets) if peer.subnets & (1 << bit)]
         own = peer.overlay_addr, peer.overlay_addr.max_prefixlen
         return frozenset([own, *((net.network_address, net.prefixlen) for net in subnets)]), self._pinned.keepalive
+
+
+def _is_stranded(peer: Peer, status: PeerStatus | None, lost: Collection[Address]) -> bool:
+    """Return whether we know an endpoint for `peer`, while WireGuard has none or one of the `lost` addresses."""
+    return peer.endpoint != LEARNED and (status is None or status.endpoint is None or status.endpoint in lost)
 
 
 def _find_cycles(successors: Mapping[bytes, bytes]) -> set[bytes]:

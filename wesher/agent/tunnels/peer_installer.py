@@ -10,7 +10,7 @@ from privhelper.protocol import Peer
 from privhelper.rules import PeerVerdict
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.session import HelperSession
-from wesher.mesh.installed_peers import InstalledPeers
+from wesher.mesh.installed_peers import InstalledPeers, Statuses
 
 log = logging.getLogger("agent")
 
@@ -35,20 +35,19 @@ class PeerInstaller:
         failures: list[HelperRefused] = []
         if self._is_listing_stale:
             await self.notice_drops()
-        unwanted = installed.list_unwanted(wanted)
-        for key in unwanted:
+        statuses: Statuses = {}
+        if installed.needs_statuses(wanted):
+            with suppress(HelperRefused):  # the next audit makes up for it
+                statuses = await self._helper.read_counters()
+                installed.review_endpoints(wanted, statuses)
+        for key in installed.list_unwanted(wanted):
             with self._collecting(failures, key):
                 await self._drop(key)
-        if unwanted and any(peer.relay_port for peer in installed.active.values()):
-            await self.audit()  # WireGuard may have roamed to a relay that has just gone
 
-        changed = installed.list_changed(wanted)
-        statuses = await self._helper.read_status() if any(map(installed.has_moved, changed)) else []
-        status_of = {status.public_key: status for status in statuses}
         verdicts = {}
-        for peer in changed:
+        for peer in installed.list_changed(wanted):
             with self._collecting(failures, peer.public_key):
-                verdicts[peer.public_key] = verdict = await self._helper.set_peer(installed.prepare(peer, status_of))
+                verdicts[peer.public_key] = verdict = await self._helper.set_peer(installed.prepare(peer, statuses))
                 if verdict is PeerVerdict.ACCEPTED:
                     installed.on_set(peer)
                 else:
@@ -69,7 +68,7 @@ class PeerInstaller:
             if found.labels:
                 log.warning("repaired: %s", ", ".join(found.labels))
                 self._on_repaired()
-            for key in sorted(found.foreign | found.looping):
+            for key in sorted(found.foreign):
                 await self._drop(key)
             return bool(found.looping or found.damaged or found.astray)
         return False
