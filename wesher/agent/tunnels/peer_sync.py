@@ -226,9 +226,11 @@ class PeerSync:
             self.request_sync()
 
     def _compute_timeout(self) -> float | None:
-        """Return the seconds until the selection may change by itself, or None if it won't."""
+        """Return the seconds until a retry is due or the selection may change by itself, or None if neither will."""
         changes = self._retention.next_change(), self.gateways.next_change(), self._new_names.next_change()
         times = [at for at in changes if at is not None]
+        if self.failures:
+            times.append(monotonic() + RETRY_INTERVAL_S)
         if self._is_contested:
             times.append(self._handshakes_read_at + HANDSHAKE_CHECK_INTERVAL_S)
         if self._is_over_capacity:
@@ -236,7 +238,7 @@ class PeerSync:
         return max(0.05, min(times) - monotonic()) if times else None
 
     async def _sync(self) -> None:
-        """Choose the peers, their paths and gateways, apply them if they changed, and schedule a retry on failure."""
+        """Choose the peers, their paths and gateways, and apply them unless the helper has them already."""
         began_at = monotonic()
         forgotten = set(self._forgotten_names)  # any that come later may still be among these peers
         selection = await self._select_with_handshakes()
@@ -244,7 +246,7 @@ class PeerSync:
         peers = self.gateways.choose(peers, self.active_peers, self._rejected_names)
         if self._local_node.session.pinned.etc_hosts:
             peers = self._new_names.defer(peers, self._known_nodes.get, monotonic())
-            doubles = find_double_names(peers, self._local_node.session.pinned)
+            doubles = self._find_double_names(peers)
             peers = tuple(replace(peer, is_name_deferred=True) if peer.name in doubles else peer for peer in peers)
         if peers != self._last_applied or forgotten or any(peer.is_reset for peer in peers):
             self._last_applied, resend_count = None, self._resend_count
@@ -255,8 +257,6 @@ class PeerSync:
                 self._forgotten_names -= forgotten
                 if resend_count == self._resend_count:  # otherwise something has changed meanwhile
                     self._last_applied = peers
-            else:
-                asyncio.get_running_loop().call_later(RETRY_INTERVAL_S, self.request_sync)
         self.paths.on_applied(self.active_peers)
         # Refusals of retained peers aren't reported, but they are kept, so that the helper needn't be asked again.
         kept = {peer.name for peer in self._retained_peers}
@@ -360,9 +360,14 @@ class PeerSync:
         if rejected_names != self._rejected_names:
             self.request_sync()  # other members may take over as peers, gateways or relays
         self._rejected_names = frozenset(rejected_names)
-        doubles = find_double_names(peers, self._local_node.session.pinned)
+        doubles = self._find_double_names(peers)
         refusals = (self._explain_refusal(peer, verdict, doubles) for peer, verdict in judged)
         self._helper_refusals = tuple(filter(None, refusals))
+
+    def _find_double_names(self, peers: Sequence[Peer]) -> set[str]:
+        """A peer that the helper has refused gets no line, so it must not cost another node its own."""
+        accepted = [peer for peer in peers if peer.name not in self._rejected_names]
+        return find_double_names(accepted, self._local_node.session.pinned)
 
     def _explain_refusal(self, peer: Peer, verdict: PeerVerdict, doubles: Collection[str]) -> Refusal | None:
         """Return why the peer has no tunnel or no name, or None if it has both. The helper reports an accepted subnet
