@@ -16,15 +16,14 @@ from privhelper.options import Pinned
 from privhelper.protocol import Peer
 from tests.contract.fakes import public_half
 from tests.lab import bound
-from tests.lab.helper_protocol import Hello, OperationFailure, Request, Revoke, SetAddr
-from tests.lab.owner import Owner
+from tests.lab.owner import NET, Owner
 from tests.unit.agent.configs import KEY, config
 from tests.unit.agent.fake_local_node import Disk
-from tests.unit.privhelper.helper_with_fakes import NET, OWN_KEY, OWNED, OWNER, Helper
+from tests.unit.real_helper import OWN_KEY, OWNED, OWNER, DirectClient, Helper
 from wesher.agent.core import Core
 from wesher.agent.events import EventHistory, LogRateLimit, MemberLog
 from wesher.agent.keys.keys import Keys
-from wesher.agent.tunnels.helper_client import HelperRefused
+from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
@@ -115,24 +114,6 @@ class Other:
         return OWNER.certify(Peer(self.public_key, self.endpoint.ip, self.address, self.name))
 
 
-class HelperCalls:
-    """The requests of `HelperClient` that these tests need."""
-
-    def __init__(self, helper: Helper) -> None:
-        self._helper = helper
-
-    async def set_address(self, attempt: int) -> Any:
-        return self._send(SetAddr(attempt)).address
-
-    async def revoke(self, public_key: bytes, signature: bytes) -> None:
-        self._send(Revoke(public_key, signature))
-
-    def _send(self, request: Request) -> Any:
-        if isinstance(reply := self._helper.send(request), OperationFailure):
-            raise HelperRefused(reply.op, reply.errno)
-        return reply
-
-
 ME = Other("self")
 
 
@@ -144,14 +125,13 @@ class OwnedNode:
     """The node `self`, at its first derived address, with these `statements` and `saved` fields in its state file."""
 
     def __init__(self, *statements: SignedStatement, pinned: Pinned = OWNED, **saved: Any) -> None:
-        self.helper = Helper(pinned)
-        self.helper.tunnels.private_gossip_key = sha256(ME.name.encode()).digest()
-        policy: Any = self.helper.send(Hello("test"))
-        self.helper.send(SetAddr(0))
+        self.helper = Helper(pinned, private_gossip_key=sha256(ME.name.encode()).digest())
+        self.helper.mesh.set_address(0)
+        policy = PinnedPolicy.from_json(self.helper.mesh.greeting)
         session = HelperSession(policy, ME.address, AddressClaim(0, seconds_since_2020()), {})
         state = replace(SavedState(KEY, (), None), statements=statements, **saved)
         self.disk: Any = Disk()
-        self.calls: Any = HelperCalls(self.helper)
+        self.calls = DirectClient(self.helper)
         no_sockets: Any = None, None
         self.core = Core(config(meta_format="0.3"), self.disk, state, session, no_sockets, lambda _: None)
         self.node, self.local_node = self.core.node, self.core.local_node

@@ -7,16 +7,16 @@ import sys
 
 import pytest
 
-OWNERS_ONLY = {"nacl", "privhelper.signatures", "wesher.swim.door", "wesher.wire.envelope"}
+OWNERS_ONLY = {"nacl", "wesher.swim.door", "wesher.wire.envelope"}
 
 SCRIPT = """
 import asyncio, ipaddress, sys
 import wesher.agent.process
-from privhelper.protocol import Backend
 from tests.unit.agent.configs import KEY, config
 from wesher.agent.core import Core
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
+from wesher.host.wireguard import Backend
 from wesher.mesh.metadata import AddressClaim
 from wesher.mesh.saved_state import SavedState
 from wesher.wire.extensions import SignedStatement
@@ -25,7 +25,7 @@ async def start(owners):
     net, revocation = ipaddress.ip_network("10.0.0.0/8"), SignedStatement(b"\\2" + KEY, bytes(64))
     pinned = PinnedPolicy(
         "me", net, "wg0", 51820, 1420, 10, 0, False, owners=owners,
-        backend=Backend.KERNEL, public_key=KEY, active_peer_count=0, private_gossip_key=KEY if owners else b"",
+        backend=Backend.KERNEL, public_key=KEY, private_gossip_key=KEY if owners else b"",
     )
     session = HelperSession(pinned, net[7], AddressClaim(0, 0), {})
     core = Core(config(), None, SavedState(KEY, (), None, statements=(revocation,)), session, (None, None), print)

@@ -21,9 +21,9 @@ RED, YELLOW, END = "\x1b[31m", "\x1b[33m", "\x1b[0m"
 def test_the_status_shows_problems_and_refused_members_before_the_peers():
     """A name of normal characters needs no quotes. Members with the same reason share a line."""
     refused = (
-        refusal("bad", "PEER_WEAK_KEY", "HOSTS_NO_PEER"),
+        refusal("bad", "PEER_WEAK_KEY"),
         refusal("localhost", hosts_reason="HOSTS_RESERVED"),
-        refusal("worse", "PEER_WEAK_KEY", "HOSTS_NO_PEER"),
+        refusal("worse", "PEER_WEAK_KEY"),
     )
     gone = peer(name="c", state="failed", overlay_addr=None, endpoint=None, last_handshake_s=None, rtt_ms=None)
     problems = (Fault.HOSTS_REPLACED.encode(),)

@@ -45,7 +45,6 @@ def find_degraded(answer: dict[str, Any]) -> list[str]:
         status(peer(since_s=9e6, last_handshake_s=9e6, rx_bytes=1, tx_bytes=9)),
         status(peer(missed_pings=4, failed_dials=1)),
         status(peer(state="left", missed_pings=5, failed_dials=2)),
-        status(refused=(refusal(hosts_reason=Fault.HOSTS_DISABLED.encode()),)),
         status(health_score=3),
         status(peer(), peer(name="node-c", state="left")),
         status(peer(), peer(name="node-c", gossip_addr="192.0.2.3:7946")),
@@ -86,7 +85,7 @@ def test_a_healthy_idle_or_intended_state_is_not_degraded(answer):
             "port of --cluster-port) between the two nodes",
         ),
         (
-            status(refused=(refusal(peer_reason="PEER_OUTSIDE_NET", hosts_reason="HOSTS_NO_PEER"),)),
+            status(refused=(refusal(peer_reason="PEER_OUTSIDE_NET"),)),
             f"no tunnel to node-c: {Fault.PEER_OUTSIDE_NET()}",
         ),
         (

@@ -10,7 +10,7 @@ from ipaddress import ip_address
 
 from tests.unit.agent.configs import KEY
 from tests.unit.agent.owned_node import Other
-from tests.unit.privhelper.helper_with_fakes import OWNER
+from tests.unit.real_helper import OWNER
 from wesher.joining.mesh_view import NOT_WESHER, MeshView, _query_mesh
 from wesher.options import Contact
 from wesher.wire.keyring import Keyring

@@ -6,9 +6,8 @@ from collections.abc import Collection
 from dataclasses import replace
 from ipaddress import ip_address
 
-from privhelper.protocol import HostsResult, Peer
-from tests.lab.helper_protocol import SetPeers
-from tests.unit.privhelper import helper_with_fakes as fakes
+from privhelper.protocol import Peer
+from tests.unit.real_helper import Helper, make_peer
 from wesher.mesh.new_names import MAX_DEFERRAL_S, NewNames
 from wesher.mesh.peer_status import PeerStatus
 
@@ -46,11 +45,12 @@ def test_a_name_stays_known_without_a_peer_until_its_node_is_forgotten() -> None
 
 
 def test_the_helper_writes_a_deferred_name_only_later_and_leaves_the_tunnel_alone() -> None:
-    helper = fakes.Helper().configured(replace(fakes.A, is_name_deferred=True), fakes.B)
-    assert helper.tunnels.write_hosts() is HostsResult.WRITTEN
-    assert [name for _, name in helper.hosts.lines] == [fakes.B.name]
-    helper.pop_steps()
-    helper.send(SetPeers((fakes.A, fakes.B)))
-    assert [step for step in helper.pop_steps() if step[0] in ("set", "remove")] == []
-    helper.tunnels.write_hosts()
-    assert [name for _, name in helper.hosts.lines] == [fakes.A.name, fakes.B.name]
+    helper, new, known = Helper(), make_peer("new", 1), make_peer("known", 2)
+    helper.mesh.set_address(0)
+    helper.give_tunnels(replace(new, is_name_deferred=True), known)
+    helper.mesh.write_hosts()
+    assert [name for _, name in helper.hosts.lines] == ["known"]
+    helper.give_tunnels(new)
+    helper.mesh.write_hosts()
+    assert {name for _, name in helper.hosts.lines} == {"new", "known"}
+    assert ("remove", new.public_key) not in helper.kernel.done

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from privhelper import signatures
+from privhelper.owner import is_signed
 from tests.lab.owned_nodes import OWNER, Keys, make_keys, make_ownership
 from tests.lab.owner import NET, Owner
 from wesher.mesh import ownership as module
@@ -140,9 +140,9 @@ def test_a_statement_counts_only_with_an_owners_signature_for_this_mesh(make):
 def test_a_flood_of_wrong_signatures_costs_only_a_hundred_checks():
     ownership, revocation = start(), OWNER.revoke(A.public_key)
     flood = [STRANGER.revoke(number.to_bytes(32)) for number in range(150)]
-    checks = signatures.is_signed.cache_info().misses
+    checks = is_signed.cache_info().misses
     assert not ownership.merge([*flood, revocation])
-    assert signatures.is_signed.cache_info().misses - checks <= MAX_WRONG_SIGNATURES == 100
+    assert is_signed.cache_info().misses - checks <= MAX_WRONG_SIGNATURES == 100
     assert ownership.merge([*flood[1:100], revocation])
 
 

@@ -3,25 +3,30 @@ break the helper's protocol."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from ipaddress import IPv4Address
 
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
-from privhelper.monitor import check_unique
 
 from privhelper.addressing import derive
-from privhelper.protocol import MAX_PART, Peer
-from tests.lab.helper_protocol import SetPeers, build_set_requests, encode_request
-from tests.lab.helper_side import decode_request
+from privhelper.protocol import Op, Peer, decode_request
 from tests.lab.owner import Owner
-from tests.lab.policies import changed, judge
+from tests.lab.policies import changed
 from tests.unit.mesh.members import NET, POLICY, TINY, a_member, key, member, metadata, rivals
+from wesher.agent.tunnels.helper_client import encode_request
 from wesher.mesh.metadata import AddressClaim
 from wesher.mesh.peer_selection import Refusal, select_peers
 from wesher.swim.member import Member
 from wesher.wire.messages import NodeState
+
+
+def check_unique(peers: Sequence[Peer]) -> None:
+    """The helper would let peers with the same key, address or name displace each other."""
+    for values in zip(*((one.public_key, one.overlay_addr, one.name.lower()) for one in peers), strict=True):
+        assert len(set(values)) == len(peers)
 
 
 def peer(name: str, **changes: object) -> Peer:
@@ -456,7 +461,7 @@ def test_of_two_retained_peers_the_active_one_is_kept():
 @settings(deadline=None)
 @given(rivals, rivals, rivals, st.integers(1, 4))
 def test_no_retained_peer_takes_anything_from_a_live_member(before, members, gone, max_peers):
-    """With and without it, the same live members are wanted, refused, and accepted by the helper."""
+    """With and without it, the same live members are wanted and refused, and the helper has room for them all."""
     policy = changed(TINY_POLICY, max_peers=max_peers)
     active_peers = accepted(before)
     kept = [p for m in gone for p in select_peers([replace(m, state=NodeState.ALIVE)], policy, {}).peers]
@@ -464,11 +469,7 @@ def test_no_retained_peer_takes_anything_from_a_live_member(before, members, gon
     check_unique(found.peers)
     assert found.refused == alone.refused
     assert set(alone.peers) <= set(found.peers) <= {*alone.peers, *kept}
-    keys = {p.public_key for p in active_peers.values()}
-    verdicts = dict(zip(found.peers, judge(policy, found.peers, keys, ()), strict=True))
-    assert {p: verdicts[p][0] for p in alone.peers} == {
-        p: verdict for p, (verdict, _) in zip(alone.peers, judge(policy, alone.peers, keys, ()), strict=True)
-    }
+    assert len(found.peers) <= max_peers
 
 
 # --- number and order of the peers
@@ -488,7 +489,7 @@ def test_if_there_are_too_many_members_the_first_ones_get_the_places(active_name
     assert [p.name for p in found.peers] == ["x", "y", "z"]
     assert found.is_over_limit
     assert {(r.name, r.peer_reason, r.hosts_reason) for r in found.refused} == {
-        (f"a{number:03}", "PEER_TOO_MANY", "HOSTS_NO_PEER") for number in range(50)
+        (f"a{number:03}", "PEER_TOO_MANY", "") for number in range(50)
     }
     assert not select_peers(good, FEW, active_peers).is_over_limit
 
@@ -524,29 +525,8 @@ def test_no_member_can_make_this_node_break_the_helpers_protocol(before, members
     """The wanted set can be encoded and decoded, and has no key, address or lower-case name twice."""
     active_peers = {p.name: p for p in select_peers(before, policy, {}).peers}
     found = select_peers(members, policy, active_peers)
-    requests = build_set_requests(found.peers, write_hosts=False)
-    received: list[Peer] = []
-    for sequence, request in enumerate(requests, 1):
-        assert decode_request(encode_request(sequence, request)) == (sequence, request)
-        assert isinstance(request, SetPeers)
-        received += request.peers
-    check_unique(received)
-    assert tuple(received) == found.peers
-    assert len(received) <= 2 * policy.pinned.max_peers
+    for one in found.peers:
+        assert decode_request(encode_request(Op.SET_PEER, one), has_owner=False) == (Op.SET_PEER, (one,))
+    check_unique(found.peers)
     named = [m.name for m in members if m.is_live and m.name != policy.pinned.node_name]
     assert sorted([p.name for p in found.peers] + [r.name for r in found.refused]) == sorted(named)
-
-
-def test_the_largest_set_fits_into_the_helpers_protocol():
-    """The set has nearly 8000 peers, which is twice the highest --max-peers. Each part has up to 512 peers, and fits
-    into a message."""
-    most = changed(POLICY, max_peers=4000)
-    members = [
-        replace(member(f"node-{number:04}"), addr=(0xC0_00_00_00 + number).to_bytes(4, "big")) for number in range(8000)
-    ]
-    found = select_peers(members, most, {}, refused_by_helper={m.name for m in members[4000:]})
-    requests = build_set_requests(found.peers, write_hosts=True)
-    assert len(found.peers) > 7900  # some of the 8000 names give the same address
-    assert all(len(r.peers) <= MAX_PART for r in requests if isinstance(r, SetPeers))
-    for request in requests:
-        decode_request(encode_request(1, request))

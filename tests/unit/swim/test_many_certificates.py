@@ -7,8 +7,7 @@ from functools import cache
 
 import pytest
 
-from privhelper import signatures
-from privhelper.owner import certificate_statement
+from privhelper.owner import certificate_statement, is_signed
 from tests.lab.owned_nodes import OWNER, Network, make_keys, make_ownership
 from tests.lab.owner import Owner
 from wesher.mesh.cluster_keys import MAX_HELD_KEYS
@@ -68,11 +67,11 @@ def test_a_flood_of_false_certificates_costs_a_hundred_checks_a_second_and_keeps
     alpha = network.start(A, *B.chain, *make_certificates())
     network.ask(alpha, WEB.seal(PING, A))
     for second in range(2):
-        checks = signatures.is_signed.cache_info().misses
+        checks = is_signed.cache_info().misses
         for number in range(3 * MAX_CHECKS_PER_S):
             false = replace(B.chain[0], signature=bytes([second]) + number.to_bytes(63))
             assert network.send(alpha, replace(B, chain=(false,)).seal(PING, A)) == []
-        assert signatures.is_signed.cache_info().misses - checks == MAX_CHECKS_PER_S == 100
+        assert is_signed.cache_info().misses - checks == MAX_CHECKS_PER_S == 100
         assert [len(network.send(alpha, keys.seal(PING, A))) for keys in (B, WEB, C)] == [1, 1, 0]
         network.now += 1
     assert network.send(alpha, C.seal(PING, A))

@@ -166,7 +166,7 @@ def test_refusals_are_counted_by_reasons_without_names():
     rivals = [member(name, public_key=key("node-b")) for name in ("node-b", "thief-1", "thief-2")]
     conflicts = [asdict(refused) for refused in select_peers(rivals, POLICY, {}).refused]
     local = "overlay address is within one of this host's local networks"
-    others = (refusal("c", "PEER_LOCAL_NETWORK", "HOSTS_NO_PEER"), refusal("localhost", hosts_reason="HOSTS_RESERVED"))
+    others = (refusal("c", "PEER_LOCAL_NETWORK"), refusal("localhost", hosts_reason="HOSTS_RESERVED"))
     found = parse(status(refused=(*conflicts, *others)))
     assert {labels: value for (name, labels), value in found.items() if name == "wesher_refused_members"} == {
         frozenset({("part", "peer"), ("reason", "public key belongs to another member")}): 2,

@@ -14,7 +14,7 @@ from privhelper.owner import PROOF
 from privhelper.protocol import Peer
 from tests.unit.agent.owned_node import TOKEN, Other
 from tests.unit.cli import status_answers
-from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER
+from tests.unit.real_helper import OWNED, OWNER
 from wesher.agent.api import status as report
 from wesher.agent.tunnels.helper_client import PinnedPolicy
 from wesher.agent.tunnels.session import HelperSession
@@ -71,7 +71,6 @@ PINNED = PinnedPolicy(
     etc_hosts=True,
     backend=Backend.KERNEL,
     public_key=key("node-a"),
-    active_peer_count=0,
     hosts_suffix="",
 )
 
@@ -118,7 +117,7 @@ def get_fields(answer: Any) -> Any:
 
 def test_the_answers_have_the_same_fields_as_in_the_tests_of_the_commands():
     """Scripts rely on these fields."""
-    refused = [Refusal("node-c", "PEER_WEAK_KEY", "HOSTS_NO_PEER")]
+    refused = [Refusal("node-c", "PEER_WEAK_KEY")]
     found = status(member("node-b"), refused=refused, problems=["p"])
     assert get_fields(found) == get_fields(
         status_answers.status(status_answers.peer(), refused=(status_answers.refusal(),), problems=("p",))

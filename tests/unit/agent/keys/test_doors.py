@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 
 from tests.unit.agent.owned_node import Other, OwnedNode, approve_me, in_event_loop, running, wait_until
-from tests.unit.privhelper.helper_with_fakes import OWN_KEY, OWNER, PINNED
+from tests.unit.real_helper import OWN_KEY, OWNER, PINNED
 from wesher.agent.keys import doors as module
 from wesher.mesh.known_doors import KnownDoor
 from wesher.swim.event import PushPullFinished, StatementsReceived

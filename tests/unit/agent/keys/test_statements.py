@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.lab.helper_protocol import SetPeers
 from tests.lab.owner import Owner, as_argument
 from tests.unit.agent.owned_node import ME, TOKEN, Other, OwnedNode, approve_me, in_event_loop, running, wait_until
-from tests.unit.privhelper.helper_with_fakes import OWN_KEY, OWNER, PINNED
+from tests.unit.real_helper import OWN_KEY, OWNER, PINNED
 from wesher.agent.keys import statements as module
 from wesher.faults import CommandRefused
 from wesher.mesh.statements import read_advertised_certificate
@@ -34,7 +33,7 @@ def list_events(node: OwnedNode) -> list[tuple[object, object]]:
 async def test_a_command_returns_once_its_revocation_has_reached_gossip_the_helper_and_the_disk() -> None:
     node, revocation = OwnedNode(approve_me()), OWNER.revoke(THIEF.public_key)
     node.meet(DB, THIEF)
-    node.helper.send(SetPeers((DB.peer, THIEF.peer)))
+    node.helper.give_tunnels(DB.peer, THIEF.peer)
     await post(node, revocation)
     assert node.others == ["db"]
     assert node.helper.has([DB.peer])
@@ -53,17 +52,18 @@ async def test_a_revoked_token_takes_its_members_with_it_before_any_task_runs() 
 
 @in_event_loop
 async def test_a_full_disk_delays_no_revocation_and_the_helper_stores_it_later(monkeypatch, caplog) -> None:
-    def refuse(_: bytes) -> int:
+    def refuse() -> None:
         raise OSError(errno.ENOSPC, "full")
 
     monkeypatch.setattr(module, "RETRY_INTERVAL_S", 0.01)
-    node, written = OwnedNode(approve_me()), bytearray()
-    node.helper.send(SetPeers((DB.peer, THIEF.peer)))
-    node.disk.is_full, node.helper.tunnels.append_revoked = True, refuse
+    node = OwnedNode(approve_me())
+    revoked, written = node.helper.mesh.revoked, node.helper.machine.revocations
+    node.helper.give_tunnels(DB.peer, THIEF.peer)
+    node.disk.is_full, revoked.save = True, refuse
     async with running(node.keys.statements.run()):
         node.keys.on_event(StatementsReceived((OWNER.revoke(THIEF.public_key),)))
         await wait_until(lambda: node.helper.has([DB.peer]))
-        node.helper.tunnels.append_revoked = lambda data: written.extend(data) or len(data)
+        del revoked.save
         await wait_until(lambda: written)
     assert written.decode().split()[::2] == [THIEF.public_key.hex()]
     assert caplog.text.count("the helper cannot store a revocation") == 1
@@ -73,7 +73,7 @@ async def test_a_full_disk_delays_no_revocation_and_the_helper_stores_it_later(m
 async def test_a_new_helper_gets_the_revocations_in_the_state_file() -> None:
     node = OwnedNode(approve_me(), OWNER.revoke(THIEF.public_key))
     async with running(node.keys.statements.run()):
-        await wait_until(lambda: node.helper.tunnels.revoked == {THIEF.public_key})
+        await wait_until(lambda: node.helper.mesh.revoked.keys == {THIEF.public_key})
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from tests.unit.agent.owned_node import (
     running,
     wait_until,
 )
-from tests.unit.privhelper.helper_with_fakes import OWNED, OWNER
+from tests.unit.real_helper import OWNED, OWNER
 from wesher.agent.tunnels.address_conflict import AddressConflictResolver
 from wesher.mesh import own_address
 from wesher.mesh.own_address import MoveBackoff

@@ -1,370 +1,241 @@
-"""The agent's client of the helper, against a helper that the test controls."""
+"""The agent's client of the helper, on a real socket. The test decides when the real helper answers."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
 import socket
-from collections.abc import Awaitable, Callable
-from ipaddress import IPv4Address, ip_network
+import struct
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from privhelper.protocol import MAX_MESSAGE, MAX_PART, MAX_SIGNED_PART, VERSION, Event, HostsResult, Op, encode_event
-from tests.lab import bound
-from tests.lab.helper_protocol import (
-    Bye,
-    ByeReply,
-    OperationFailure,
-    Overlap,
-    OwnAddress,
-    Reply,
-    Request,
-    SetAddr,
-    SetPeers,
-    StagedPart,
-    Status,
-    StatusPart,
-    Verdicts,
-)
-from tests.lab.helper_side import decode_request, encode_reply
-from tests.unit.privhelper import helper_with_fakes as real
-from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused
+from privhelper.addressing import derive
+from privhelper.protocol import CHUNK_BYTES, MAX_REQUEST_BYTES, REPLY, VERSION, Event, Op, Topic, encode_reply
+from privhelper.rules import HostsVerdict, PeerVerdict
+from privhelper.wireguard import Reading
+from tests.lab.owner import NET
+from tests.unit.agent.owned_node import in_event_loop, running
+from tests.unit.real_helper import OWN_KEY, OWNED, OWNER, PINNED, Helper, make_peer
+from wesher.agent.tunnels.helper_client import HelperClient, HelperGone, HelperRefused, NameReport, encode_request
 from wesher.agent.tunnels.session import SessionError, open_session
-from wesher.mesh.peer_status import PeerStatus
 
-ADDRESS = OwnAddress(IPv4Address("10.1.2.3"))
 IDLE_TURNS = 20
 """Turns of the event loop in which nothing may happen. Everything that is ready happens in two or three turns."""
 
+VERSION_6_HEADER = struct.Struct("!B B H H I")  # version, operation, flags, count, sequence number
 
-class Helper:
-    """The other end of the connection. The test decides what it replies."""
 
-    def __init__(self, connection: socket.socket) -> None:
-        connection.setblocking(False)
-        self.connection = connection
+class Connection:
+    """A client, the `events` that it has received, and the helper's end of its socket."""
 
-    async def receive(self) -> tuple[int, Request]:
-        """Return the next request and its sequence number."""
-        data = await asyncio.get_running_loop().sock_recv(self.connection, MAX_MESSAGE + 1)
-        assert data, "the client has closed"
-        return decode_request(data)
+    def __init__(self, helper: Helper) -> None:
+        ours, self.socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.socket.setblocking(False)
+        self.helper = helper
+        self.events: list[Event] = []
+        self.client = HelperClient(ours, self.events.append)
 
-    def send_reply(self, sequence: int, reply: Reply) -> None:
-        self.connection.send(encode_reply(sequence, reply))
+    async def receive(self) -> bytes:
+        return await asyncio.get_running_loop().sock_recv(self.socket, MAX_REQUEST_BYTES + 1)
+
+    def answer(self, request: bytes) -> None:
+        op = Op(request[1])
+        try:
+            self.socket.send(encode_reply(op, self.helper.handle(request)))
+        except OSError as error:
+            self.socket.send(encode_reply(op, errno=error.errno))
+
+    async def serve(self) -> None:
+        while True:
+            self.answer(await self.receive())
 
     async def expect_no_request(self) -> None:
-        """Check that the client sends nothing for a while."""
         for _ in range(IDLE_TURNS):
             await asyncio.sleep(0)
         with pytest.raises(BlockingIOError):
-            self.connection.recv(1)
+            self.socket.recv(1)
+
+    def close(self) -> None:
+        self.client.close()
+        self.socket.close()
 
 
-def run_scenario(scenario: Callable[[HelperClient, Helper, list[Event]], Awaitable[None]]) -> None:
-    """Run `scenario` with a client, its helper, and the list of events that the client gets."""
-
-    async def run() -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        events: list[Event] = []
-        client = HelperClient(ours, events.append)
-        with theirs:
-            async with asyncio.timeout(bound(10)):
-                await scenario(client, Helper(theirs), events)
-        client.close()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def served(helper: Helper) -> AsyncIterator[HelperClient]:
+    """Enter the block with a client that has read the greeting, and whose requests are answered at once."""
+    with closing(Connection(helper)) as connection:
+        async with running(connection.serve()):
+            await connection.client.read_greeting()
+            yield connection.client
 
 
-def test_each_request_gets_its_reply():
-    """The sequence numbers begin with 1."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        for number in (1, 2, 3):
-            asked = asyncio.create_task(client.set_address(number))
-            assert await helper.receive() == (number, SetAddr(number))
-            helper.send_reply(number, ADDRESS)
-            assert await asked == ADDRESS.address
-
-    run_scenario(scenario)
-
-
-def test_a_refusal_is_raised_and_the_connection_stays():
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        asked = asyncio.create_task(client.set_address(1))
-        await helper.receive()
-        helper.send_reply(1, OperationFailure(Op.SET_ADDR, errno.EADDRNOTAVAIL))
-        with pytest.raises(HelperRefused) as raised:
-            await asked
-        assert (raised.value.op, raised.value.errno) == (Op.SET_ADDR, errno.EADDRNOTAVAIL)
-        assert not client.gone.done()
-
-    run_scenario(scenario)
-
-
-@pytest.mark.parametrize(
-    ("has_owner", "count", "parts"),
-    [(False, 0, 1), (False, MAX_PART, 1), (False, MAX_PART + 1, 2), (True, MAX_SIGNED_PART + 1, 2)],
-)
-def test_the_client_and_the_real_helper_understand_each_other(has_owner: bool, count: int, parts: int):
-    """A whole session, with sets that just fit into one message or just don't."""
-    machine = real.Helper(real.OWNED if has_owner else real.PINNED)
-    peers = [real.peer(f"node-{number}", number, number % 250 + 1) for number in range(count)]
-    if has_owner:
-        peers = [real.signed(peer) for peer in peers]
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        def answer() -> None:
-            helper.connection.send(machine.monitor.receive(helper.connection.recv(MAX_MESSAGE + 1)))
-
-        asyncio.get_running_loop().add_reader(helper.connection, answer)
-        assert (await client.hello()).public_key == real.OWN_KEY
-        assert await client.set_address(0) == machine.link.address
-        assert await client.set_peers(peers) == [real.OK] * count
-        assert client.request_count == 2 + parts
-        assert await client.write_hosts() is HostsResult.WRITTEN
-        assert await client.read_active_peers() == peers
-        assert {one.public_key for one in await client.read_status()} == {peer.public_key for peer in peers}
+@pytest.mark.parametrize("has_owner", [False, True])
+@in_event_loop
+async def test_the_client_and_the_helper_understand_each_other(has_owner: bool) -> None:
+    helper = Helper(OWNED if has_owner else PINNED)
+    peers = [make_peer(name, 1) for name in ("node-a", "localhost", "node-c")]
+    peers = [OWNER.certify(peer) for peer in peers] if has_owner else peers
+    async with served(helper) as client:
+        greeting = await client.read_greeting()
+        assert (greeting.public_key, greeting.owners, greeting.hosts_file) == (OWN_KEY, helper.pinned.owners, "")
+        assert await client.set_address(1) == helper.link.address == derive(NET, b"self", 1)
+        assert [await client.set_peer(peer) for peer in peers] == [PeerVerdict.ACCEPTED] * 3
+        await client.drop_peer(peers[2].public_key)
+        await client.write_hosts()
+        assert await client.read_active_peers() == peers[:2]
+        assert await client.read_status() == helper.device.list_statuses()
+        assert await client.read_names() == {
+            "localhost": NameReport(peers[1].public_key, HostsVerdict.RESERVED),
+            "node-c": NameReport(peers[2].public_key, HostsVerdict.HELD),
+        }
         await client.ping()
         await client.bye()
-        assert machine.is_down()
-        asyncio.get_running_loop().remove_reader(helper.connection)
-
-    run_scenario(scenario)
+    assert helper.has([])
 
 
-def test_at_most_one_request_is_outstanding():
-    """The second request waits for the reply to the first."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        first = asyncio.create_task(client.set_address(1))
-        second = asyncio.create_task(client.read_status())
-        assert await helper.receive() == (1, SetAddr(1))
-        await helper.expect_no_request()
-        helper.send_reply(1, ADDRESS)
-        assert await helper.receive() == (2, Status(0))
-        helper.send_reply(2, StatusPart((), more=False))
-        assert (await first, await second) == (ADDRESS.address, [])
-
-    run_scenario(scenario)
+@in_event_loop
+async def test_long_readings_are_complete_and_do_not_mix() -> None:
+    """Offset 0 replaces the helper's snapshot, so one reading has to wait for the other. A ping needn't."""
+    helper, peers = Helper(), [make_peer(f"node-{number}", 1) for number in range(400)]
+    helper.mesh.set_address(0)
+    helper.give_tunnels(*peers)
+    async with served(helper) as client:
+        helper.requests.clear()
+        found = await asyncio.gather(client.read_active_peers(), client.ping(), client.read_status())
+    assert found == [peers, None, helper.device.list_statuses()]
+    assert {(Op.READ, (topic, CHUNK_BYTES)) for topic in (Topic.PEERS, Topic.COUNTERS)} <= set(helper.requests)
 
 
-def test_no_other_request_is_sent_between_the_parts_of_a_set():
-    """The helper would count it as a violation of the protocol, and end. So a request for the status waits."""
+@in_event_loop
+async def test_a_reading_may_end_with_a_full_chunk() -> None:
+    helper = Helper()
+    helper.mesh.greeting = helper.mesh.greeting.rjust(CHUNK_BYTES)
+    async with served(helper) as client:
+        assert (await client.read_greeting()).public_key == OWN_KEY
 
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        applied = asyncio.create_task(client.set_peers([real.A] * (MAX_PART + 1)))
-        assert await helper.receive() == (1, SetPeers((real.A,) * MAX_PART, more=True))
-        status = asyncio.create_task(client.read_status())
-        await helper.expect_no_request()
-        helper.send_reply(1, StagedPart())
-        assert await helper.receive() == (2, SetPeers((real.A,)))
-        helper.send_reply(2, Verdicts(((0, 1),)))
-        assert await helper.receive() == (3, Status(0))
-        helper.send_reply(3, StatusPart((), more=False))
-        assert (await applied, await status) == ([(0, 1)], [])
 
-    run_scenario(scenario)
+@in_event_loop
+async def test_a_refusal_is_raised_and_the_connection_stays() -> None:
+    helper = Helper()
+    async with served(helper) as client:
+        helper.kernel.fail_in(0)
+        with pytest.raises(HelperRefused) as raised:
+            await client.set_address(0)
+        assert (raised.value.op, raised.value.errno) == (Op.SET_ADDR, errno.EIO)
+        assert await client.read_status() == []
+
+
+@in_event_loop
+async def test_nonsense_from_wireguard_go_counts_as_a_failed_reading(monkeypatch: pytest.MonkeyPatch) -> None:
+    helper = Helper()
+    monkeypatch.setattr(helper.device, "read", lambda: Reading(True, 51820, b"\npublic_key=nonsense"))
+    async with served(helper) as client:
+        with pytest.raises(HelperRefused) as raised:
+            await client.read_counters()
+        assert raised.value.errno == errno.EPROTO
+
+
+@in_event_loop
+async def test_a_reset_is_not_taken_over_from_the_previous_agent() -> None:
+    async with served(Helper()) as client:
+        await client.set_address(0)
+        await client.set_peer(replace(make_peer("node-a", 1), is_reset=True, keeps_endpoint=True))
+        (peer,) = await client.read_active_peers()
+    assert (peer.is_reset, peer.keeps_endpoint) == (False, False)
 
 
 @pytest.mark.guards("F-01")
-def test_a_cancelled_caller_does_not_interrupt_its_requests():
-    """The set is completed before BYE is sent. So the helper can end gracefully."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        applied = asyncio.create_task(client.set_peers([real.A] * (MAX_PART + 1)))
-        await helper.receive()
-        applied.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await applied
-        bye = asyncio.create_task(client.bye())
-        await helper.expect_no_request()
-        helper.send_reply(1, StagedPart())
-        assert await helper.receive() == (2, SetPeers((real.A,)))
-        helper.send_reply(2, Verdicts(()))
-        assert await helper.receive() == (3, Bye())
-        helper.send_reply(3, ByeReply())
-        await bye
-        assert not client.gone.done()
-
-    run_scenario(scenario)
+@pytest.mark.parametrize("cancelled", [0, 1, 2])
+@in_event_loop
+async def test_each_request_waits_for_the_last_reply_even_if_its_caller_was_cancelled(cancelled: int) -> None:
+    """Replies have no numbers, so an unclaimed one would be taken for the answer to the next request."""
+    with closing(Connection(Helper())) as connection:
+        *earlier, last = (asyncio.create_task(connection.client.set_address(attempt)) for attempt in range(3))
+        first_request = await connection.receive()
+        for task in earlier[:cancelled]:
+            await connection.expect_no_request()
+            task.cancel()
+        await connection.expect_no_request()
+        connection.answer(first_request)
+        async with running(connection.serve()):
+            assert await last == derive(NET, b"self", 2)
+        for attempt, task in enumerate(earlier):
+            assert task.cancelled() if attempt < cancelled else task.result() == derive(NET, b"self", attempt)
 
 
-def test_events_may_arrive_at_any_time():
-    """They arrive before, between and after a request and its reply. The listener gets each of them once, in order."""
-
-    async def scenario(client: HelperClient, helper: Helper, events: list[Event]) -> None:
-        helper.connection.send(encode_event(Event.REPAIRED))
-        asked = asyncio.create_task(client.set_address(1))
-        await helper.receive()
-        helper.connection.send(encode_event(Event.RELOAD))
-        helper.send_reply(1, ADDRESS)
-        helper.connection.send(encode_event(Event.TERMINATE))
-        assert await asked == ADDRESS.address
-        while len(events) < 3:
-            await asyncio.sleep(0)
-        assert events == [Event.REPAIRED, Event.RELOAD, Event.TERMINATE]
-
-    run_scenario(scenario)
+@in_event_loop
+async def test_events_may_arrive_before_during_and_after_a_request() -> None:
+    with closing(Connection(Helper())) as connection:
+        connection.socket.send(encode_reply(Event.REPAIRED))
+        asked = asyncio.create_task(connection.client.set_address(0))
+        request = await connection.receive()
+        connection.socket.send(encode_reply(Event.RELOAD))
+        connection.answer(request)
+        connection.socket.send(encode_reply(Event.TERMINATE))
+        assert await asked == connection.helper.link.address
+        await connection.expect_no_request()
+        assert connection.events == [Event.REPAIRED, Event.RELOAD, Event.TERMINATE]
 
 
 @pytest.mark.parametrize(
-    ("sent", "reason"),
+    "refusal",
     [
-        (b"garbage", "length"),
-        (encode_reply(2, ADDRESS), "sequence"),  # of another request
-        (encode_reply(0, ADDRESS), "sequence"),
-        (bytes(MAX_MESSAGE + 1), "length"),
+        VERSION_6_HEADER.pack(6, 1, 6, 1, 0) + errno.EPROTONOSUPPORT.to_bytes(2),
+        REPLY.pack(VERSION + 1, Op.READ, errno.EPROTONOSUPPORT),
     ],
+    ids=["older", "newer"],
 )
-def test_an_invalid_reply_ends_the_connection(sent, reason):
-    """The other end is not wesher's helper. The waiting caller gets the reason, and so does a later one."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        asked = asyncio.create_task(client.set_address(1))
-        await helper.receive()
-        helper.connection.send(sent)
-        for waiting in (asked, client.read_status()):
-            with pytest.raises(HelperGone, match=f"^protocol violation by the helper: {reason}$"):
-                await waiting
-        assert await client.gone == f"protocol violation by the helper: {reason}"
-
-    run_scenario(scenario)
-
-
-def test_a_helper_of_another_version_is_reported_as_such():
-    """It refuses HELLO in its own version. Later in a session, another version is just a broken protocol."""
-    refusal = bytes([VERSION + 1]) + encode_reply(0, OperationFailure(Op.HELLO, errno.EPROTONOSUPPORT))[1:]
-
-    async def at_the_start(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        opening = asyncio.create_task(open_session(SimpleNamespace(has_separate_helper=True), None, client))
-        await helper.receive()
-        helper.connection.send(refusal)
-        with pytest.raises(SessionError, match=r"^the helper is running a different version; restart"):
+@in_event_loop
+async def test_a_helper_of_another_version_keeps_its_tunnels_and_is_reported_as_such(refusal: bytes) -> None:
+    """Version 6 checks the length first, and removes all tunnels if a request is shorter than its header."""
+    with closing(Connection(Helper())) as connection:
+        opening = asyncio.create_task(open_session(SimpleNamespace(has_separate_helper=True), None, connection.client))
+        request = await connection.receive()
+        assert VERSION_6_HEADER.unpack_from(request)[0] == VERSION != 6
+        connection.socket.send(refusal)
+        connection.socket.close()
+        with pytest.raises(SessionError, match="different version; restart"):
             await opening
-
-    async def later(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        first, second = (asyncio.create_task(client.set_address(1)) for _ in range(2))
-        await helper.receive()
-        helper.send_reply(1, ADDRESS)
-        await first
-        await helper.receive()
-        helper.connection.send(refusal)
-        with pytest.raises(HelperGone, match=r"^protocol violation by the helper: version$"):
-            await second
-
-    run_scenario(at_the_start)
-    run_scenario(later)
-
-
-def test_an_unexpected_reply_ends_the_connection():
-    """Here the helper replies twice to one request."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        asked = asyncio.create_task(client.set_address(1))
-        await helper.receive()
-        helper.send_reply(1, ADDRESS)
-        assert await asked == ADDRESS.address
-        helper.send_reply(1, ADDRESS)
-        assert await client.gone == "protocol violation by the helper: sequence"
-
-    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("when", ["without a request", "during a request", "before a request"])
-def test_the_client_notices_the_end_of_the_helper(when):
-    """It needs no request for this."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
+@in_event_loop
+async def test_the_client_notices_the_end_of_the_helper(when: str) -> None:
+    with closing(Connection(Helper())) as connection:
+        client = connection.client
         if when == "before a request":
-            helper.connection.close()
-        asked = asyncio.create_task(client.hello()) if when != "without a request" else None
+            connection.socket.close()
+        asked = [asyncio.create_task(client.ping()) for _ in range(2) if when != "without a request"]
         if when == "during a request":
-            await helper.receive()
-        helper.connection.close()
-        gone = await client.gone
-        assert gone in ("the helper has exited", "Broken pipe", "Connection reset by peer")
-        if asked is not None:
-            with pytest.raises(HelperGone, match=gone):
-                await asked
-
-    run_scenario(scenario)
+            await connection.receive()
+        connection.socket.close()
+        reason = await client.gone
+        for waiting in (*asked, client.read_lans()):
+            with pytest.raises(HelperGone, match=reason):
+                await waiting
 
 
-def test_all_parts_of_the_status_are_read():
-    """The helper decides how many there are."""
-    tunnels = [PeerStatus(bytes([n]) * 32, None, n, 0, 0) for n in range(1, 4)]
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        asked = asyncio.create_task(client.read_status())
-        for part, tunnel in enumerate(tunnels):
-            sequence, request = await helper.receive()
-            assert request == Status(part)
-            helper.send_reply(sequence, StatusPart((tunnel,), tunnel is not tunnels[-1]))
-        assert await asked == tunnels
-
-    run_scenario(scenario)
-
-
-def test_overlapping_networks_are_separated_from_the_tunnels():
-    """Both are records of one status. Each reading replaces the networks of the last one."""
-    tunnel, overlap = PeerStatus(b"\1" * 32, None, 1, 0, 0), Overlap(ip_network("10.0.0.0/9"))
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        for records in ((tunnel, overlap), (tunnel,)):
-            asked = asyncio.create_task(client.read_status())
-            sequence, _request = await helper.receive()
-            helper.send_reply(sequence, StatusPart(records, more=False))
-            assert await asked == [tunnel]
-            assert client.problems == [f"NETWORK_OVERLAPS {record.network}" for record in records[1:]]
-
-    run_scenario(scenario)
-
-
-def test_two_readings_of_the_status_do_not_mix():
-    """A request for part 0 makes the helper read the kernel again. So the second reading waits until the first has all
-    parts."""
-    tunnels = [PeerStatus(bytes([n]) * 32, None, n, 0, 0) for n in range(1, 3)]
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        both = [asyncio.create_task(client.read_status()) for _ in range(2)]
-        for part in (0, 1, 0, 1):
-            sequence, request = await helper.receive()
-            assert request == Status(part)
-            helper.send_reply(sequence, StatusPart((tunnels[part],), part == 0))
-        assert await asyncio.gather(*both) == [tunnels, tunnels]
-
-    run_scenario(scenario)
-
-
-def test_a_status_request_during_a_stop_never_reaches_the_helper():
+@in_event_loop
+async def test_a_status_request_during_a_stop_never_reaches_the_helper() -> None:
     """The helper would report a protocol violation and exit with status 1, so the service would count as failed."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        leaving = asyncio.create_task(client.bye())
-        assert await helper.receive() == (1, Bye())
-        status = asyncio.create_task(client.read_status())
-        helper.send_reply(1, ByeReply())
+    with closing(Connection(Helper())) as connection:
+        leaving = asyncio.create_task(connection.client.bye())
+        assert await connection.receive() == encode_request(Op.BYE)
+        status = asyncio.create_task(connection.client.read_status())
+        connection.answer(encode_request(Op.BYE))
         await leaving
-        await helper.expect_no_request()
+        await connection.expect_no_request()
         assert await status == []
 
-    run_scenario(scenario)
 
-
-def test_the_helper_notices_that_the_client_has_closed():
+@in_event_loop
+async def test_the_helper_notices_that_the_client_has_closed() -> None:
     """This is the end of a graceful stop."""
-
-    async def scenario(client: HelperClient, helper: Helper, _: list[Event]) -> None:
-        client.close()
-        assert await asyncio.get_running_loop().sock_recv(helper.connection, 1) == b""
-
-    async def run() -> None:
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            async with asyncio.timeout(bound(10)):
-                await scenario(HelperClient(ours, lambda _: None), Helper(theirs), [])
-
-    asyncio.run(run())
+    connection = Connection(Helper())
+    with connection.socket:
+        connection.client.close()
+        assert await connection.receive() == b""

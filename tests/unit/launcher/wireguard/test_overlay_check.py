@@ -12,7 +12,8 @@ import pytest
 from privhelper.addressing import derive, is_edge
 from privhelper.options import Pinned
 from privhelper.rules import Surroundings, possible_addresses
-from tests.unit.privhelper.helper_with_fakes import NET, PINNED
+from tests.lab.owner import NET
+from tests.unit.real_helper import PINNED
 from wesher.launcher.wireguard.overlay_check import OverlayConflict, check_overlay
 
 OWN = derive(NET, b"self", 0)

@@ -11,7 +11,7 @@ import pytest
 from privhelper.addressing import derive
 from privhelper.host_networks import HostNetworks
 from privhelper.rtnetlink import HostAddress, HostLink
-from tests.unit.privhelper.helper_with_fakes import PINNED
+from tests.unit.real_helper import PINNED
 from wesher.launcher.wireguard.link import is_stale_go_link
 
 OWN = str(derive(PINNED.overlay_net, PINNED.node_name.encode(), 0))
