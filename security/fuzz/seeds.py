@@ -18,11 +18,11 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from privhelper import protocol
+from privhelper.protocol import Event, Op, Peer, Topic, encode_reply
 from security.fuzz.targets import TARGETS, door, hosts, packet, state_file, stream
-from tests.lab import helper_protocol
 from tests.lab.compression import compress
 from tests.lab.owner import Owner
+from wesher.agent.tunnels.helper_client import encode_request
 from wesher.gateway.names.answers import encode_query
 from wesher.mesh import metadata as node_meta
 from wesher.mesh.advertised_subnets import AdvertisedSubnet
@@ -233,50 +233,45 @@ def _attacks() -> Iterator[bytes]:
 
 def _helper_messages() -> Iterator[bytes]:
     address = IPv4Address("10.1.2.3")
-    peer = protocol.Peer(bytes(range(32)), IPv6Address("2001:db8::1"), address, "node-b")
-    for request in (
-        helper_protocol.Hello("1"),
-        helper_protocol.GetActivePeers(0),
-        helper_protocol.SetAddr(3),
-        helper_protocol.SetPeers((peer,), more=True),
-        helper_protocol.SetPeers((peer, replace(peer, endpoint=address, relay_port=7946))),
-        helper_protocol.WriteHosts(),
-        helper_protocol.Status(1),
-        helper_protocol.Bye(),
-        helper_protocol.Revoke(bytes(range(32)), bytes(64)),
-    ):
-        yield helper_protocol.encode_request(1, request)
-    yield protocol.encode_event(protocol.Event.TERMINATE)
+    peer = Peer(bytes(range(32)), IPv6Address("2001:db8::1"), address, "node-b")
+    for one in (peer, Owner().certify(peer), replace(peer, endpoint=address, relay_port=7946, is_reset=True)):
+        yield encode_request(Op.SET_PEER, one)
+    yield encode_request(Op.READ, Topic.LANS, 1)
+    yield encode_request(Op.SET_ADDR, 3)
+    yield encode_request(Op.DROP_PEER, peer.public_key, True)
+    yield encode_request(Op.WRITE_HOSTS)
+    yield encode_request(Op.REVOKE, peer.public_key, bytes(64))
+    yield encode_request(Op.BYE)
+    yield encode_reply(Event.TERMINATE)
 
 
 def _sessions() -> Iterator[bytes]:
     """Yield tapes of a correct agent and of failures around it. targets/helper_session.py defines the choices."""
 
-    def wanted(choice: int, *peers: tuple[int, int, int, int]) -> bytes:
-        return bytes([choice, len(peers)]) + b"".join(map(bytes, peers))
+    def set_peer(name: int, key: int, path: int = 0, place: int = 0, flags: int = 0) -> bytes:
+        return bytes([4, name, key, path, place, flags])
 
-    peers = [(number, number, number % 3, 0) for number in range(4)]
-    greeted, write, repair, eof, bye = b"\2\3\0", b"\x08\0\0\0", b"\x0e", b"\x0a", b"\x0f"
-    for flags in range(4):
-        yield bytes([flags]) + greeted + wanted(4, *peers[:3]) + write + b"\x08\0\0\1\x08\0\0\2" + bye + eof + greeted
-    whole = b"\0" + greeted + wanted(4, *peers[:3]) + write
-    for network in range(7):
-        yield whole + bytes([12, network, 0]) + repair + wanted(5, *peers) + write + b"\x0c\0\0" + repair
+    address, write, restart, check, bye = b"\3\0", b"\x08", b"\x0a", b"\x0e", b"\x0f"
+    peers = b"".join(set_peer(number, number + 1, number % 3) for number in range(4))
+    reads = b"".join(bytes([1, topic, 0]) for topic in Topic)
+    for flags in range(8):
+        yield bytes([flags]) + address + peers + write + reads + set_peer(0, 1, flags=201) + bye + address
+    whole = b"\0" + address + peers + write
+    for network in range(9):
+        yield whole + bytes([12, network, 0]) + check + peers + write + b"\x0c\0\0" + check
     for change in range(6):
-        yield whole + bytes([13, change]) + repair + eof + greeted + wanted(4, *peers[1:]) + write
+        yield whole + bytes([13, change]) + check + restart + address + peers + write
     for steps in range(8):
-        yield whole + bytes([11, steps]) + wanted(6, *peers[1:]) + repair + b"\x0b\xff" + repair + wanted(4, *peers[:2])
-    yield whole + wanted(7, peers[3]) + wanted(7, peers[2]) + wanted(4, *peers[:2]) + wanted(7, *peers, *peers[:3])
-    yield whole + wanted(7, peers[3]) + eof + greeted + b"\3\1" + repair
-    for key in range(8, 12):
-        yield whole + wanted(4, (0, key, 0, 0), (1, 1, key, 1))
-    for place in range(0, 20, 3):
-        yield whole + wanted(4, *((number, number, place, place) for number in range(6)))
+        yield whole + bytes([11, steps]) + set_peer(3, 1, 1, 1) + check + b"\x0b\xff" + check + peers + write + check
+    for is_forgotten, wait in product((0, 1), (3, 10)):
+        yield whole + bytes([7, 1, is_forgotten]) + write + bytes([2, wait]) + check
+        yield whole + restart + bytes([2, wait]) + check + address + set_peer(0, 1, flags=16 * is_forgotten) + write
+    for place in range(20):
+        yield whole + bytes([3, place % 16]) + set_peer(4, 5, place, place, 4) + set_peer(1, 2, 128 + place) + check
     for name in range(4, 16):
-        yield b"\1" + greeted + wanted(4, (name, 1, 0, 0), (0, 2, 0, 1)) + write
-    for at in (3, 5, 9, 42, 43, 60, 77, 141):
-        yield whole + wanted(9, *peers[:2]) + bytes([0, at, 1])
-    yield b"\0\0\0\x0a\1\1\0\0\0\1\0\0\0\1" + b"\1\0\2\0\0\7\0\0"
+        yield b"\1" + address + set_peer(name, name) + set_peer(0, 2, 0, 1) + write
+    for at in (0, 9, 33, 50, 68, 141, 325):
+        yield whole + b"\x09" + set_peer(0, 1)[1:] + at.to_bytes(2) + b"\1"
 
 
 def _hosts_files() -> Iterator[bytes]:

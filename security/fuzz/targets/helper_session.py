@@ -1,64 +1,51 @@
 """Run the helper against hostile agents. The tape holds requests, invalid bytes, and changes of the host.
 
-Random bytes alone never get past HELLO. So most choices build a request, and some choices then damage it. The requests
+Random bytes rarely have the size of a request. So most choices build one, and some choices then damage it. The requests
 use few names, keys and addresses, so that these collide. The kernel is a fake that fails when the tape says so, and the
 hosts file is a real one.
 
-The checks follow the threat model and do not use the policy's own predicates. Promises:
+The checks follow the threat model and do not use the rules' own predicates. Promises:
 
-- The helper answers with a reply or ends with a violation, in fixed words. It logs nothing.
-- The agent asked for every active tunnel, and no tunnel takes another host's traffic.
+- The helper answers with a reply, or ends with a violation in fixed words.
+- The agent asked for every tunnel, and no tunnel takes another host's traffic.
+- Every address with a tunnel is blocked, even after a failure, and no request unblocks one. So is every address with a
+  name, as long as the hosts file can be changed.
 - The operator's bytes in the hosts file stay unchanged. After them, the file has only permitted lines.
-- After a violation, nothing of wesher's remains.
+- No name points to another node's tunnel.
+- After a stop by hand, nothing of wesher's remains.
 """
 
 from __future__ import annotations
 
-import logging
-import struct
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field, replace
+import errno
+import re
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from nacl.bindings import crypto_scalarmult
 from nacl.exceptions import RuntimeError as SodiumError
-from privhelper.monitor import Monitor
 
 from privhelper.addressing import Address
-from privhelper.hosts import HostsFile
+from privhelper.hosts import HostsFile, make_banner
 from privhelper.lifetime import TunnelsLost
-from privhelper.mesh import Tunnels
 from privhelper.options import AcceptedSubnet, Pinned
-from privhelper.protocol import LEARNED, Event, HostsResult, Op, Peer, Violation, ViolationCode
+from privhelper.protocol import CHUNK_BYTES, VERSION, Op, Peer, Violation, decode_request
+from privhelper.repairs import Repairs
 from privhelper.rules import PeerVerdict, Surroundings
 from security.fuzz.tape import Tape
 from security.fuzz.targets.hosts import open_file
-from tests.contract.fakes import FakeDevice, FakeLink, Kernel, public_half
-from tests.lab.helper_protocol import (
-    Bye,
-    GetActivePeers,
-    Hello,
-    OperationFailure,
-    Request,
-    SetAddr,
-    SetPeers,
-    Status,
-    Verdicts,
-    WriteHosts,
-    decode_reply,
-    encode_request,
-)
-from tests.lab.helper_side import decode_request
+from tests.contract.fakes import FakeMachine, Kernel, public_half
+from wesher.agent.tunnels.helper_client import encode_request
 
 NET: Final = IPv4Network("10.0.0.0/28")
 """The overlay has only sixteen addresses, and each name has several of them. So addresses collide."""
 PORT: Final = 51820
 MOST: Final = 3
 OWN_NAME: Final = "Self.Example"
-OPERATOR: Final = b"127.0.0.1 localhost\n192.0.2.50 Git git.corp # x\n10.9.9.9\tnode-z\t# ! managed automatically by me"
+OPERATOR: Final = b"127.0.0.1 localhost\n192.0.2.50 Git git.corp # x\n10.9.9.9\tnode-z\t# ! managed by me\n"
 NAMES: Final = (
     *("node-a", "node-b", "node-c", "node-d", "NODE-A", "node-a.mesh", "self", "Self.Example", "git", "localhost"),
     *("ip6-x", "10", "0x7f.1", "a_b", "wpad", "x.localhost"),
@@ -97,13 +84,19 @@ REFUSED: Final[Sequence[dict[Address, PeerVerdict]]] = (
     {IPv4Address("198.51.100.1"): PeerVerdict.ENDPOINT_TUNNELLED},
 )
 """Endpoints to which no packet leaves the host, each with its verdict."""
-FOUND: Final = {
-    *("alias", "MTU", "link down", "address", "routes", "peers", "names"),
-    *("peers now refused", "names now refused", "peers accepted again"),
+REPAIRS: Final = {"alias", "MTU", "link down", "address", "routes", "port"}
+VIOLATIONS: Final = {
+    *("unknown operation", "wrong length", "unknown attempt", "unknown topic", "revocation without an owner"),
+    *(
+        "invalid name",
+        "invalid address",
+        "two ports",
+        "peer before address",
+        "subnet not accepted",
+        "request after BYE",
+    ),
 }
-"""All findings that a repair may report."""
 
-_HEADER: Final = struct.Struct("!BBHHI")
 _STEPS: Final = 60
 
 
@@ -111,71 +104,44 @@ def check(data: bytes) -> None:
     """Run the helper until the tape ends or a violation ends the session."""
     tape = Tape(data)
     life = Life(tape.number())
-    logging.getLogger().addHandler(life.log)
-    try:
-        for _ in range(_STEPS):
-            if not tape or not life.step(tape):
-                break
-            life.look()
-        life.end()
-    finally:
-        logging.getLogger().removeHandler(life.log)
+    for _ in range(_STEPS):
+        if not tape or not life.step(tape):
+            break
+        life.look()
+    life.end()
 
 
 class Hosts(HostsFile):
     """A real hosts file that cannot be read or written when the tape says so."""
 
-    def __init__(self, kernel: Kernel, pinned: Pinned) -> None:
+    def __init__(self, kernel: Kernel) -> None:
         self.kernel, self.unreadable, self.file = kernel, False, open_file(OPERATOR)
-        super().__init__(self.file.fileno(), replace(pinned, hosts_file=self.file.name))
+        super().__init__(self.file.fileno(), self.file.name, make_banner("wgoverlay"))
 
     @property
     def content(self) -> bytes:
-        """The content of the file."""
         return Path(self.file.name).read_bytes()
 
     @content.setter
     def content(self, content: bytes) -> None:
         Path(self.file.name).write_bytes(content)
 
-    def taken_names(self) -> frozenset[str]:
-        """Return the names that no member can have, if the file can be read."""
+    def read_taken_names(self) -> frozenset[str]:
         if self.unreadable:
             raise OSError(5, "unreadable")
-        return super().taken_names()
+        return super().read_taken_names()
 
-    def write(self, lines: Collection[tuple[Address, str]], *, at_exit: bool = False) -> HostsResult:
-        """Write the file, if the kernel does not fail."""
-        self.kernel.step("hosts", tuple(lines))
-        return super().write(lines, at_exit=at_exit)
-
-
-@dataclass
-class Lines(logging.Handler):
-    """A log handler that keeps all records."""
-
-    records: list[logging.LogRecord] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        super().__init__()
-
-    def emit(self, record: logging.LogRecord) -> None:
-        """Keep the record."""
-        self.records.append(record)
-
-    __hash__ = object.__hash__
+    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
+        self.kernel.step("hosts", tuple(names.items()))
+        super().write(names, at_exit=at_exit)
 
 
 class Life:
-    """A helper from its start to its end. `sound` is false from a failure or a disturbance until a repair succeeds."""
+    """A host from its first helper to its last. `sound` is false from a failure or another program's change until a
+    check succeeds, and `judged` holds the surroundings while nothing has happened since such a check."""
 
     def __init__(self, flags: int) -> None:
-        self.log = Lines()
-        self.kernel = Kernel()
         accepted = (IPv4Network("10.42.0.0/16"), IPv4Network("192.168.7.0/24")) if flags & 4 else ()
-        self.device = FakeDevice(self.kernel, accepted=accepted)
-        self.device.reset(b"key 1")
-        self.link = FakeLink(self.kernel)
         self.suffix = "mesh" if flags & 1 else ""
         self.pinned = Pinned(
             node_name=OWN_NAME,
@@ -186,52 +152,52 @@ class Life:
             max_peers=MOST,
             keepalive=0,
             etc_hosts=not flags & 2,
-            hosts_file="/etc/hosts",
             hosts_suffix=self.suffix,
             accept_routes=tuple(map(AcceptedSubnet, accepted)),
         )
-        self.hosts = Hosts(self.kernel, self.pinned)
-        doubles: tuple[Any, Any, Any] = self.device, self.link, self.hosts if self.pinned.etc_hosts else None
-        self.tunnels = Tunnels(self.pinned, KEYS[0], *doubles, lambda: 0.0, append_revoked=len)
+        self.kernel = Kernel()
+        self.hosts = Hosts(self.kernel)
+        self.machine = FakeMachine(self.kernel, hosts=self.hosts)  # type: ignore[arg-type]
+        self.device, self.link = self.machine.device, self.machine.link
+        self.now = 0.0
         self.sound = True
         self.broken = False
+        self.has_lost_routes = False
         self.judged: tuple[Surroundings, dict[Address, PeerVerdict]] | None = None
         self.asked: set[Peer] = set()
-        self._come()
+        self.opened_blindly: set[Address] = set()  # unblocked while the hosts file couldn't be changed
+        self._start_helper()
 
-    def _come(self) -> None:
-        self.monitor = Monitor(self.tunnels)
-        self.sequence = 0
+    def _start_helper(self) -> None:
+        self.mesh = self.machine.start_helper(self.pinned, lambda: self.now, private_key=b"key 1")
+        self.repairs = Repairs(self.mesh)
 
     # --- choices of the tape
 
     def step(self, tape: Tape) -> bool:
         """Carry out the next choice of the tape. Return whether the helper continues."""
+        self.judged = None
         match tape.number() % 16:
             case 0:
-                return self.say(tape.text())
+                return self.say(bytes([VERSION]) + tape.text())
             case 1:
-                body = tape.text()
-                head = _HEADER.pack(1, tape.number(), tape.number(), tape.number(), (self.sequence + 1) & 0xFFFFFFFF)
-                return self.say(head + body)
+                return self.say(encode_request(Op.READ, tape.number() % 6, tape.number()))
             case 2:
-                return self.ask(Hello("fuzz"))
+                self.now += 4.0 ** (tape.number() % 11)
             case 3:
-                return self.ask(SetAddr(tape.number() % 16))
+                return self.say(encode_request(Op.SET_ADDR, tape.number() % 17))
             case 4 | 5 | 6:
-                return self.ask(SetPeers(_peers(tape), more=False))
+                return self.say(encode_request(Op.SET_PEER, _peer(tape)))
             case 7:
-                return self.ask(SetPeers(_peers(tape) or _peers(Tape(b"\1")), more=True))
+                return self.say(encode_request(Op.DROP_PEER, KEYS[tape.number() % len(KEYS)], tape.number() & 1))
             case 8:
-                return self.ask(
-                    (WriteHosts(), Status(tape.number()), GetActivePeers(tape.number()), WriteHosts())[
-                        tape.number() % 4
-                    ]
-                )
+                return self.say(encode_request(Op.WRITE_HOSTS))
             case 9:
-                return self.ask(SetPeers(_peers(tape), more=False), spoil=(tape.number(2), tape.number()))
-            case 10:
-                self._come()
+                request = bytearray(encode_request(Op.SET_PEER, _peer(tape)))
+                request[1 + tape.number(2) % (len(request) - 1)] ^= tape.number()
+                return self.say(bytes(request))
+            case 10 if self.sound and not self.has_lost_routes:
+                self._start_helper()
             case 11:
                 self._break(tape.number())
             case 12:
@@ -239,13 +205,12 @@ class Life:
                 self.link.around = AROUND[choice % len(AROUND)]
                 self.link.refused = REFUSED[choice // len(AROUND) % len(REFUSED)]
                 self.hosts.unreadable = bool(tape.number() & 1)
-                self.judged = None
             case 13:
                 self._disturb(tape.number())
             case 14:
                 return self.look_after()
             case 15:
-                return self.ask(Bye())
+                return self.say(encode_request(Op.BYE))
         return True
 
     def _break(self, steps: int) -> None:
@@ -256,129 +221,101 @@ class Life:
             self.kernel.recover()
 
     def _disturb(self, what: int) -> None:
-        """Change something of wesher's, as another program on the host could."""
+        """Change something that the helper looks after, as another program on the host could."""
         self.sound = False
-        match what % 7:
+        match what % 6:
             case 0:
                 self.link.lose()
-                self.device.key = None
-                self.device.peers.clear()
-                self.device.allowed.clear()
+                self.device.reset(bytes(32))
             case 1:
                 self.link.routes.clear()
-                self.link.blocked_in_kernel.clear()
+                self.link.blocked.clear()
+                self.has_lost_routes = True
             case 2:
                 self.link.address = None
             case 3:
-                self.device.peers[b"\x99" * 32] = IPv4Address("192.0.2.99")
-                self.device.allowed[IPv4Network("192.168.0.0/16")] = b"\x99" * 32
+                self.device.port = 1
             case 4:
                 self.device.key = b"\x99" * 32
             case 5:
-                for key in list(self.device.peers)[:1]:
-                    del self.device.peers[key]
-                    self.device.take_addresses(key)
-            case 6:
                 self.hosts.content = OPERATOR
 
-    def ask(self, request: Request, spoil: tuple[int, int] | None = None) -> bool:
-        """Send a request with the next sequence number. If `spoil` is given, change one byte of the request."""
-        data = bytearray(encode_request((self.sequence + 1) & 0xFFFFFFFF, request))
-        if spoil is not None:
-            data[spoil[0] % len(data)] ^= spoil[1]
-        return self.say(bytes(data))
-
-    def say(self, data: bytes) -> bool:
-        """Send bytes to the monitor. Return whether the helper continues."""
-        self.asked.update(_asked(data))
+    def say(self, request: bytes) -> bool:
+        """Send bytes to the helper. Return whether it continues."""
+        blocked = set(self.link.blocked)
         try:
-            answer = self.monitor.receive(data)
+            op, arguments = decode_request(request, has_owner=False)
+            self.asked.update(arguments if op is Op.SET_PEER else ())
+            assert len(self.mesh.handle(op, arguments)) <= CHUNK_BYTES
         except Violation as violation:
-            assert str(violation) in {code.value for code in ViolationCode}
+            assert str(violation) in VIOLATIONS
             return False
-        except TunnelsLost:  # another program has changed the device's key, and the helper ends
-            assert not self.sound
-            return False
-        number, reply = decode_reply(answer)
-        self.sequence = (self.sequence + 1) & 0xFFFFFFFF
-        assert number == self.sequence
-        assert not isinstance(reply, Event)
-        match reply:
-            case OperationFailure(op, _):
-                assert self.broken or not self.sound or op is Op.SET_ADDR, "nothing was wrong, and the kernel said no"
-                self.sound, self.judged = self.sound and op in (Op.SET_ADDR, Op.STATUS, Op.WRITE_HOSTS), None
-            case Verdicts(verdicts):
-                assert len(verdicts) <= 2 * MOST
-                self.judged = self.link.around, self.link.refused
-        if data[1] == Op.SET_ADDR:
-            self.judged = None  # the node has another address now
-        if isinstance(reply, OperationFailure) and reply.op is Op.SET_ADDR and self.broken:
-            self.sound = False
-        return data[1] != Op.BYE  # the helper ends after BYE
+        except OSError as error:
+            if error.errno != errno.EADDRNOTAVAIL:
+                assert self.broken or self.hosts.unreadable or not self.sound, "nothing was wrong, but a request failed"
+                self.sound = False
+        assert blocked <= self.link.blocked, "a request has unblocked an address"
+        return True
 
     def look_after(self) -> bool:
-        """Check and repair the tunnels, as the server does. Return whether the helper continues."""
+        """Check and repair the host, as the server does. Return whether the helper continues."""
+        blocked = set(self.link.blocked)
         try:
-            found = self.tunnels.check()
+            repaired = self.repairs.check()
         except TunnelsLost:
             assert not self.sound
             return False
         except OSError:
-            assert self.broken
-            self.sound, self.judged = False, None
+            assert self.broken or not self.link.is_there
+            self.sound = False
             return True
-        assert set(found) <= FOUND
-        # Until the first set, a peer that it finds may be the previous helper's. The server limits how long that lasts.
-        self.sound |= self.link.address is not None and not self.tunnels.has_inherited_peers
-        self.judged = (self.link.around, self.link.refused) if self.link.address is not None else None
+        finally:
+            if self.broken or self.hosts.unreadable:
+                self.opened_blindly |= blocked - self.link.blocked
+        assert set(repaired) <= REPAIRS
+        if not self.mesh.is_down:
+            self.has_lost_routes = False
+            self.sound |= not self.mesh.unconfirmed
+            self.judged = self.link.around, self.link.refused
         return True
 
     # --- promises
 
     def look(self) -> None:
         """Check the promises on the host."""
-        assert not self.log.records
         assert self.hosts.content.startswith(OPERATOR), "the operator's bytes"
         self._look_at_lines()
-        if not self.sound:
-            return
-        networks = self.device.allowed.keys() & set(self.pinned.accepted_subnets)
-        carried = {key: address for address, key in self.device.allowed.items() if address not in networks}
-        assert len(carried) == len(self.device.allowed) - len(networks) == len(self.device.peers) <= MOST
-        assert set(carried.values()) == self.link.routes, "a route without its tunnel"
-        assert self.link.routes <= self.link.blocked_in_kernel.keys(), "an address that is open when its tunnel is lost"
-        assert len(self.link.blocked_in_kernel) <= 2 * MOST, "more and more closed addresses"
-        asked = {(peer.public_key, peer.overlay_addr, peer.name) for peer in self.asked}
+        carried = {key: address for address, key in self.device.allowed.items() if isinstance(address, Address)}
+        assert self.device.allowed.keys() <= {*carried.values(), *self.pinned.accepted_subnets}
+        if not self.has_lost_routes:
+            assert {*carried.values(), *self.link.routes, self.mesh.address} <= {*self.link.blocked, None}, "open"
+        assert self.link.address in {None, *derived(OWN_NAME)}
         given = {(peer.public_key, peer.endpoint, peer.port) for peer in self.asked}
         for key, endpoint in self.device.peers.items():
-            address = carried[key]
-            assert isinstance(address, IPv4Address)
-            assert int(NET.network_address) <= int(address) <= int(NET.broadcast_address)
-            assert any(record[:2] == (key, address) and address in derived(record[2]) for record in asked)
-            if endpoint is None:
-                assert (key, LEARNED, 0) in given
-            else:
+            assert key != KEYS[0]
+            assert is_secret_with(key)
+            if endpoint is not None:
                 assert (key, endpoint, self.device.ports[key]) in given
                 assert is_one_other_host(endpoint)
-            assert key != self.device.key
-            assert is_secret_with(key)
-        if self.device.peers or self.link.routes:
-            assert self.link.address in set(derived(OWN_NAME))
+        asked = {(peer.public_key, peer.overlay_addr) for peer in self.asked if peer.overlay_addr in derived(peer.name)}
+        assert carried.items() <= asked
+        assert len(self.mesh.peers.by_key) <= MOST
+        if not self.sound or self.mesh.unconfirmed or self.mesh.is_down:
+            return
+        assert carried.keys() == self.device.peers.keys() == self.mesh.peers.by_key.keys()
+        assert set(carried.values()) == self.link.routes, "a route without its tunnel"
+        assert self.link.address not in self.link.routes
         if self.judged is not None:
             self._look_around(*self.judged)
 
     def _look_around(self, around: Surroundings, refused: Collection[Address]) -> None:
-        """Check the tunnels against the surroundings that the helper last judged."""
-        for peer in self.tunnels.active_peers:
-            endpoint = self.device.peers[peer.public_key]
-            if peer.endpoint == LEARNED:
-                continue  # WireGuard may have learned any address
-            assert endpoint != self.link.address
-            assert endpoint not in refused
-            if endpoint in self.link.routes:
-                assert self.device.ports[peer.public_key]
-                assert self.device.peers[self.device.allowed[endpoint]] not in {None, *self.link.routes}, "no relay"
-        assert self.link.address not in self.link.routes
+        """Check the tunnels against the surroundings that the helper has just judged."""
+        for peer in self.mesh.peers.by_key.values():
+            assert peer.endpoint != self.link.address
+            assert peer.endpoint not in refused
+            assert (peer.endpoint in self.link.routes) == bool(peer.relay_port)
+            if peer.relay_port:
+                assert self.mesh.peers.by_address[peer.endpoint].endpoint not in self.link.routes, "no relay"
         for address in self.link.routes:
             assert address not in around.taken
             assert address not in around.needed
@@ -389,8 +326,8 @@ class Life:
             assert self.hosts.content == OPERATOR
         known = {(str(peer.overlay_addr), peer.name.lower()) for peer in self.asked}
         seen = set()
-        for line in self.hosts.content[len(OPERATOR) :].split(b"\n"):
-            if not line or line.startswith(b"# wesher"):  # it ends the operator's last line
+        for line in self.hosts.content[len(OPERATOR) :].splitlines():
+            if line.startswith(b"#"):
                 continue
             address, name, banner = line.decode("ascii").split("\t")
             assert banner == "# ! managed automatically by wesher interface wgoverlay"
@@ -401,34 +338,25 @@ class Life:
             assert {(address, folded), (address, bare)} & known, "a line that nobody asked for"
             assert not self.suffix or folded.endswith(f".{self.suffix}")
             assert all(letter in "abcdefghijklmnopqrstuvwxyz0123456789-_." for letter in folded)
-            assert not folded.split(".")[-1].startswith(("0x", *"0123456789"))
+            assert not re.fullmatch(r"[0-9.]+|0x7f\.1", folded)
             assert folded not in ("localhost", "wpad", "git", "git.corp", "self", "self.example", "node-z")
             assert not folded.startswith("ip6-")
             assert not folded.endswith(".localhost")
+            if not self.has_lost_routes:
+                assert ip_address(address) in self.link.blocked | self.opened_blindly, "a name for an open address"
+            holder = self.mesh.peers.by_address.get(ip_address(address))
+            assert holder is None or holder.name.lower() in (folded, bare), "a name for another node"
 
     def end(self) -> None:
-        """Take everything down, as the server does after every session. If the kernel works, nothing may remain."""
+        """Take everything down, as after a stop by hand. If the kernel works, nothing may remain."""
         self.kernel.recover()
-        self.tunnels.take_down(unblock=True)
-        assert not self.link.blocked_in_kernel
-        assert not self.tunnels.failures
+        self.mesh.take_down()
+        self.mesh.shut_down(keeps_names=False, unblocks=True)
         assert (self.device.peers, self.device.allowed, self.device.key) == ({}, {}, None)
-        assert (self.link.is_there, self.link.routes, self.link.address) == (False, set(), None)
+        assert (self.link.is_there, self.link.address) == (False, None)
+        assert self.link.routes == self.link.blocked == set()
         assert self.hosts.content == OPERATOR
         self.hosts.file.close()
-
-
-def _asked(data: bytes) -> Sequence[Peer]:
-    try:
-        _, request = decode_request(data)
-    except Violation:
-        return ()
-    return request.peers if isinstance(request, SetPeers) else ()
-
-
-def _peers(tape: Tape) -> tuple[Peer, ...]:
-    """Return up to seven peers, one more than the monitor accepts."""
-    return tuple(_peer(tape) for _ in range(tape.number() % 8))
 
 
 def _peer(tape: Tape) -> Peer:
@@ -438,10 +366,19 @@ def _peer(tape: Tape) -> Peer:
     endpoint, port = ENDPOINTS[way % len(ENDPOINTS)], 0
     if way >= 128:  # a relay, if a peer has this address
         endpoint, port = NET.network_address + way % 16, 7946
-    number = tape.number()
-    place, networks = number % 20, number % 4 if number >= 200 else 0
+    place, flags = tape.number() % 20, tape.number()
     other = IPv4Address("192.168.1.1") if place == 16 else NET.network_address + place % 16
-    return Peer(key, endpoint, derived(name)[place] if place < 16 else other, name, relay_port=port, subnets=networks)
+    return Peer(
+        key,
+        endpoint,
+        derived(name)[place] if place < 16 else other,
+        name,
+        relay_port=port,
+        subnets=flags % 4 if flags >= 200 else 0,
+        is_name_deferred=bool(flags & 4),
+        is_reset=bool(flags & 8),
+        keeps_endpoint=bool(flags & 16),
+    )
 
 
 @cache

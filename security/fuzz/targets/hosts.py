@@ -1,8 +1,9 @@
 """Read and write a hosts file. Any program may have left managed lines between the operator's lines.
 
-The first byte of the input says whether another instance runs on the host. The other bytes are the file. Promises:
+The first byte of the input says whether the launcher removes the Go wesher 0.2's lines first, as it does if no other
+instance runs on the host. The other bytes are the file. Promises:
 
-- At the end, each byte of the operator's and of other instances is as before.
+- At the end, each byte of the operator's and of other instances is as before, except that the last line is ended.
 - Until then, the lines of this interface that are on are exactly the requested ones.
 - A second write changes nothing.
 - A name is one ASCII word in lower case.
@@ -10,16 +11,15 @@ The first byte of the input says whether another instance runs on the host. The 
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network, IPv6Address
+from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from tempfile import NamedTemporaryFile, _TemporaryFileWrapper
 from typing import Final
 
-from privhelper.hosts import HostsFile
-from privhelper.options import Pinned
+from privhelper.hosts import OLD_BANNER, HostsFile, make_banner
 
 INTERFACE: Final = "wgoverlay"
-LINES: Final = ((IPv4Address("10.1.2.3"), "node-b"), (IPv6Address("fd00::1"), "node-c.mesh.example"))
+LINES: Final = {IPv4Address("10.1.2.3"): "node-b", IPv6Address("fd00::1"): "node-c.mesh.example"}
 OURS: Final = (
     b"10.1.2.3\tnode-b\t# ! managed automatically by wesher interface wgoverlay\n",
     b"fd00::1\tnode-c.mesh.example\t# ! managed automatically by wesher interface wgoverlay\n",
@@ -39,20 +39,21 @@ def check(data: bytes) -> None:
     alone, content = bool(data[:1] and data[0] & 1), data[1:]
     with open_file(content) as file:
         path = Path(file.name)
-        pinned = Pinned("self", IPv4Network("10.0.0.0/8"), INTERFACE, 51820, 1420, 1000, 0, True, file.name, "")
-        hosts = HostsFile(file.fileno(), pinned, alone=alone)
-        names = hosts.taken_names()
+        if alone:
+            HostsFile(file.fileno(), file.name, OLD_BANNER).write({}, at_exit=True)
+        hosts = HostsFile(file.fileno(), file.name, make_banner(INTERFACE))
+        names = hosts.read_taken_names()
         assert all(name == name.lower() and name and set(name).isdisjoint(" \t\n\v\f\r\0#") for name in names)
         hosts.write(LINES)
         new = path.read_bytes()
         on = [line for line in _lines(new) if _is_ours(line, alone=alone) and not line.startswith(b"#")]
         assert sorted(on) == sorted(OURS), "our lines are not those asked for"
-        assert hosts.taken_names() == names
+        assert hosts.read_taken_names() == names
         hosts.write(LINES)
         assert path.read_bytes() == new, "written twice is not written once"
-        hosts.clear()
+        hosts.write({}, at_exit=True)
         kept = b"".join(line for line in _lines(content) if not _is_ours(line, alone=alone))
-        assert path.read_bytes() == kept, "a byte that is not ours"
+        assert path.read_bytes() in (kept, kept + b"\n" * (not kept.endswith(b"\n"))), "a byte that is not ours"
 
 
 def _lines(content: bytes) -> list[bytes]:

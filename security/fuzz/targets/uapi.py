@@ -3,7 +3,7 @@
 The input is a tape of answers to the helper's requests. Promises:
 
 - The helper raises only OSError, in fixed words.
-- The parsed status fits into the reply to the agent.
+- The agent can parse what the helper passes on, or raises ValueError.
 - No exception quotes the private key, which an answer to `get` may repeat.
 """
 
@@ -16,20 +16,15 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
 from privhelper.options import Pinned
-from privhelper.protocol import MAX_PART, Peer
+from privhelper.protocol import Peer
 from privhelper.wireguard import UserspaceDevice
 from security.fuzz.tape import Tape
-from tests.lab.helper_protocol import StatusPart, decode_reply
-from tests.lab.helper_side import encode_reply
+from wesher.host.wireguard import Backend, parse_peers
 
 SECRET: Final = "5ec7e7" * 11
 """An answer may contain this key, and an exception must not. `KEY` in an input stands for it."""
 MARK: Final = b"KEY"
-WORDS: Final = {
-    "wireguard-go does not answer correctly",
-    "wireguard-go reports a device that does not parse",
-    "wireguard-go reports invalid peers",
-}
+_GARBLED: Final = "wireguard-go does not answer correctly"
 _PEER: Final = Peer(bytes(range(32)), IPv4Address("192.0.2.1"), IPv4Address("10.1.2.3"), "node-b")
 _PINNED: Final = Pinned("self", IPv4Network("10.0.0.0/8"), "wgoverlay", 51820, 1420, 1000, 0, True)
 _STEPS: Final = 12
@@ -65,10 +60,11 @@ def check(data: bytes) -> None:
     tape = Tape(data)
     device = UserspaceDevice(Connection(tape), _PINNED)  # type: ignore[arg-type]
     asked: tuple[Callable[[], object], ...] = (
-        lambda: _status(device),
-        lambda: device.apply([bytes(32)], [_PEER]),
-        lambda: device.reset(bytes.fromhex(SECRET[:64])),
-        lambda: device.reset(bytes(32)),
+        lambda: _check_reading(device),
+        lambda: device.set_peer(_PEER, [IPv4Network(_PEER.overlay_addr)], sets_endpoint=True),
+        lambda: device.remove_peer(_PEER.public_key),
+        device.listen,
+        device.clear,
     )
     for _ in range(_STEPS):
         if not tape:
@@ -76,11 +72,20 @@ def check(data: bytes) -> None:
         try:
             asked[tape.number() % len(asked)]()
         except OSError as error:
-            assert error.strerror in WORDS or error.strerror == os.strerror(error.errno or 0), repr(error)
+            assert 0 < (error.errno or 0) < 1 << 16, "the errno doesn't fit into a reply"
+            assert error.strerror in (_GARBLED, os.strerror(error.errno or 0)), repr(error)
             said = "".join(traceback.format_exception(error)) + repr(error.args)
             assert SECRET[:16] not in said, "the private key is told"
 
 
-def _status(device: UserspaceDevice) -> None:
-    reading = tuple(status for status in device.read() or () if any(status.public_key))[:MAX_PART]
-    assert decode_reply(encode_reply(1, StatusPart(reading, False))) == (1, StatusPart(reading, False))
+def _check_reading(device: UserspaceDevice) -> None:
+    peers = device.read().peers
+    assert not peers or peers.startswith(b"\npublic_key="), "the device's own fields are passed on"
+    try:
+        statuses = parse_peers(peers, Backend.USERSPACE)
+    except ValueError:
+        return
+    for key, status in statuses.items():
+        assert len(key) == 32
+        assert 0 <= status.port < 1 << 16
+        assert all(0 <= number < 1 << 64 for number in (status.last_handshake, status.rx_bytes, status.tx_bytes))
