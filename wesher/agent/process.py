@@ -32,6 +32,7 @@ from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
 from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
+from wesher.agent.discovery.join import is_host_name
 from wesher.agent.signals import Signals
 from wesher.agent.state import StartError, StateFile, prepare_state, read_state
 from wesher.agent.tunnels.helper_client import HelperClient, HelperGone
@@ -161,9 +162,11 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     sandbox = Sandbox(**config.prepared_sandbox)
     _warm_up()
     if config.has_owner:
-        import wesher.swim.door  # noqa: F401, PLC0415 - the sandbox allows no imports
+        import wesher.swim.door  # noqa: PLC0415 - the sandbox allows no imports
 
         load_library()
+    if any(is_host_name(contact.host) for contact in config.join):
+        import wesher.gateway.names.contacts  # noqa: F401, PLC0415
 
     drop_privileges()
     remarks = [config.sandbox_remark, sandbox.restrict_files()]

@@ -191,6 +191,7 @@ class PlannedStart:
             wireguard_port=self.pinned.wireguard_port,
             overlay_mtu=self.pinned.mtu,
             node_name="" if is_fixed else self.pinned.node_name,
+            interface=self.pinned.interface,
         )
 
     def _list_cluster_keys(self) -> tuple[bytes, ...]:

@@ -15,10 +15,12 @@ from errno import ECONNREFUSED, ENETUNREACH
 from ipaddress import ip_address
 from typing import Final, Literal
 
+from privhelper.addressing import Address
 from wesher.control.answers import GossipAddress
 from wesher.diagnosis.probes import EndpointProbe, EndpointResult, OwnPort, ProbeSettings
 from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.faults import Diagnosis, Fault
+from wesher.gateway.names.contacts import ask_name_servers, find_own_line
 from wesher.host.addresses import is_of_this_host
 from wesher.host.users import Credentials
 from wesher.options import Contact
@@ -73,20 +75,28 @@ def probe_contacts(contacts: Sequence[Contact], settings: ProbeSettings) -> tupl
     own = settings.bind_addr, settings.gossip_port, settings.node_name, settings.keys
     with OwnPort(*own) as own_port, ThreadPoolExecutor(_MAX_CONCURRENT_PROBES) as pool:
         prober = EndpointProbe(settings, own_port)
-        return tuple(
-            pool.map(lambda one: _probe_contact(one.host, one.port or settings.gossip_port, is_own, prober), contacts)
-        )
+        return tuple(pool.map(lambda one: _probe_contact(one, settings, is_own, prober), contacts))
 
 
-def _probe_contact(host: str, port: int, is_own: Callable[[Endpoint], bool], prober: EndpointProbe) -> ContactResult:
-    """Resolve `host`, and probe those of its addresses that are not our own."""
+def _resolve(host: str, interface: str) -> list[Address]:
+    """Resolve a contact as the agent does. Raises OSError or UnicodeError."""
+    own = find_own_line(host, interface)
+    if own and (found := ask_name_servers(host, ignored=own)):
+        return found
+    return [ip_address(str(at[0]).partition("%")[0]) for *_, at in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)]
+
+
+def _probe_contact(
+    contact: Contact, settings: ProbeSettings, is_own: Callable[[Endpoint], bool], prober: EndpointProbe
+) -> ContactResult:
+    """Resolve the contact, and probe those of its addresses that are not our own."""
     try:
-        answers = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = _resolve(contact.host, settings.interface)
     except OSError as error:
         return ContactResult("NO_NAME_SERVER" if error.errno == socket.EAI_AGAIN else "UNRESOLVED")
     except UnicodeError:  # a label is empty or too long, so the resolver was never asked
         return ContactResult("UNRESOLVED")
-    found = dict.fromkeys(make_endpoint(ip_address(str(at[0]).partition("%")[0]).packed, port) for *_, at in answers)
+    found = dict.fromkeys(make_endpoint(one.packed, contact.port or settings.gossip_port) for one in addresses)
     others = [endpoint for endpoint in found if not is_own(endpoint)]
     return ContactResult(endpoints=tuple(found), endpoint_results=tuple(prober.probe_endpoints(others)))
 

@@ -227,6 +227,7 @@ class TunnelExaminer:
             gossip_port=own.port,
             wireguard_port=self._status.node.wireguard_port,
             overlay_mtu=self._read_mtu(),
+            interface=self._daemon.interface,
         )
         try:
             owner = os.lstat(self._daemon.socket_path)

@@ -116,6 +116,7 @@ class ProbeSettings:
     wireguard_port: int
     overlay_mtu: int
     node_name: str = ""  # empty if this node does not ask others for its address
+    interface: str = ""  # the mesh's, whose lines in the hosts file don't say where a contact is
 
 
 class OwnPort:

@@ -80,7 +80,7 @@ async def resolve_contacts(config: AgentConfig) -> list[Endpoint]:
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             for contact in config.join:
                 with suppress(OSError, UnicodeError):
-                    found += await resolve(contact.host, 0)
+                    found += await resolve(contact.host, 0, config.interface)
     return found
 
 

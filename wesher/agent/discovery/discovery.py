@@ -66,6 +66,7 @@ class MemberDiscovery:
             rng,
             Backoff(rng),
             ask_address,
+            config.interface,
         )
         self._addresses = addresses
         self._reconnector = Reconnector(

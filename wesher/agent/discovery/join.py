@@ -14,6 +14,8 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
 from random import Random
 from typing import Final
@@ -50,6 +52,7 @@ class ClusterJoin:
 
     is_own         tells whether an endpoint is this node
     ask_address    asks the contacts how they reach this node; called before every attempt but the first
+    interface      the mesh's, whose lines in the hosts file don't say where a contact is
     """
 
     def __init__(
@@ -61,7 +64,9 @@ class ClusterJoin:
         rng: Random,
         backoff: Backoff,
         ask_address: Callable[[], Awaitable[None]] | None = None,
+        interface: str = "",
     ) -> None:
+        self._interface = interface
         self._node = node
         self._local_node = local_node
         self._get_contacts = get_contacts
@@ -185,7 +190,9 @@ class ClusterJoin:
         unresolved: dict[Contact, str] = {}
         for contact in self._sample_contacts():
             try:
-                resolved[contact] = await resolve(contact.host, contact.port or self._node.identity.port)
+                resolved[contact] = await resolve(
+                    contact.host, contact.port or self._node.identity.port, self._interface
+                )
             except OSError as error:
                 unresolved[contact] = error.strerror or str(error)
             except UnicodeError:  # a label is empty or too long, so no resolver was asked
@@ -218,10 +225,26 @@ def list_endpoints(member: Member) -> list[Endpoint]:
     return [member.endpoint] if alternate is None else [member.endpoint, Endpoint(alternate, member.port)]
 
 
-async def resolve(host: str, port: int) -> list[Endpoint]:
-    """Return the endpoints of `host`. Raise OSError, or UnicodeError if it is not a valid host name."""
-    answers = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+async def resolve(host: str, port: int, interface: str) -> list[Endpoint]:
+    """Return the endpoints of `host`, outside the mesh on `interface` if it has any there. Raise OSError, or
+    UnicodeError if it is not a valid host name."""
+    loop = asyncio.get_running_loop()
+    if is_host_name(host):
+        from wesher.gateway.names.contacts import ask_name_servers, find_own_line  # noqa: PLC0415 - see process.py
+
+        own = find_own_line(host, interface)
+        if own and (found := await loop.run_in_executor(None, partial(ask_name_servers, host, ignored=own))):
+            return [make_endpoint(address.packed, port) for address in found]
+    answers = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return [make_endpoint(ip_address(str(address[0]).partition("%")[0]).packed, port) for *_, address in answers]
+
+
+def is_host_name(host: str) -> bool:
+    """Return whether a contact's `host` is anything but an IP address."""
+    with suppress(ValueError):
+        ip_address(host)
+        return False
+    return True
 
 
 def _find_contact_fault(answers: Collection[PushPullFinished]) -> Fault:

@@ -27,7 +27,7 @@ _TIMEOUT_S: Final = 5.0  # as long as the C library waits for one resolver
 def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collection[Network]) -> bytes:
     """Return the response to `message` for a guest that may reach `reach`. The resolvers are asked the way the guest
     has asked, so a truncated answer makes the guest itself switch to TCP. Raises OSError."""
-    ask = partial(_ask_in_turn, query, message, kind)
+    ask = partial(ask_in_turn, query, message, kind)
     resolvers = sources.read_resolvers()
     response = ask(resolvers, lambda one: not one.is_failure)
     if response is None:
@@ -50,7 +50,7 @@ def resolve(query: Query, message: bytes, kind: socket.SocketKind, reach: Collec
     return encode_addresses(query, [one for one in response.addresses if not is_host_only(one, unreachable)])
 
 
-def _ask_in_turn(
+def ask_in_turn(
     query: Query,
     message: bytes,
     kind: socket.SocketKind,

@@ -79,11 +79,11 @@ def read_resolvers() -> list[Resolver]:
     return _read_servers("/etc/resolv.conf", _NAMESERVER)[:_MAX_RESOLVERS] or [Resolver("127.0.0.1")]
 
 
-def read_upstreams() -> list[Resolver]:
+def read_upstreams(*, may_list_directories: bool = True) -> list[Resolver]:
     """Return the servers behind the resolver on this host, as far as we may read its files."""
     found = []
     for pattern, line in _UPSTREAM_FILES.items():
-        for path in sorted(glob.glob(pattern)):
+        for path in sorted(glob.glob(pattern)) if may_list_directories else [pattern]:
             with suppress(OSError):
                 found += _read_servers(path, line)
     return found[:_MAX_RESOLVERS]
