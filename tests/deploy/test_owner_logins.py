@@ -110,6 +110,14 @@ def test_a_failed_login_shows_its_cause_and_asks_for_no_password(server: Machine
     assert "PROMPTS" not in session.screen
 
 
+def test_the_fix_for_a_login_that_a_held_name_is_in_the_way_of_removes_that_name(server: Machine) -> None:
+    line = "10.9.9.9\tgone\t# ! managed automatically by wesher interface wgoverlay"
+    server.run_ok("sh", "-ec", f"echo '{line}' >>/etc/hosts; ip route add unreachable 10.9.9.9")
+    *_, fix = run_script(server, "Hostname gone").screen.split("sudo ")
+    server.run_ok(*fix.split())
+    assert server.run("getent", "hosts", "gone").out == ""
+
+
 def test_a_user_who_may_not_use_sudo_is_not_told_that_the_password_was_wrong(server: Machine) -> None:
     last_line = run_script(server, "User stranger").screen.splitlines()[-1]
     assert ("root@db1" in last_line, "password" in last_line) == (True, False)

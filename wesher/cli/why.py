@@ -18,6 +18,8 @@ from wesher.diagnosis.paths import describe_path, try_direct_path
 from wesher.diagnosis.proof import Proof, prove_tunnels
 from wesher.diagnosis.steps import StepState, find_cause, format_steps
 from wesher.diagnosis.targets import examine_pair, examine_target
+from wesher.gateway.names.contacts import find_own_line
+from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError
 from wesher.text import Name, abbreviate_list
 
@@ -56,9 +58,21 @@ def why(node: str, other: str | None, as_json: bool, daemon: Daemon) -> None:
             end = f"What to do: {remedy}"
         elif any(step.state is StepState.UNKNOWN for step in steps.values()):
             end = "No broken step was found, but those marked ? could not be tested."
-        show_text("\n".join(map(style_line, [*format_steps(steps), "", end])))
+        notes = [] if cause is None or other is not None else _describe_held_name(daemon, status, far)
+        show_text("\n".join(map(style_line, [*format_steps(steps), "", end, *notes])))
     if cause is not None:
         sys.exit(EXIT_DEGRADED)
+
+
+def _describe_held_name(daemon: Daemon, status: NodeStatus, node: Name) -> list[str]:
+    """Return a line that says how to log in to a node whose name leads into a broken tunnel, or to none."""
+    suffix = daemon.settings.get_text("hosts-suffix")
+    address = find_own_line(f"{node.raw}.{suffix}" if suffix and "." not in node.raw else node.raw, daemon.interface)
+    if address is None:
+        return []
+    advice = f"The name {node} points into the mesh, so to log in from outside it, use the host's own address"
+    is_held = find_source_address(address) != status.node.overlay_addr
+    return [f"{advice}, or run: sudo wesher release {node.argument}" if is_held else f"{advice}."]
 
 
 @click.command()

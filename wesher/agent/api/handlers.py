@@ -252,6 +252,7 @@ class ControlApi:
             *known,
             *(node.name for node in self._core.known_nodes.nodes),
             *(peer.name for peer in self._tunnels.peer_sync.retained),
+            *self._tunnels.peer_sync.names,
         }
         if name not in gone:
             raise CommandRefused(Fault.NOT_KNOWN.encode(escape_name(name)))

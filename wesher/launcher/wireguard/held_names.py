@@ -1,0 +1,87 @@
+"""Root's view of the names that the helper holds (privhelper/names.py), and its way to release one.
+
+Nothing here asks the agent, and it works whether the helper runs or not: a running helper looks for erased lines in its
+record before it next writes the hosts file.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Collection
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+from privhelper import rtnetlink
+from privhelper.addressing import Address
+from privhelper.hosts import MAX_FILE, HostsFile, make_banner
+from privhelper.netlink import Netlink, attributes
+from privhelper.options import Pinned
+from privhelper.record import MAX_LINES, NAMES_LINE_BYTES
+from wesher.gateway.names.answers import parse_hosts
+from wesher.host.files import read_text
+from wesher.launcher.wireguard.blocking import locate_names_record
+from wesher.launcher.wireguard.link import find_link, open_rtnetlink
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenName:
+    """One of wesher's lines in the hosts file at `path`. `name` is in lower case, and has any hosts suffix."""
+
+    name: str
+    address: Address
+    path: str
+    has_tunnel: bool
+
+
+def list_written_names(interface: str, hosts_files: Collection[str]) -> list[WrittenName]:
+    """Raises OSError."""
+    with closing(open_rtnetlink()) as routing:
+        link = find_link(routing, interface)
+        return [
+            WrittenName(name, address, path, link is not None and link.index in _find_next_links(routing, address))
+            for path in hosts_files
+            for name, address in parse_hosts(read_text(path), interface).items()
+        ]
+
+
+def _find_next_links(routing: Netlink, address: Address) -> list[int]:
+    route = routing.ask(rtnetlink.GET_ROUTE, rtnetlink.encode_route(address))
+    return [] if route is None else rtnetlink.next_hops(attributes(route, rtnetlink.ROUTE.size))[0]
+
+
+def erase_from_record(key_dir: str, interface: str, address: Address) -> bool:
+    """Blank the line for `address`, and return whether there was one. Raises OSError.
+
+    The directory belongs to the helper's user, who must not be able to make root write to another file.
+    """
+    path = locate_names_record(key_dir, interface)
+    with suppress(FileNotFoundError), open(os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK), "r+b", 0) as file:
+        info = os.fstat(file.fileno())
+        if not stat.S_ISREG(info.st_mode) or info.st_nlink != 1:
+            raise OSError(errno.EINVAL, "it is not a regular file, or has hard links", path)
+        content = os.pread(file.fileno(), min(info.st_size, MAX_LINES * NAMES_LINE_BYTES), 0)
+        start = f"{address} ".encode("ascii")
+        offsets = [at for at in range(0, len(content), NAMES_LINE_BYTES) if content.startswith(start, at)]
+        for offset in offsets:
+            os.pwrite(file.fileno(), b" " * (NAMES_LINE_BYTES - 1), offset)
+        os.fdatasync(file.fileno())
+        return bool(offsets)
+    return False
+
+
+def disable_line(interface: str, written: WrittenName) -> None:
+    """Turn the line into a comment, which the helper cuts out with its next change. Raises OSError."""
+    with open(written.path, "r+b", 0) as file:
+        HostsFile(file.fileno(), written.path, make_banner(interface)).disable(written.address)
+
+
+def disable_lines_outside(pinned: Pinned, hosts_fd: int) -> None:
+    """Disable the names whose addresses a change of --overlay-net is about to unblock, as far as the file allows."""
+    with suppress(OSError):
+        content = os.pread(hosts_fd, min(os.fstat(hosts_fd).st_size, MAX_FILE), 0).decode("ascii", "replace")
+        hosts = HostsFile(hosts_fd, pinned.hosts_file, make_banner(pinned.interface))
+        for address in parse_hosts(content, pinned.interface).values():
+            if address not in pinned.overlay_net:
+                hosts.disable(address)
