@@ -224,3 +224,30 @@ def test_a_leave_outlasts_the_next_boot(
         plug_in(machine, lan, "port101")
         machine.run_ok("systemctl", "enable", "--now", "wesher")
         await_mesh(machine, member, "the printed command rejoins")
+
+
+@pytest.mark.guards("F-170")
+def test_names_stay_and_are_blocked_through_a_stop_and_a_boot_with_the_service_disabled_until_it_leaves(
+    factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
+) -> None:
+    def is_held(machine: Machine) -> bool:
+        is_named = machine.run("getent", "hosts", member.name).out.split()[:1] == [address]
+        assert is_named == (f"unreachable {address} " in machine.run_ok("ip", "route"))
+        return is_named
+
+    with factory.machine(releases, layers(RUN)) as machine:
+        address = join(machine, lan, member)
+        machine.run_ok("systemctl", "stop", AGENT, HELPER)
+        assert is_held(machine)
+        machine.run_ok("systemctl", "disable", "wesher")
+        machine.shut_down()
+        disk = machine.layer()
+
+    with factory.machine(releases, disk) as machine:
+        assert is_held(machine)
+        machine.run_ok("wesher", "leave")
+        assert not is_held(machine)
+        disk = machine.layer()
+
+    with factory.machine(releases, disk) as machine:
+        assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""

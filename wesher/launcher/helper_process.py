@@ -39,6 +39,7 @@ from wesher.launcher.sandbox.profiles import HELPER_PROFILE
 from wesher.launcher.spawn import LaunchError, install_fds, open_dev_null, reopen_for_append
 from wesher.launcher.wireguard.access_table import empty_sets, open_access_table
 from wesher.launcher.wireguard.blocking import open_names_record, restore_blocks_and_open_record
+from wesher.launcher.wireguard.held_names import disable_lines_outside
 from wesher.launcher.wireguard.inheritance import take_inheritance
 from wesher.launcher.wireguard.link import (
     WireGuardLink,
@@ -111,12 +112,14 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     # Landlock must allow signals, or the parent-death signal would not reach wireguard-go. Seccomp forbids sending any.
     prepared = prepare_sandbox(config.sandbox, HELPER_PROFILE, Grants(signals=True))
     routing, changes = open_rtnetlink(), _subscribe_to_changes()
+    hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
+    if hosts_fd is not None:
+        disable_lines_outside(config.pinned, hosts_fd)
     # After a change of --overlay-net or --accept-routes, the helper wouldn't see the routes that block the old ones.
     unblock_addresses(routing, config.pinned.interface, kept=config.pinned)
     remove_former_subnets(routing, config.pinned, config.link.index)
     attach_loop_filter(routing, config.pinned, config.link.index)
     record = restore_blocks_and_open_record(routing, config.pinned, config.key_dir, config.user)
-    hosts_fd = config.hosts_fd if config.pinned.etc_hosts else None
     has_names = record is not None and hosts_fd is not None
     is_alone = not any(link.alias == ALIAS and link.index != config.link.index for link in read_links(routing))
     if hosts_fd is not None and is_alone:

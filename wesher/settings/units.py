@@ -6,17 +6,20 @@ Both run at every boot, so this module must stay cheap to import.
 from __future__ import annotations
 
 import os
+import re
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
+from privhelper.hosts import make_banner
 from privhelper.options import Pinned
 from wesher import messages
 from wesher.host.instance import Settings
-from wesher.host.running_helper import find_helper, find_helper_of_service
+from wesher.host.running_helper import find_helper, find_helper_of_service, list_hosts_files
 from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
+from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
 from wesher.launcher.node_name import record_name
 from wesher.launcher.start_options import StartOptions, build_pinned
@@ -24,6 +27,13 @@ from wesher.launcher.wireguard.backend import are_modules_removed, try_kernel_wi
 from wesher.launcher.wireguard.blocking import block_at_boot, find_former_interface
 from wesher.launcher.wireguard.unblocking import unblock_as_root
 from wesher.options import OPTIONS_BY_NAME
+
+_UNIT_DIRECTORIES: Final = (
+    "/etc/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+)
 
 _IGNORE_DEPENDENCIES: Final = "--job-mode=ignore-dependencies"
 """A refresh runs within the agent's start job, which an ordinary job for the helper would cancel through PartOf=."""
@@ -83,6 +93,35 @@ def refresh_helper(unit: str, report: Callable[[str], None]) -> None:
             systemctl(_IGNORE_DEPENDENCIES, "stop", helper_unit)
             _migrate_interface_state(running.settings["interface"], wanted, found, report)
             systemctl(_IGNORE_DEPENDENCIES, "try-restart", _name_wireguard_go_unit(helper_unit))
+    _remove_abandoned_names(wanted.pinned)
+    _keep_blocking_at_boot(helper_unit)
+
+
+def locate_boot_link(helper_unit: str) -> str:
+    """Return the link by which every boot runs the blocking unit of a helper such as wesher-privhelper@lab."""
+    return f"/etc/systemd/system/sysinit.target.wants/{helper_unit.replace('-privhelper', '-block', 1)}.service"
+
+
+def _keep_blocking_at_boot(helper_unit: str) -> None:
+    """Have the addresses blocked at boot until `wesher leave`, even if the service is disabled, because their names
+    stay in the hosts file. A read-only /etc is no reason not to start."""
+    link = locate_boot_link(helper_unit)
+    template = re.sub("@.*", "@.service", os.path.basename(link))
+    units = [path for folder in _UNIT_DIRECTORIES if os.path.exists(path := f"{folder}/{template}")]
+    if units and "-block" in template:
+        with suppress(OSError):
+            os.makedirs(os.path.dirname(link), mode=0o755, exist_ok=True)
+            os.symlink(units[0], link)
+
+
+def _remove_abandoned_names(pinned: Pinned) -> None:
+    """Remove the names from the hosts files that the helper no longer manages. Nothing would release them there."""
+    for path in dict.fromkeys((*list_hosts_files(pinned.interface), OPTIONS_BY_NAME["hosts-file"].default)):
+        if not pinned.etc_hosts or os.path.realpath(path) != os.path.realpath(pinned.hosts_file):
+            try:
+                remove_names(path, make_banner(pinned.interface))
+            except OSError as error:
+                messages.warn(f"cannot remove the nodes' names from {path}: {error.strerror}; delete those lines")
 
 
 def _update_recorded_name(settings: Settings) -> None:
@@ -146,7 +185,7 @@ def _migrate_interface_state(
     report(f"interface {former} is now called {interface}")
     # The record comes last, because after a power cut it is what shows that the rename is unfinished.
     files = [(agent.options.get_text("state-dir"), suffix) for suffix in ("json", "json.relay")]
-    files += [(wanted.key_dir, suffix) for suffix in ("key", "name", "revoked", "blocked")]
+    files += [(wanted.key_dir, suffix) for suffix in ("key", "name", "revoked", "names", "blocked")]
     for directory, suffix in files:
         old, new = f"{directory}/{former}.{suffix}", f"{directory}/{interface}.{suffix}"
         try:

@@ -1,7 +1,7 @@
 """Remove the blocking routes that a helper has left behind (privhelper/routes.py). `sudo wesher leave` does this.
 
 Only an administrator may unblock an address (privhelper/lifetime.py), so nothing here asks the agent. A running helper
-gets SIGTERM first. One that was killed has also left its names in the hosts file, which go before the routes.
+gets SIGTERM first. Any names that it leaves in the hosts file go before the routes.
 """
 
 from __future__ import annotations
@@ -43,10 +43,14 @@ class UnblockError(UserError):
 
 def unblock_as_root(interface: str) -> bool:
     """Stop the helper of `interface`, remove its hosts entries, and return whether any address was unblocked. Do
-    nothing without CAP_NET_ADMIN, in the helper's own container, or if nothing is blocked. Raises UnblockError."""
+    nothing without CAP_NET_ADMIN, or in the helper's own container. Raises UnblockError."""
     blocking_routes, rules = _read_leftovers(interface)
     # If the helper is process 1, we are in its container, and would be killed along with it.
-    if not (blocking_routes or rules) or not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
+    if not has_capability(NET_ADMIN) or _find_helper_pid(interface) == 1:
+        return False
+    if not (blocking_routes or rules):
+        if find_helper(interface) is None:  # names outlive a reboot, which the routes don't
+            _clear_names(interface)
         return False
     try:
         _stop_and_unblock(interface)
@@ -77,7 +81,7 @@ def _stop_and_unblock(interface: str) -> None:
 
 
 def _clear_names(interface: str) -> None:
-    """Remove the hosts lines that killed helpers have left, or programs would keep using the unblocked addresses.
+    """Remove the hosts lines that helpers have left, or programs would keep using the unblocked addresses.
     Raises UnblockError."""
     pinned = parse_arguments([f"--interface={interface}"], os.environ).pinned
     for path in dict.fromkeys((*list_hosts_files(interface), pinned.hosts_file)):
