@@ -14,8 +14,8 @@ from nacl.public import PrivateKey
 
 from tests.e2e.mesh import CLUSTER_KEY
 from tests.interop.mixed_cluster import Peer, overlay
-from tests.lab import Node, until
-from wesher.mesh.metadata import MetaFormat, NodeMeta, encode
+from tests.lab import Daemon, Node, until
+from wesher.mesh.metadata import AddressClaim, MetaFormat, NodeMeta, encode
 
 SOURCE = (Path(__file__).parent / "large_cluster_member.py").read_text()
 SILENT = IPv4Address("192.168.80.0")
@@ -24,20 +24,25 @@ SILENT = IPv4Address("192.168.80.0")
 
 @dataclass(frozen=True)
 class SilentMember:
-    """A member that is announced, but does not answer."""
+    """A member that is announced, but does not answer. Without a `claim`, it passes for a Go node."""
 
     name: str
     address: str
+    claim: AddressClaim | None = None
+
+    @property
+    def private_key(self) -> bytes:
+        return hashlib.sha256(self.name.encode()).digest()
 
     @property
     def key(self) -> bytes:
         """Its WireGuard key, which is the same in every run."""
-        return bytes(PrivateKey(hashlib.sha256(self.name.encode()).digest()).public_key)
+        return bytes(PrivateKey(self.private_key).public_key)
 
     @property
     def plan(self) -> dict[str, str]:
         """The member in the format of large_cluster_member.py."""
-        meta = encode(NodeMeta(IPv4Address(overlay(self.name)), self.key, MetaFormat.V03, None))
+        meta = encode(NodeMeta(IPv4Address(overlay(self.name)), self.key, MetaFormat.V03, self.claim))
         return {"name": self.name, "address": self.address, "meta": meta.hex()}
 
     @property
@@ -51,18 +56,21 @@ def make_silent_members(count: int) -> list[SilentMember]:
     return [SilentMember(f"silent{number}", str(SILENT + number)) for number in range(1, count + 1)]
 
 
-def announce(node: Node, members: list[SilentMember], *, is_lively: bool = False) -> SilentMember:
-    """Run large_cluster_member.py on the node, so that it announces the members. Return the node's own entry. If
-    `is_lively`, the node has the members' addresses too, and answers for them."""
+def announce(node: Node, members: list[SilentMember]) -> SilentMember:
+    """Have the node announce the members. Return the node's own entry."""
     own = SilentMember(node.name, node.address)
-    if is_lively:
-        node.inside.ip(f"route add local {SILENT}/20 dev lo")
-    plan = own.plan | {"key": CLUSTER_KEY.hex(), "members": [m.plan for m in members], "is_lively": is_lively}
-    node.write("/run/members.json", json.dumps(plan).encode())
-    node.start_program(sys.executable, "-c", SOURCE, "/run/members.json")
+    start_announcer(node, own, members)
     listening = ("sh", "-c", "ss -Htln 'sport = 7946' | grep -q .")
     until(lambda: node.run(*listening, check=False).returncode == 0, 20, f"{len(members)} members are announced")
     return own
+
+
+def start_announcer(node: Node, own: SilentMember, members: list[SilentMember], orders: str | None = None) -> Daemon:
+    """Run large_cluster_member.py on the node. With `orders`, the path for a socket, it is lively."""
+    plan = own.plan | {"key": CLUSTER_KEY.hex(), "members": [m.plan for m in members], "orders": orders}
+    node.write("/run/members.json", json.dumps(plan).encode())
+    node.write("/run/member.py", SOURCE.encode())
+    return node.start_program(sys.executable, "/run/member.py", "/run/members.json")
 
 
 def add_routes(*nodes: Node) -> None:

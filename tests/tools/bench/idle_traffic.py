@@ -52,6 +52,8 @@ def measure_laptops(start_mesh: StartMesh, settle_s: float = SETTLE_S, idle_s: f
         began, before = time.monotonic(), sum(map(count_ip_bytes, laptops))
         time.sleep(idle_s)
         hours, after = (time.monotonic() - began) / 3600, sum(map(count_ip_bytes, laptops))
+        for laptop in laptops:
+            assert laptop.ping(server.name, timeout=10), f"{laptop.name} has dropped out of the mesh"
     return (after - before) / len(laptops) / hours / 1e6
 
 

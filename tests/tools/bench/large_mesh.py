@@ -1,38 +1,67 @@
-"""Measure a node that joins hundreds of members. One process answers for all of them (large_cluster_member.py)."""
+"""Measure a node in a mesh of hundreds of members, which a crowd plays (crowd.py)."""
 
 import time
 from collections.abc import Iterator
+from typing import Final
 
 from tests.e2e.mesh import managed_names
-from tests.interop.silent_members import add_routes, announce, make_silent_members
-from tests.lab import Lab, until
+from tests.lab import Daemon, Lab, Node, until
+from tests.tools.bench.crowd import Crowd
 from tests.tools.bench.node import Program, cpu_seconds, read_memory
 from tests.tools.bench.table import Result
 
-SETTLE_S = 30
+DEFAULT_MAX_PEERS: Final = 1000
+
+SETTLE_S: Final = 30
 """Seconds after the join. WireGuard begins a handshake with each member, and gossip sends news."""
 
+RESTART_INTERVAL_S: Final = 60.0  # if each of 1,000 members restarts once a day, a member restarts every 86 s
 
-def measure_large_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]:
-    """Measure how long a node needs until it has all members, and what they cost it in the following time."""
+
+def start_for_crowd(program: Program, node: Node, size: int, *arguments: str) -> Daemon:
+    limit = ("--max-peers", str(size)) if size > DEFAULT_MAX_PEERS else ()
+    return program.start(node, *limit, *arguments)
+
+
+def measure_large_join(program: Program, size: int) -> Iterator[Result]:
     with Lab(2) as lab:
-        node, crowd = lab.nodes
-        add_routes(node)
-        announce(crowd, make_silent_members(size - 1), is_lively=True)
+        node, machine = lab.nodes
+        crowd = Crowd(machine, node, size)
         program.prepare(node)
         began = time.perf_counter()
-        program.start(node, "--join", crowd.address)
+        start_for_crowd(program, node, size, "--join", machine.address)
         until(lambda: len(managed_names(node)) == size, 120, f"{size} members have names")
-        yield Result("a node joins and has all peers, s", time.perf_counter() - began, size)
-        yield Result("CPU time of the node until then, s", cpu_seconds(node), size)
-        if idle_s:
-            time.sleep(SETTLE_S)
-            before = cpu_seconds(node)
-            time.sleep(idle_s)
-            work = cpu_seconds(node) - before
-            lost = size - len(managed_names(node))
-            assert lost <= 1, f"{lost} members were lost, and only one of them restarts"
-            yield Result("CPU time of the node in a minute, s", work * 60 / idle_s, size)
+        took_s, work_s = time.perf_counter() - began, cpu_seconds(node)
+        crowd.await_mesh()
+    yield Result("a node joins and has all names, s", took_s, size)
+    yield Result("CPU time of the node until then, s", work_s, size)
+
+
+def measure_large_mesh(
+    program: Program, size: int, restarts: int, *, is_go: bool, interval_s: float = RESTART_INTERVAL_S
+) -> Iterator[Result]:
+    """Measure what the members cost a node while one of them restarts in each interval."""
+    with Lab(2) as lab:
+        node, machine = lab.nodes
+        crowd = Crowd(machine, node, size, is_go=is_go)
+        program.prepare(node)
+        start_for_crowd(program, node, size, "--join", machine.address)
+        crowd.await_mesh()
+        time.sleep(min(SETTLE_S, interval_s))
+        with crowd.checking():
+            began, before_s = time.monotonic(), cpu_seconds(node)
+            for number, member in enumerate(crowd.members[1 : restarts + 1]):
+                crowd.leave(member)
+                sleep_until(began + (number + 0.5) * interval_s)
+                crowd.join(member)
+                sleep_until(began + (number + 1) * interval_s)
+            minutes, work_s = (time.monotonic() - began) / 60, cpu_seconds(node) - before_s
             memory = read_memory(node)
-            total = sum(memory.values()) - memory.get("wireguard-go", 0)
-            yield Result("memory of the node without wireguard-go, MB", total, size)
+    among = "Go members without working tunnels" if is_go else "members with working tunnels"
+    yield Result(f"CPU time of a node in a minute among {among}, s", work_s / minutes, size)
+    total = sum(memory.values()) - memory.get("wireguard-go", 0)
+    yield Result(f"memory of a node without wireguard-go among {among}, MB", total, size)
+
+
+def sleep_until(at: float) -> None:
+    time.sleep(max(0.0, at - time.monotonic()))

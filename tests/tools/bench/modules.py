@@ -1,4 +1,4 @@
-"""Measure the memory that each library takes in a process of wesher, from the start of Python on."""
+"""Measure the memory that each library takes in the agent, from the start of Python on."""
 
 import json
 import subprocess
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from tests.lab.lab import wesher_command
+from tests.tools.bench.node import Program
 from tests.tools.bench.table import Result
 
 MIN_SHARE_KB: Final = 100  # smaller ones are left out
@@ -43,17 +43,15 @@ print(json.dumps(found))
 several processes share counts for each of them."""
 
 
-def measure_modules() -> Iterator[Result]:
-    """Import all that the agent and the helper need for life. Return the memory by library."""
-    python = Path(wesher_command()).resolve().parent / "python"
-    for role, main in (("agent", "wesher.agent.process"), ("helper", "privhelper.server")):
-        done = subprocess.run([python, "-I", "-c", SOURCE, main], check=True, capture_output=True, text=True)
-        sizes = Counter[str]()
-        for module, size in json.loads(done.stdout).items():
-            sizes[name_library(module)] += size
-        for library, size in sizes.most_common():
-            if size >= MIN_SHARE_KB:
-                yield Result(f"  {role}: {library}, MB", size / 1000)
+def measure_modules(program: Program) -> Iterator[Result]:
+    """Import all that the agent needs for life. Return the memory by library."""
+    command = [Path(program.path).with_name("python"), "-I", "-c", SOURCE, "wesher.agent.process"]
+    sizes = Counter[str]()
+    for module, size in json.loads(subprocess.check_output(command)).items():
+        sizes[name_library(module)] += size
+    for library, size in sizes.most_common():
+        if size >= MIN_SHARE_KB:
+            yield Result(f"  agent: {library}, MB", size / 1000)
 
 
 def name_library(module: str) -> str:

@@ -6,7 +6,6 @@ is direct (tests/lab/backbone.py), so Nebula is judged in the same way.
 
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from itertools import combinations_with_replacement
 from statistics import median
 from typing import Final, NamedTuple
@@ -125,7 +124,8 @@ def _measure_fallback(lab: Lab, one: Router, other: Router) -> float | str:
         backbone.cut(one, other)
         backbone.cut(other, one)
         cut_at = time.time()
-        with suppress(AssertionError):
+        try:
             until(lambda: pings.is_answered(since=cut_at), WATCH_S, "the pings are answered again", 0.2)
-            return find_longest_pause(pings.exchanges, FAST_PING_S)
-        return f"over {time.time() - cut_at:.0f}"
+        except AssertionError:
+            return f"over {time.time() - cut_at:.0f}"
+        return find_longest_pause(pings.exchanges, FAST_PING_S)

@@ -5,18 +5,17 @@ import os
 import signal
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, pings_by_name
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, INTERFACE, KEY_FILE, USERS, managed_names, peer_keys, pings_by_name
 from tests.e2e.owned_mesh import OWNED, approve
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
-from tests.tools.bench.helper import read_proportional_memory, seconds
-from tests.tools.bench.table import Result
+from tests.tools.bench.table import OURS, REFERENCE, Result
 
 SETTLE_S = 5  # after a change, members have news for each other
 
@@ -25,14 +24,14 @@ MAX_VICTIMS = 3  # nodes that are killed in a mesh
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """The path of a `wesher`: ours, which is under test, or another one, which is the Go program or another version."""
+    """The path of a `wesher`: ours, which is under test, or the reference, which is Go's or another version."""
 
     path: str
     is_ours: bool
 
     @property
     def title(self) -> str:
-        return "ours" if self.is_ours else "other"
+        return OURS if self.is_ours else REFERENCE
 
     @property
     def is_go(self) -> bool:
@@ -77,9 +76,10 @@ def measure_node(program: Program) -> Iterator[Result]:
         until(lambda: member.run("ss", "-Hltn", "sport = :7946").stdout, 20, "the first node listens")
         time.sleep(SETTLE_S)
         for command in ("--version", "--help"):
-            yield Result(f"wesher {command}, s", seconds(partial(member.run, program.path, command, check=False)))
+            run = partial(member.run, program.path, command, check=not program.is_go)
+            yield Result(f"wesher {command}, s", time_call(run))
         if not program.is_go:  # which would start a daemon
-            yield Result("wesher status, s", seconds(partial(member.run, program.path, "status")), aim=0.15)
+            yield Result("wesher status, s", time_call(partial(member.run, program.path, "status")), aim=0.15)
 
         yield Result("a new node starts and pings a member by name, s", join(program, node, member), aim=0.4)
         yield Result("CPU time of the new node until then, s", cpu_seconds(node), aim=0.6)
@@ -130,6 +130,7 @@ def measure_mesh(program: Program, size: int, idle_s: float) -> Iterator[Result]
         work, sent = cpu_seconds(*lab.nodes), sent_bytes(*lab.nodes)
         time.sleep(idle_s)
         work, sent = cpu_seconds(*lab.nodes) - work, sent_bytes(*lab.nodes) - sent
+        assert_all_have_peers(lab.nodes)
         minutes = size * idle_s / 60
         yield Result("CPU time of an idle node in a minute, s", work / minutes, size, aim=0.1)
         yield Result("sent by an idle node in a minute, kB", sent / minutes / 1000, size)
@@ -159,14 +160,40 @@ def join(program: Program, node: Node, member: Node) -> float:
     return time.perf_counter() - began
 
 
+def time_call(act: Callable[[], object]) -> float:
+    """Return the seconds that a function takes."""
+    began = time.perf_counter()
+    act()
+    return time.perf_counter() - began
+
+
+def assert_all_have_peers(nodes: Sequence[Node]) -> None:
+    """A mesh that has fallen apart would look cheap."""
+    for node in nodes:
+        assert len(peer_keys(node)) == len(nodes) - 1, f"{node.name} has lost peers"
+
+
+def list_processes(node: Node) -> dict[int, list[str]]:
+    """Return the node's processes by pid. Raises AssertionError if its daemon has exited, which would look cheap."""
+    assert node.daemons[-1].alive(), node.daemons[-1].last_words(10)
+    return node.inside.processes()
+
+
+def read_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process and all its threads, without its children."""
+    nanoseconds = [int(thread.read_text().split()[0]) for thread in Path(f"/proc/{pid}/task").glob("*/schedstat")]
+    assert nanoseconds, f"process {pid} has exited, or this kernel has no scheduler statistics"
+    return sum(nanoseconds) / 1e9
+
+
 def cpu_seconds(*nodes: Node) -> float:
     """Return the CPU time of the nodes' processes, and of their children that have ended. wireguard-go does not
     count, because most nodes have WireGuard in the kernel."""
     total = 0.0
-    found = [(pid, argv) for node in nodes for pid, argv in node.inside.processes().items()]
-    for process in (Path(f"/proc/{pid}") for pid, argv in found if "wireguard-go" not in " ".join(argv)):
-        total += sum(int(thread.read_text().split()[0]) for thread in process.glob("task/*/schedstat")) / 1e9
-        ended = (process / "stat").read_text().rpartition(")")[2].split()[13:15]
+    found = [(pid, argv) for node in nodes for pid, argv in list_processes(node).items()]
+    for pid in (pid for pid, argv in found if "wireguard-go" not in " ".join(argv)):
+        total += read_cpu_seconds(pid)
+        ended = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
         total += sum(map(int, ended)) / os.sysconf("SC_CLK_TCK")
     return total
 
@@ -179,9 +206,14 @@ def sent_bytes(*nodes: Node) -> int:
 def read_memory(node: Node) -> Mapping[str, float]:
     """Return the memory of the node's processes in MB, by role. Shared memory is divided among its processes."""
     found: dict[str, float] = defaultdict(float)
-    for pid, argv in node.inside.processes().items():
+    for pid, argv in list_processes(node).items():
         role = next(
             (role for role in ("wesher.agent", "privhelper", "wireguard-go") if role in " ".join(argv)), "log process"
         )
         found[role] += read_proportional_memory(pid) / 1000
     return found
+
+
+def read_proportional_memory(pid: int) -> int:
+    """Return the memory of a process in KiB. Memory that several processes use is divided among them."""
+    return int(Path(f"/proc/{pid}/smaps_rollup").read_text().partition("Pss:")[2].split()[0])

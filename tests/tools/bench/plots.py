@@ -6,10 +6,10 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from tests.tools.bench.table import Row
+from tests.tools.bench.table import OURS, REFERENCE, Row
 from tests.tools.timing.plots import COLOURS, INK, STYLE, save
 
-COLUMNS = {"ours": ("wesher", COLOURS["mesh"]), "other": ("the other one", COLOURS["lan"])}
+COLUMNS = {OURS: ("wesher", COLOURS["mesh"]), REFERENCE: ("the reference", COLOURS["lan"])}
 
 
 def draw_by_size(rows: Sequence[Row], file: Path) -> None:

@@ -1,46 +1,75 @@
 """The results as rows for JSON, and as a table in Markdown."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from statistics import median
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+OURS: Final = "ours"
+REFERENCE: Final = "reference"
+"""The titles of the two columns that a ratio compares."""
+
+BASELINE: Final = "4415f43a"
+"""The commit that the limits on ratios refer to. They mean nothing against any other reference."""
 
 
 class Result(NamedTuple):
-    """One measured value. `what` ends with the unit. `size` is the number of members. The benchmark fails if a value is
-    above the `limit`. A text in place of a value says why there is none."""
+    """One measured value. `what` ends with the unit. `size` is the number of members. A text in place of a value says
+    why there is none. The benchmark fails if our value is above `limit`, or above `max_ratio` times BASELINE's."""
 
     what: str
     value: float | str
     size: int | None = None
     aim: float | None = None
     limit: float | None = None
+    max_ratio: float | None = None
 
 
 Row = Mapping[str, Any]
 
 
-def make_rows(columns: Mapping[str, Iterable[Result]]) -> list[Row]:
+def make_rows(columns: Mapping[str, Iterable[Result]], *, is_against_baseline: bool) -> list[Row]:
     """Return one row for each `what` and `size`, with the medians. The value is None if a program was not measured."""
     found: dict[tuple[str, int | None], dict[str, list[Any]]] = defaultdict(lambda: defaultdict(list))
     goals = {}
     for column, results in columns.items():
-        for what, value, size, aim, limit in results:
+        for what, value, size, aim, limit, max_ratio in results:
             found[what, size][column].append(value)
-            goals[what, size] = {"aim": aim, "limit": limit}
-    return [
-        {
-            "what": what,
-            "members": size,
-            **{column: median(values[column]) if values[column] else None for column in columns},
-            **goals[what, size],
-        }
-        for (what, size), values in found.items()
-    ]
+            goals[what, size] = {"aim": aim, "limit": limit, "max ratio": max_ratio if is_against_baseline else None}
+    rows: list[Row] = []
+    for (what, size), values in found.items():
+        medians = {column: summarize(values[column]) for column in columns}
+        ratio = divide(medians[OURS], medians.get(REFERENCE))
+        rows.append({"what": what, "members": size, **medians, "ratio": ratio, **goals[what, size]})
+    return rows
+
+
+def summarize(values: Sequence[Any]) -> float | str | None:
+    """Return the median, unless a round has had no value."""
+    texts = [value for value in values if isinstance(value, str)]
+    return texts[0] if texts else median(values) if values else None
+
+
+def divide(ours: float | str | None, reference: float | str | None) -> float | None:
+    return ours / reference if is_number(ours) and is_number(reference) and reference else None
+
+
+def is_number(cell: object) -> bool:
+    return isinstance(cell, int | float)
+
+
+def list_violations(rows: Iterable[Row]) -> Iterator[str]:
+    """Describe each value that is above its limit. A missing value counts too, since it can't be said to meet one."""
+    for row in rows:
+        for column, limit in ((OURS, row["limit"]), ("ratio", row["max ratio"])):
+            if limit is not None and not (is_number(row[column]) and row[column] <= limit):
+                yield f"{row['what']}: {column} is {show(row[column]) or 'missing'}, and the limit is {show(limit)}"
 
 
 def make_table(rows: Sequence[Row]) -> str:
     """Return the rows as a table in Markdown. Columns without a value are left out."""
+    if not rows:
+        return "Nothing was measured."
     titles = [title for title in rows[0] if any(row[title] is not None for row in rows)]
     cells = [titles, ["---"] * len(titles), *([show(row[title]) for title in titles] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]

@@ -1,0 +1,120 @@
+"""The measurements that `--only` chooses from, and the order in which the programs take them.
+
+A new row of the table is a `Result` that a step yields. Its ratio to the reference follows by itself.
+"""
+
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from subprocess import SubprocessError
+from typing import Any, Final, NamedTuple
+
+from tests.lab import Kind
+from tests.tools.bench.helper import measure_helper, measure_helper_start
+from tests.tools.bench.idle_traffic import measure_idle_traffic
+from tests.tools.bench.large_mesh import measure_large_join, measure_large_mesh
+from tests.tools.bench.modules import measure_modules
+from tests.tools.bench.nat_traversal import measure_nat_matrix, measure_two_homes
+from tests.tools.bench.nebula import Nebula
+from tests.tools.bench.node import Program, measure_mesh, measure_node, measure_throughput
+from tests.tools.bench.table import Result
+
+SMALL: Final = 10  # up to this size, a mesh is measured three times
+JOIN_SIZES: Final = (100, 500)
+QUICK_MEMBERS: Final = 100
+
+Contender = Program | Nebula
+Step = Callable[[Any], Iterable[Result]]
+
+
+def is_wesher(contender: Contender) -> bool:
+    return isinstance(contender, Program)
+
+
+def is_not_go(contender: Contender) -> bool:
+    """The Go wesher has no helper, can't work behind NAT, and hangs when it joins more than a hundred members."""
+    return not (isinstance(contender, Program) and contender.is_go)
+
+
+def is_this_wesher(contender: Contender) -> bool:
+    return is_wesher(contender) and is_not_go(contender)
+
+
+class Measurement(NamedTuple):
+    """Short steps are listed several times, for a median. The `quick` ones only show that everything works."""
+
+    is_for: Callable[[Contender], bool]
+    steps: Sequence[Step]
+    quick: Sequence[Step]
+
+
+def list_measurements(mesh_sizes: Sequence[int], members: int) -> dict[str, Measurement]:
+    """`mesh_sizes` count real nodes, and `members` those that a crowd plays."""
+    meshes = [size for size in mesh_sizes for _ in range(3 if size <= SMALL else 1)]
+    joins = [*(size for size in JOIN_SIZES if size < members), members]
+    return {
+        "node": Measurement(is_wesher, [measure_node] * 5, [measure_node]),
+        "throughput": Measurement(
+            is_wesher, [partial(measure_throughput, seconds=5)] * 3, [partial(measure_throughput, seconds=1)]
+        ),
+        "mesh": Measurement(
+            is_wesher,
+            [partial(measure_mesh, size=size, idle_s=30) for size in meshes],
+            [partial(measure_mesh, size=size, idle_s=5) for size in (3, 6)],
+        ),
+        "modules": Measurement(is_this_wesher, [measure_modules], [measure_modules]),
+        "helper-start": Measurement(is_this_wesher, [measure_helper_start] * 3, [measure_helper_start]),
+        "helper": Measurement(
+            is_this_wesher,
+            [partial(measure_helper, size=members, changes=5)] * 3,
+            [partial(measure_helper, size=QUICK_MEMBERS, changes=1)],
+        ),
+        "large-join": Measurement(
+            is_this_wesher,
+            [partial(measure_large_join, size=size) for size in joins for _ in range(3)],
+            [partial(measure_large_join, size=QUICK_MEMBERS)],
+        ),
+        "nat-traversal": Measurement(
+            is_not_go,
+            [measure_nat_matrix, *(partial(measure_two_homes, kind=kind) for kind in (Kind.KEEP, Kind.RANDOM))],
+            [partial(measure_two_homes, kind=Kind.KEEP, seconds=1)],
+        ),
+        "idle-traffic": Measurement(
+            is_not_go,
+            [partial(measure_idle_traffic, has_owner=has_owner) for has_owner in (False, True)],
+            [partial(measure_idle_traffic, has_owner=True, settle_s=0, idle_s=5)],
+        ),
+        **{
+            name: Measurement(
+                is_this_wesher,
+                [partial(measure_large_mesh, size=members, restarts=5, is_go=is_go)],
+                [partial(measure_large_mesh, size=QUICK_MEMBERS, restarts=1, is_go=is_go, interval_s=8)],
+            )
+            for name, is_go in (("large-mesh", False), ("large-go-mesh", True))
+        },
+    }
+
+
+class Turn(NamedTuple):
+    name: str
+    step: Step
+    contender: Contender
+
+
+def take_turns(name: str, steps: Iterable[Step], contenders: Sequence[Contender]) -> Iterator[Turn]:
+    """Have all contenders take a step before the next one, because the speed of a machine changes. Every other step
+    goes in reverse order, so that a steady drift favours none of them."""
+    for number, step in enumerate(steps):
+        for contender in reversed(contenders) if number % 2 else contenders:
+            yield Turn(name, step, contender)
+
+
+def run_turn(turn: Turn) -> tuple[list[Result], list[str]]:
+    """Return the results and the failures. A step that fails has no results, not even the ones it had yielded."""
+    print(f"--- {turn.name}, {turn.contender.title}: {turn.contender.path}")
+    try:
+        return list(turn.step(turn.contender)), []
+    except (AssertionError, LookupError, OSError, SubprocessError) as error:
+        print(traceback.format_exc())
+        last_line = str(error).strip().rpartition("\n")[2]
+        return [], [f"{turn.name} could not be measured for {turn.contender.title}: {last_line}"]

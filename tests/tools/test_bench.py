@@ -1,0 +1,125 @@
+"""The benchmark's crowd does what real members do, and the benchmark fails if anything keeps it from measuring."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.mesh import peer_keys, start
+from tests.interop import silent_members
+from tests.lab import Lab, wesher_command
+from tests.tools.bench.crowd import Crowd
+from tests.tools.bench.measurements import Turn, run_turn, take_turns
+from tests.tools.bench.node import Program, cpu_seconds
+from tests.tools.bench.table import OURS, REFERENCE, Result, list_violations, make_rows
+
+SIZE = 10
+WATCH_S = 3  # long enough for a few pings
+
+PROGRAMS = Program("ours", is_ours=True), Program("theirs", is_ours=False)
+
+
+@pytest.fixture
+def lab() -> Iterator[Lab]:
+    with Lab(2) as made:
+        yield made
+
+
+def join_crowd(lab: Lab) -> Crowd:
+    node, machine = lab.nodes
+    crowd = Crowd(machine, node, SIZE)
+    start(node, "--join", machine.address)
+    crowd.await_mesh()
+    return crowd
+
+
+def break_members(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    """Run `code` in the crowd's process before it starts."""
+    definitions, call, _ = silent_members.SOURCE.rpartition("asyncio.run(main())")
+    monkeypatch.setattr(silent_members, "SOURCE", f"{definitions}{code}\n{call}")
+
+
+def watch(crowd: Crowd) -> None:
+    with crowd.checking():
+        time.sleep(WATCH_S)
+
+
+@pytest.mark.root
+def test_the_members_of_a_crowd_ping_restart_and_have_working_tunnels(lab: Lab) -> None:
+    crowd = join_crowd(lab)
+    member = crowd.members[-1]
+    with crowd.checking():
+        crowd.leave(member)
+        assert member.peer.public_key not in peer_keys(lab.nodes[0])
+        crowd.join(member)
+        assert member.peer.public_key in peer_keys(lab.nodes[0])
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param("LivelyCluster._send = lambda *_: 1 / 0", id="in a task"),
+        pytest.param("GossipTransport._drain_datagrams = lambda *_: 1 / 0", id="in a callback"),
+    ],
+)
+def test_an_exception_in_the_crowd_is_reported(lab: Lab, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    break_members(monkeypatch, fault)
+    with pytest.raises(AssertionError, match="ZeroDivisionError"):
+        watch(join_crowd(lab))
+
+
+@pytest.mark.root
+def test_a_crowd_that_sends_no_pings_fails_the_check(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    break_members(monkeypatch, "LivelyCluster._send = lambda *_: None")
+    crowd = join_crowd(lab)
+    with pytest.raises(AssertionError, match="0 pings"):
+        watch(crowd)
+
+
+@pytest.mark.root
+def test_a_node_that_has_exited_is_not_measured_as_a_cheap_one(lab: Lab) -> None:
+    node = lab.nodes[0]
+    node.start_program(wesher_command(), "--no-such-option").wait(20)
+    with pytest.raises(AssertionError):
+        cpu_seconds(node)
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_step_that_fails_is_reported_and_leaves_no_results(program: Program) -> None:
+    def step(_: Program) -> Iterator[Result]:
+        yield Result("time, s", 1)
+        raise AssertionError("the members are gone")
+
+    results, (failure,) = run_turn(Turn("mesh", step, program))
+    assert results == []
+    assert "the members are gone" in failure
+
+
+def test_the_programs_take_turns_and_neither_always_goes_first() -> None:
+    turns = take_turns("mesh", [lambda _: ()] * 2, PROGRAMS)
+    assert [turn.contender.title for turn in turns] == [OURS, REFERENCE, REFERENCE, OURS]
+
+
+@pytest.mark.parametrize(
+    ("ours", "reference", "is_against_baseline", "passes"),
+    [
+        pytest.param([5, 6, 90], [10], True, True, id="the median is at the limit"),
+        pytest.param([7], [10], True, False, id="above it"),
+        pytest.param([7], [10], False, True, id="above it against another reference"),
+        pytest.param([1], [], True, False, id="the reference has no value"),
+        pytest.param([], [10], True, False, id="we have none"),
+        pytest.param([1, "no tunnel", 1], [10], True, False, id="one round has none"),
+    ],
+)
+def test_a_limit_on_a_ratio_is_met_only_by_measured_values(
+    ours: list[float | str], reference: list[float | str], is_against_baseline: bool, passes: bool
+) -> None:
+    columns = {
+        title: [Result("time, s", value, max_ratio=0.6) for value in values]
+        for title, values in ((OURS, ours), (REFERENCE, reference))
+    }
+    violations = list(list_violations(make_rows(columns, is_against_baseline=is_against_baseline)))
+    assert len(violations) == (0 if passes else 1)
