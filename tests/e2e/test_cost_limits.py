@@ -30,7 +30,7 @@ IDLE_S = 60  # the calls come in bursts, which can push a shorter sample over th
     ("imports", "most", "never"),
     [
         pytest.param(
-            COMMAND.format("status"), 166, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
+            COMMAND.format("status"), 168, {"asyncio", "cryptography", "landlockpy", "wesher.launcher"}, id="status"
         ),
         pytest.param(
             COMMAND.format("agent"),

@@ -22,12 +22,13 @@ from wesher.control.answers import InvitationData
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands, use_service
 from wesher.host.bind_address import is_private
+from wesher.host.reader import delegate, keep_root
 from wesher.host.release import find_release
 from wesher.host.running_helper import find_helper_service
 from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
 from wesher.messages import UserError
-from wesher.options import is_dns_name, parse_advertise_addr, parse_owners
+from wesher.options import is_dns_name, parse_advertise_addr, parse_overlay_net, parse_owners
 from wesher.owner.mesh import encode_key, open_mesh
 from wesher.owner.tokens import issue_token, list_tokens, parse_pattern
 from wesher.text import Name, format_table
@@ -86,6 +87,9 @@ def _invite(daemon: Daemon, at: str, release: str | None, pattern: str | None, o
         prefix = None if pattern is None else parse_pattern(pattern)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--for") from None
+    if release is not None or prefix is not None:  # to write a binary, or to sign with the owner's key
+        keep_root()
+    can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
     answer = daemon.get(InvitationData)
     use_service(find_helper_service(daemon.interface))
     configured = daemon.settings
@@ -93,8 +97,9 @@ def _invite(daemon: Daemon, at: str, release: str | None, pattern: str | None, o
     contacts: list[tuple[Name, Address | str]] = [(one.name, one.addr) for one in answer.contacts]
     public_addr = _parse_address(at, overlay_net)
     lacks_address = not (public_addr or answer.hidden or answer.dns_names) and _are_private(contacts)
-    if lacks_address and os.isatty(0) and os.isatty(1):
-        public_addr = _ask_for_address(contacts[0][1], overlay_net)
+    if lacks_address and can_ask:
+        click.echo(f"Other nodes reach this host at {contacts[0][1]}, which is a private address.")
+        public_addr = ask_for_address()
     if public_addr is not None:
         contacts = [*dict.fromkeys([(answer.name, public_addr), *contacts])]
     # A name in --join may be any member's, but `wesher join` doesn't rely on the names of contacts.
@@ -156,10 +161,9 @@ def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
     return len(addresses) == len(contacts) and all(is_private(one) for one in addresses if one.version == min(versions))
 
 
-def _ask_for_address(known: Address | str, overlay_net: Network) -> Address | str | None:
+def _ask_for_address(daemon: Daemon) -> Address | str | None:
     """Prompt for this host's public address or DNS name. Return None if the user just presses Enter."""
-    click.echo(f"Other nodes reach this host at {known}, which is a private address.")
-    parse = partial(_parse_address, overlay_net=overlay_net)
+    parse = partial(_parse_address, overlay_net=parse_overlay_net(daemon.settings.get_text("overlay-net")))
     found: Address | str | None = click.prompt(
         "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter",
         default="",

@@ -20,6 +20,7 @@ from click.shell_completion import CompletionItem
 
 from wesher import messages
 from wesher.faults import use_container, use_sudo
+from wesher.host.reader import keep_root, read_without_root
 from wesher.host.release import is_in_container
 from wesher.host.signals import obey_stop_signals
 from wesher.messages import UserError, fill_standard_descriptors
@@ -29,6 +30,18 @@ from wesher.version import VERSION
 _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 _DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
+
+_COMMANDS_THAT_KEEP_ROOT: Final = ("approve", "guest", "join", "leave", "revoke", "service", "set", "uninstall")
+"""These use the owner's key or change the host after the agent has answered. All others drop root before they read."""
+
+_LATE_IMPORTS: Final = (
+    "encodings.idna",
+    "privhelper.signatures",
+    "wesher.diagnosis.remedies",
+    "wesher.gateway.exits",
+    "wesher.launcher.keys",
+)
+"""What commands import on demand once they have dropped root. If only root can read it, it is loaded beforehand."""
 
 
 class _Entry(NamedTuple):
@@ -153,12 +166,19 @@ def main() -> NoReturn:
     """Run the command and exit, printing an error as one line. A cluster key first causes `restart_without_key`."""
     fill_standard_descriptors()  # before anything opens a file
     _reopen_closed_streams()
+    with read_without_root(_LATE_IMPORTS):
+        _run_command()
+
+
+def _run_command() -> NoReturn:
     use_sudo(os.geteuid() != 0 or _is_sudo_installed())
     try:
         os.environ.update(unquote_variables(os.environ))
     except ValueError as error:
         _exit_with_error(str(error), 2)
     command = _get_command_name(sys.argv[1:])
+    if command in _COMMANDS_THAT_KEEP_ROOT:
+        keep_root()
     try:
         if command in _COMMANDS_WITH_CLUSTER_KEY:
             restart_without_key()

@@ -36,6 +36,7 @@ from wesher.control.daemon import Daemon
 from wesher.diagnosis.health import find_admission_fault, is_peer_degraded, list_stale_tunnels
 from wesher.diagnosis.paths import summarize_path
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
+from wesher.host.reader import delegate
 from wesher.host.release import is_in_container
 from wesher.messages import UserError
 from wesher.options import GUESTS_FILE
@@ -105,14 +106,12 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
         if not sys.stdout.isatty():
             raise click.UsageError("--watch needs a terminal; run the command without it")
         _watch_status(daemon)
-        return
-    answer = _read_status(daemon)
-    if check:
-        _run_health_check(answer, daemon, as_json=as_json)
+    elif check:
+        _run_health_check(daemon, as_json=as_json)
     elif as_json:
-        show_text(json.dumps(to_json(answer) | _describe_guests(), indent=2))
+        show_text(json.dumps(to_json(_read_status(daemon)) | _describe_guests(), indent=2))
     else:
-        show_text(_render_status(answer, daemon))
+        show_text(_render_status(_read_status(daemon), daemon))
 
 
 def _read_guests_file() -> str:
@@ -122,6 +121,7 @@ def _read_guests_file() -> str:
     return ""
 
 
+@delegate
 def _describe_guests() -> dict[str, list[dict[str, Any]]]:
     if text := _read_guests_file():
         from wesher.cli.guest import describe_guests  # noqa: PLC0415 - most nodes have no guests
@@ -156,22 +156,29 @@ def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, acc
     yield from format_status(status, max_width, access_rules=access_rules)
     for overlap in _find_local_overlaps(status):
         yield from fold(_split_words(f"warning: {overlap}"), max_width)
-    if text := _read_guests_file():
-        from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
-        from wesher.gateway import guest_link  # noqa: PLC0415
-        from wesher.gateway.guests import read_guests  # noqa: PLC0415
+    table, problem = _tabulate_guests()
+    if table:
+        rows = [(_URGENCY["alive"], row) for row in table[1:]]
+        yield from _format_ranked_table(table[0], _GUESTS_PRIORITY, rows, max_width)
+    if problem:
+        yield from colour_lines(fold(_split_words(f"problem: {qualify_commands(problem)}"), max_width), Colour.WRONG)
 
-        try:
-            columns, *rows = tabulate_guests(read_guests(text), "GUEST")
-            yield from _format_ranked_table(
-                columns, _GUESTS_PRIORITY, [(_URGENCY["alive"], row) for row in rows], max_width
-            )
-            problem = "" if guest_link.is_up() else guest_link.describe_link_down()
-        except (UserError, ValueError) as error:
-            problem = str(error)
-        if problem:
-            words = _split_words(f"problem: {qualify_commands(problem)}")
-            yield from colour_lines(fold(words, max_width), Colour.WRONG)
+
+@delegate
+def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
+    """Return the guests' table with its headings, and what is wrong with their link. Either may be empty."""
+    if not (text := _read_guests_file()):
+        return [], ""
+    from wesher.cli.guest import tabulate_guests  # noqa: PLC0415 - most nodes have no guests
+    from wesher.gateway import guest_link  # noqa: PLC0415
+    from wesher.gateway.guests import read_guests  # noqa: PLC0415
+
+    try:
+        return tabulate_guests(
+            read_guests(text), "GUEST"
+        ), "" if guest_link.is_up() else guest_link.describe_link_down()
+    except (UserError, ValueError) as error:
+        return [], str(error)
 
 
 def _read_status(daemon: Daemon) -> NodeStatus:
@@ -184,26 +191,37 @@ def _read_status(daemon: Daemon) -> NodeStatus:
     return complete_remedies(status, daemon)
 
 
-def _run_health_check(answer: NodeStatus, daemon: Daemon, *, as_json: bool) -> None:
-    """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
-    from wesher.diagnosis.boot import find_blocking_failure  # noqa: PLC0415
-    from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+def _find_host_problems(interface: str) -> list[str]:
+    """Return the findings of `status --check` that come from root's files, and don't involve the agent."""
+    from wesher.diagnosis.boot import find_blocking_failure  # noqa: PLC0415 - would slow down every other status
     from wesher.diagnosis.saved_ruleset import find_saved_access_rules  # noqa: PLC0415
-    from wesher.diagnosis.stale_mounts import find_stale_mounts  # noqa: PLC0415
     from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
 
+    use_service(find_helper_service(interface))
+    findings: list[str] = []
+    if text := _read_guests_file():
+        from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
+
+        findings += map(qualify_commands, find_problems(text))
+    return [*findings, *map(str, (*find_saved_access_rules(interface), *find_blocking_failure(interface)))]
+
+
+def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
+    """Run `status --check`: test the tunnels, which may take seconds, print any problems, and if so exit with 4."""
+    from wesher.diagnosis.examiner import TunnelExaminer  # noqa: PLC0415 - would slow down every other status
+    from wesher.diagnosis.stale_mounts import find_stale_mounts, list_stale_containers  # noqa: PLC0415
+    from wesher.host.running_helper import find_helper_service  # noqa: PLC0415
+
+    find_host_problems = delegate(_find_host_problems, daemon.interface)
+    list_containers = delegate(list_stale_containers, daemon.interface)
+    answer = _read_status(daemon)
     findings = TunnelExaminer(daemon, answer).explain_status()
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
     if daemon.settings.find("unsigned") == "all":
         use_service(find_helper_service(daemon.interface))
         findings.append(str(Fault.ACCEPTS_UNSIGNED()))
-    if text := _read_guests_file():
-        from wesher.gateway.guest_link import find_problems  # noqa: PLC0415
-
-        findings += map(qualify_commands, find_problems(text))
-    findings += map(str, find_saved_access_rules(daemon.interface))
-    findings += map(str, find_stale_mounts(answer, daemon.interface))
-    findings += map(str, find_blocking_failure(daemon.interface))
+    findings += find_host_problems()
+    findings += map(str, find_stale_mounts(answer, list_containers()))
     if as_json:
         click.echo(json.dumps({"degraded": findings}))
     elif findings:

@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 
 import click
 
+from wesher.host.reader import delegate
 from wesher.text import Line, Name, abbreviate_list
 
 POLL_INTERVAL_S: Final = 0.3  # between two queries for the nodes' progress
@@ -51,10 +52,11 @@ def show_text(text: str) -> None:
     click.echo(text, color=False if is_plain else None)
 
 
+@delegate
 def _get_width() -> int | None:
     """Return the terminal's width in characters, or None if the output isn't a terminal."""
     try:
-        return os.get_terminal_size(sys.stdout.fileno()).columns or 80  # a new pseudoterminal reports 0 columns
+        return os.get_terminal_size(sys.stdout.fileno()).columns or 80  # a serial console reports 0 columns
     except (OSError, ValueError):
         return None
 
@@ -91,7 +93,7 @@ def _show_progress(texts: Iterable[str], *, is_terminal: bool) -> None:
     """Print each text that differs from the previous one, overwriting it on a terminal."""
     for text, _ in groupby(texts):
         if is_terminal:  # a line that wraps cannot be replaced
-            fits = text[: (os.get_terminal_size().columns or 80) - 1]  # a serial console reports 0 columns
+            fits = text[: (_get_width() or 80) - 1]
             click.echo(f"\r\x1b[K{fits}", nl=False, color=True)
         else:
             click.echo(text)

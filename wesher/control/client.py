@@ -1,8 +1,9 @@
 """The HTTP client for the control socket: one GET or POST per connection, answered with JSON.
 
-The client may be root while the agent is compromised. It therefore checks the socket before connecting, applies one
-deadline to the whole exchange, and limits an answer's bytes and tokens before parsing it. Callers only ever see the
-typed values of answers.py. Requests are HTTP/1.0, so an answer ends when the connection closes.
+The agent may be compromised, so a command gives up root as soon as it has connected, unless it has said that it can't
+(host/reader.py). The client also checks the socket before connecting, applies one deadline to the whole exchange, and
+limits an answer's bytes and tokens before parsing it. Callers only ever see the typed values of answers.py. Requests
+are HTTP/1.0, so an answer ends when the connection closes.
 
 An event stream can last forever, so its limits apply to each line.
 """
@@ -14,7 +15,7 @@ import json
 import re
 import socket
 import time
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
@@ -22,6 +23,7 @@ from wesher.bounded_json import WrongForm, parse_json
 from wesher.control.answers import Failure
 from wesher.control.socket import connect_control_socket
 from wesher.faults import get_interface_option
+from wesher.host.reader import delegate, drop_root_after_opening
 from wesher.host.release import is_in_container
 from wesher.messages import CommandError, UserError
 
@@ -157,8 +159,11 @@ def _exchange(
 ) -> Generator[bytes, None, None]:
     """Send `request` and yield the response in chunks. The timeout covers the whole response, each chunk of a stream,
     or only the first chunk of an endless stream. Raises OSError."""
-    deadline = time.monotonic() + timeout_s
-    with _connect_before(socket_path, deadline) as connection:
+    connect = delegate(connect_control_socket, socket_path)
+    with drop_root_after_opening():
+        deadline = time.monotonic() + timeout_s
+        connection = _connect_before(connect, deadline)
+    with connection:
         connection.settimeout(_remaining_seconds(deadline))
         connection.sendall(request)
         connection.settimeout(_remaining_seconds(deadline))
@@ -183,10 +188,10 @@ def _split_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
             raise ValueError(f"a line of more than {_MAX_LINE_BYTES >> 10} KiB")
 
 
-def _connect_before(path: str, deadline: float) -> socket.socket:
+def _connect_before(connect: Callable[[], socket.socket], deadline: float) -> socket.socket:
     while True:
         try:
-            return connect_control_socket(path)
+            return connect()
         except BlockingIOError:
             time.sleep(min(_RETRY_INTERVAL_S, _remaining_seconds(deadline)))
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from wesher.control import client
 from wesher.control.client import Answer, DaemonNotRunning
+from wesher.host.reader import delegate
 from wesher.options import OPTIONS_BY_NAME
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class Daemon:
         """The control socket. An instance such as wesher@lab has its own directory, RUNTIME_DIR-INTERFACE. If that
         exists, we look only there, because another agent could have put a socket of that name in the shared one."""
         own_directory = f"{self.runtime_dir}-{self.interface}"
-        has_own_directory = os.path.isdir(own_directory) and own_directory != _HELPER_DIRECTORY
+        has_own_directory = delegate(os.path.isdir, own_directory)() and own_directory != _HELPER_DIRECTORY
         return f"{own_directory if has_own_directory else self.runtime_dir}/{self.interface}.sock"
 
     @property
@@ -64,15 +65,19 @@ class Daemon:
     @contextmanager
     def _explain_absence(self) -> Iterator[None]:
         """If the daemon isn't running but is installed as a service, add the service's state to the error."""
+        describe_service = delegate(_describe_stopped_service, self.interface)  # without D-Bus, only root can ask
         try:
             yield
         except DaemonNotRunning:
             if self.runtime_dir != OPTIONS_BY_NAME["runtime-dir"].default:
                 raise
-            from wesher.host.systemd import describe_stopped_service  # noqa: PLC0415 - slow, and only needed here
-
-            instance = "" if self.interface == OPTIONS_BY_NAME["interface"].default else self.interface
-            service = describe_stopped_service(instance)
+            service = describe_service()
             if not service:
                 raise
             raise DaemonNotRunning(f"no daemon is listening on {self.socket_path}: {service}") from None
+
+
+def _describe_stopped_service(interface: str) -> str:
+    from wesher.host.systemd import describe_stopped_service  # noqa: PLC0415 - slow, and only needed here
+
+    return describe_stopped_service("" if interface == OPTIONS_BY_NAME["interface"].default else interface)

@@ -1,7 +1,8 @@
 """Resolve the hosts in --join, probe their addresses, and turn the results into faults.
 
-The answers may be hostile, so root never parses them, and runs the probes as the agent's user instead. If that user
-doesn't exist yet, `nobody` stands in, but without the cluster key, which other processes of `nobody` could read.
+The answers may be hostile, so root never parses them. A command that is still root runs the probes as the agent's user
+instead. If that user doesn't exist yet, `nobody` stands in, but without the cluster key, which other processes of
+`nobody` could read.
 """
 
 from __future__ import annotations

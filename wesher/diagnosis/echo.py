@@ -1,4 +1,8 @@
-"""Send ICMP echo requests (RFC 792, RFC 4443), so that a diagnosis doesn't depend on which ping(8) the host has."""
+"""Send ICMP echo requests (RFC 792, RFC 4443), so that a diagnosis doesn't depend on which ping(8) the host has.
+
+Many hosts only let root ping, so root does it for a reader. It can't lend it the socket instead, because a raw socket
+can send any packet, from any address.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +12,12 @@ import socket
 import struct
 import time
 from contextlib import suppress
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
+from wesher.host.reader import delegate, delegate_with_record
 
 
 class _Icmp(NamedTuple):
@@ -28,7 +35,9 @@ _ICMP: Final = {
 }
 
 _HEADER: Final = struct.Struct("!BxHHH")  # type, checksum, identifier, sequence number
+_REQUEST: Final = struct.Struct("!?16sHH")  # is IPv6, address, packet size, timeout in milliseconds
 _SMALL_PACKET_BYTES: Final = 84
+_MAX_PACKET_BYTES: Final = 0xFFFF
 _TIMEOUT_S: Final = 3.0  # an idle tunnel needs a handshake first, which a single lost packet delays
 _INTERVAL_S: Final = 0.4
 
@@ -38,14 +47,22 @@ def measure_round_trip(
 ) -> float | None:
     """Ping `address` with unfragmented IP packets of `packet_bytes`, and return the round-trip time in milliseconds.
     Return None if there is no answer, or if this process may not send echo requests."""
+    size = min(packet_bytes or _SMALL_PACKET_BYTES, _MAX_PACKET_BYTES)
+    return _ping(_REQUEST.pack(address.version == 6, address.packed, size, round(timeout_s * 1000)))
+
+
+@partial(delegate_with_record, is_slow=True)
+def _ping(record: bytes) -> float | None:
+    is_ipv6, packed, packet_bytes, timeout_ms = _REQUEST.unpack(record)
+    address = IPv6Address(packed) if is_ipv6 else IPv4Address(packed[:4])
     icmp, times_ms = _ICMP[address.version], list[float]()
-    payload_bytes = (packet_bytes or _SMALL_PACKET_BYTES) - icmp.ip_header_bytes - _HEADER.size
+    payload_bytes = packet_bytes - icmp.ip_header_bytes - _HEADER.size
     sent_at: dict[bytes, float] = {}  # by payload, which is random and so identifies the reply
     with suppress(OSError), _open_socket(icmp) as sock:
         sock.setsockopt(*icmp.do_not_fragment)
         sock.connect((str(address), 0))
         now = due = time.monotonic()
-        deadline = now + timeout_s
+        deadline = now + timeout_ms / 1000
         while now < deadline and len(times_ms) < 2:  # the first packet may have waited for the handshake
             with suppress(OSError):  # an ICMP error or this host's firewall; the next packet may fare better
                 if now >= due:
@@ -64,13 +81,19 @@ def measure_round_trip(
 
 def can_ping(address: Address) -> bool:
     """Return whether this process may send echo requests. If not, silence says nothing about `address`."""
-    try:
-        _open_socket(_ICMP[address.version]).close()
-    except OSError:
-        return False
-    return True
+    return address.version in _list_usable_versions()
 
 
+@delegate
+def _list_usable_versions() -> list[int]:
+    usable = []
+    for version, icmp in _ICMP.items():
+        with suppress(OSError), _open_socket(icmp):
+            usable.append(version)
+    return usable
+
+
+@delegate
 def describe_ping_ban() -> str:
     return f"group {os.getegid()} may not send pings here (see net.ipv4.ping_group_range)"
 

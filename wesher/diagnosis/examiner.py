@@ -218,7 +218,7 @@ class TunnelExaminer:
         return replace(tests, outer=outer, answers_echo=is_silent and measure_round_trip(gossip.ip) is not None)
 
     def _probe_contact(self, contact: Contact) -> ContactResult:
-        """Probe `contact` as the agent's user, taken to be the one that the control socket's file belongs to."""
+        """Probe `contact`. Root leaves that to the agent's user, taken to be the owner of the control socket."""
         own = self._status.node.gossip_addr
         settings = ProbeSettings(
             keys=(self._daemon.get(Key).cluster_key,),

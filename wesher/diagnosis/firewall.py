@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from wesher.host.programs import find_program, run_program
+from wesher.host.reader import delegate
 from wesher.host.release import is_in_container
 
 _FIREWALLD: Final = "/sys/fs/cgroup/system.slice/firewalld.service"
@@ -44,6 +45,7 @@ def suggest_firewall_commands(gossip: int, tunnels: int, is_ipv6: Callable[[], b
     return f"{commands}  # until the next boot, unless you add them to /etc/nftables.conf"
 
 
+@delegate
 def _find_input_chains() -> list[tuple[str, str]]:
     """Return the nftables input chains, such as ("inet", "filter input"), except those that belong to iptables. The
     list is empty if this user may not read them."""
@@ -59,6 +61,7 @@ def _find_input_chains() -> list[tuple[str, str]]:
     ]
 
 
+@delegate
 def _is_ufw_enabled() -> bool:
     try:
         with open(_UFW, encoding="utf-8", errors="replace") as file:

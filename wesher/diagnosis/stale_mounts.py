@@ -7,7 +7,7 @@ container mounts that.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -21,9 +21,15 @@ _CONTAINER_ID: Final = re.compile(rb"\b([0-9a-f]{12})[0-9a-f]{52}\b")
 """Docker, Podman and containerd all put the ID into the name of the container's cgroup, and accept its short form."""
 
 
-def find_stale_mounts(status: NodeStatus, interface: str) -> Iterator[Diagnosis]:
-    """Yield one fault for all containers that have a former hosts file as their /etc/hosts. As long as wesher itself
-    has that file, yield nothing, because the fix for that problem covers them."""
+def find_stale_mounts(status: NodeStatus, containers: Sequence[str]) -> Iterator[Diagnosis]:
+    """Yield one fault for all the `containers` from `list_stale_containers`. As long as wesher itself has the former
+    file, yield nothing, because the fix for that problem covers them."""
+    if containers and all(problem.fault is not Fault.HOSTS_REPLACED for problem in status.problems):
+        yield Fault.HOSTS_MOUNT_STALE(containers=" ".join(containers))
+
+
+def list_stale_containers(interface: str) -> list[str]:
+    """Return the IDs of the containers that have a former hosts file as their /etc/hosts."""
     # The kernel gives the mount's source relative to its file system, which may not be mounted at its root.
     mounts = [f"{path}//deleted /etc/hosts ".encode() for path in list_hosts_files(interface)]
     stale: set[str] = set()
@@ -33,5 +39,4 @@ def find_stale_mounts(status: NodeStatus, interface: str) -> Iterator[Diagnosis]
             table = Path(process.directory, "mountinfo").read_bytes() if ids else b""
             if any(mount in table for mount in mounts):
                 stale.add(ids[-1].decode("ascii"))  # the innermost, if containers are nested
-    if stale and all(problem.fault is not Fault.HOSTS_REPLACED for problem in status.problems):
-        yield Fault.HOSTS_MOUNT_STALE(containers=" ".join(sorted(stale)))
+    return sorted(stale)

@@ -1,6 +1,6 @@
 """`python -I -m wesher.diagnosis.unprivileged`: call a function in a process without privileges.
 
-Commands usually run as root, but what they read from the network may come from a stranger or a hostile node. Root
+Some commands run as root, but what they read from the network may come from a stranger or a hostile node. Root
 therefore has a child do it as the agent's user. The child trusts root, and gets the function and its arguments as a
 pickle. Root trusts nothing that comes back, and only reads typed values from it (bounded_json.py).
 

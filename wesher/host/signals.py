@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import signal
 from typing import Final
@@ -10,6 +11,8 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT,
 
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGUSR2)
 """What an engine sends to stop one of the images in dist/container. Their entry points block both."""
+
+_F_SETSIG: Final = 10  # Python has no name for it on every platform
 
 
 def obey_stop_signals(*, is_daemon: bool) -> None:
@@ -22,6 +25,14 @@ def obey_stop_signals(*, is_daemon: bool) -> None:
         for number in _STOP_SIGNALS:
             signal.signal(number, lambda received, _: os._exit(0 if is_daemon else 128 + received))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+
+
+def signal_when_pipe_closes(read_end: int, pid: int, number: int) -> None:
+    """Have the kernel send `pid` a signal when a byte arrives in the pipe, or its last write end closes. It does so
+    with the permissions that this process has now (F_SETOWN and F_SETSIG in fcntl(2))."""
+    fcntl.fcntl(read_end, fcntl.F_SETOWN, pid)
+    fcntl.fcntl(read_end, _F_SETSIG, number)
+    fcntl.fcntl(read_end, fcntl.F_SETFL, fcntl.fcntl(read_end, fcntl.F_GETFL) | os.O_ASYNC)
 
 
 def ignore_signals() -> None:

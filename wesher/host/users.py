@@ -18,7 +18,7 @@ from typing import Final
 
 import prctl
 
-from privhelper.sandbox import LIBC, check_libc_result, set_capabilities
+from privhelper.sandbox import LIBC, check_libc_result, drop_privileges, set_capabilities
 from wesher.options import DEFAULT_USERS
 
 MAX_ID: Final = 0xFFFFFFFE  # to setresuid(2), the next number means "unchanged"
@@ -30,6 +30,10 @@ SETUID: Final = 7  # CAP_SETUID
 SETPCAP: Final = 8  # CAP_SETPCAP
 
 _NOBODY: Final = 65534  # the kernel's overflow uid and gid, which need no entry in /etc/passwd
+
+READER_ID: Final = 65520
+"""The uid and gid of a reader (reader.py). Debian and systemd both leave it unassigned, so no other process can signal
+a reader, or be signalled or traced by one. Neither the agent's user nor `nobody` would ensure that."""
 
 # python-prctl has no ambient capabilities, no securebits for them, and no MDWE.
 _PR_SET_SECUREBITS: Final = 28
@@ -82,6 +86,28 @@ def drop_all_privileges() -> None:
     """Give up every capability for good, and become `nobody` if this is root. Raises OSError."""
     (Credentials(_NOBODY, _NOBODY) if os.getuid() == 0 else Credentials(os.getuid(), os.getgid())).assume()
     set_no_new_privs()
+
+
+def leave_root() -> None:
+    """Become the readers' user for good, without groups or capabilities, and keep other processes out of our memory.
+    Where root can't change its uid, as in some containers, it only gives up the rest. Raises OSError."""
+    prctl.set_dumpable(False)
+    if has_capability(SETPCAP):
+        _limit_bounding_set(())
+    uid, gid = _choose_reader_id("uid_map"), _choose_reader_id("gid_map")
+    if has_capability(SETGID):
+        with suppress(PermissionError):  # a user namespace can forbid it
+            os.setgroups([])
+        os.setresgid(gid, gid, gid)
+    if has_capability(SETUID):
+        os.setresuid(uid, uid, uid)
+    drop_privileges()
+
+
+def _choose_reader_id(map_name: str) -> int:
+    """Return READER_ID or, in a user namespace that lacks it, the nearest lower id."""
+    mapped = (min(READER_ID, ids[-1]) for ids in _read_mapped_ids(map_name) if ids[0] <= READER_ID)
+    return max(mapped, default=0)
 
 
 def has_capability(capability: int) -> bool:
@@ -200,8 +226,15 @@ def _look_up_users(text: str, names: Sequence[str]) -> list[Credentials]:
 
 def _is_uid_mapped(uid: int) -> bool:
     """Return whether this user namespace has the uid. An unprivileged container may map only a few thousand."""
-    with open("/proc/self/uid_map", encoding="ascii") as file:
-        return any(int(first) <= uid < int(first) + int(count) for first, _, count in map(str.split, file))
+    return any(uid in ids for ids in _read_mapped_ids("uid_map"))
+
+
+def _read_mapped_ids(map_name: str) -> list[range]:
+    try:
+        with open(f"/proc/self/{map_name}", encoding="ascii") as file:
+            return [range(int(first), int(first) + int(count)) for first, _, count in map(str.split, file)]
+    except FileNotFoundError:  # a kernel without user namespaces
+        return [range(MAX_ID + 1)]
 
 
 def _make_same_user_error(text: str) -> BadUsers:

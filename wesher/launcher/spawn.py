@@ -8,13 +8,12 @@ import signal
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from wesher.host.signals import signal_when_pipe_closes
 from wesher.host.users import close_fds_from
 from wesher.messages import UserError
 
 HANDLED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
 """The helper handles all of these (`privhelper.server.SIGNALS`). The agent leaves SIGUSR2 blocked."""
-
-_F_SETSIG: Final = 10
 
 
 class LaunchError(UserError):
@@ -82,11 +81,9 @@ def kill_when_pipe_closes(reader: int, pid: int) -> None:
     and the port. PR_SET_PDEATHSIG can't do that, because the kernel checks whether the dying process may send the
     signal.
 
-    Instead, the agent is made the owner of the read end (F_SETOWN and F_SETSIG in fcntl(2)), and only the helper has a
+    Instead, the agent is made the owner of the read end, and only the helper has a
     write end. The kernel signals the owner when a byte arrives or the last writer closes, with the permissions of the
     launcher, which was root. It remembers the process and not the number, so a reused pid is safe. The agent has
     neither end, so it can't prevent the signal.
     """
-    fcntl.fcntl(reader, fcntl.F_SETOWN, pid)
-    fcntl.fcntl(reader, _F_SETSIG, signal.SIGKILL)
-    fcntl.fcntl(reader, fcntl.F_SETFL, fcntl.fcntl(reader, fcntl.F_GETFL) | os.O_ASYNC)
+    signal_when_pipe_closes(reader, pid, signal.SIGKILL)

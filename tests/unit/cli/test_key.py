@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -175,7 +174,7 @@ def test_a_rotation_waits_only_for_a_limited_time(run: Run, daemon: Daemon, fiel
 
 def test_on_a_terminal_the_progress_is_one_line(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """It is drawn again only if it has changed. Later output begins on a new line."""
-    monkeypatch.setattr(terminal.os, "get_terminal_size", lambda: os.terminal_size((80, 24)))
+    monkeypatch.setattr(terminal, "_get_width", lambda: 80)
     texts = ["[1/3] have it, waiting for n2", "[1/3] have it, waiting for n2", "[3/3] have it"]
     terminal._show_progress(texts, is_terminal=True)
     assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, waiting for n2\r\x1b[K[3/3] have it\n"
@@ -183,7 +182,7 @@ def test_on_a_terminal_the_progress_is_one_line(capsys: pytest.CaptureFixture[st
 
 def test_on_a_narrow_terminal_the_progress_is_cut(capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
     """A longer line would need two rows, and the next one would replace only the second."""
-    monkeypatch.setattr(terminal.os, "get_terminal_size", lambda: os.terminal_size((20, 24)))
+    monkeypatch.setattr(terminal, "_get_width", lambda: 20)
     terminal._show_progress(["[1/3] have it, waiting for n2, n3"], is_terminal=True)
     assert capsys.readouterr().out == "\r\x1b[K[1/3] have it, wait\n"
 
