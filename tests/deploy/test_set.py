@@ -359,7 +359,7 @@ def test_a_refusal_or_a_full_disk_changes_nothing_and_a_broken_file_can_be_repai
     assert (machine.run_ok("sh", "-c", "cat /etc/default/*"), main_pid(machine, AGENT)) == ("# full\n", agent)
     machine.run_ok("umount", "/etc/default")
 
-    assert "warning: wesher.service logs: cannot serve metrics" in machine.run("wesher", "set", "metrics=[::1]:1").err
+    assert "cannot serve metrics at [::1]:1" in machine.run("wesher", "set", "metrics=[::1]:1").err
 
     machine.write(SETTINGS, "WESHER_CLUSTER_PORT=many\n")
     assert machine.run("systemctl", "restart", "wesher").status != 0

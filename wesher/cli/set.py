@@ -39,7 +39,8 @@ from wesher.settings.changes import (
 )
 from wesher.settings.clients import list_clients, list_tracked_clients
 from wesher.settings.file import SettingsFile
-from wesher.settings.service import GATEWAY_UNIT, list_units, read_messages, restart, undo_abandoned_trial
+from wesher.settings.journal import read_messages
+from wesher.settings.service import GATEWAY_UNIT, list_units, restart, undo_abandoned_trial
 from wesher.settings.trial import Trial, observe_baseline
 
 _note = partial(click.echo, err=True)
@@ -122,7 +123,7 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
         report(f"restarted {unit}.service" + (", and other nodes still answer" if is_tested else ""))
         for name in list_units(unit):  # a service carries on without its metrics, for example
             for warning in read_messages(name, "warning", began):
-                warn(f"{name} logs: {warning}")
+                warn(f"{name} has logged a warning: {warning}")
         if has_new_routes:  # the restart has set up forwarding, but only this shows the result and any warnings
             click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
     if "WESHER_ACCEPT_ROUTES" in changed:

@@ -5,7 +5,6 @@ Every start of the service imports this module, so keep its imports light.
 
 from __future__ import annotations
 
-import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -17,7 +16,7 @@ from wesher.host.programs import run_program
 from wesher.host.systemd import show_unit, systemctl
 from wesher.messages import CommandError
 from wesher.settings.file import SettingsFile
-from wesher.text import replace_unprintable
+from wesher.settings.journal import read_messages, refer_to_journal
 
 GATEWAY_UNIT: Final = "wesher-gateway.service"
 
@@ -57,15 +56,7 @@ def _show(unit: str) -> dict[str, str]:
 
 
 def _read_error(unit: str, since: float) -> str:
-    return next(iter(read_messages(unit, "error", since)), f"see `sudo journalctl -u {unit}`")
-
-
-def read_messages(unit: str, kind: str, since: float) -> list[str]:
-    """Return the errors or warnings that `unit` has printed while starting, since a Unix time. Their fixes are dropped,
-    because they are worded for a start by hand."""
-    run_program("journalctl", "--sync")
-    log = run_program("journalctl", "--quiet", "--output=cat", f"--since=@{since:.6f}", f"--unit={unit}").stdout
-    return [*map(replace_unprintable, re.findall(rf"^wesher: {kind}: (.*?)(?:; |$)", log, re.MULTILINE))]
+    return next(iter(read_messages(unit, "error", since)), refer_to_journal(unit))
 
 
 def start_guard(unit: str) -> None:
