@@ -140,6 +140,12 @@ def _list_cluster_keys(state: SavedState) -> tuple[bytes | None, ...]:
 
 def _read_state(path: str) -> SavedState | None:
     """Parse the file at `path`, or return None if there is none. Raise StateError."""
+    content = read_state_bytes(path)
+    return None if content is None else parse_state(content)
+
+
+def read_state_bytes(path: str) -> bytes | None:
+    """Return as much of the file as `parse_state` needs, or None if there is none. Raise StateError."""
     try:
         file = _open(path)
     except FileNotFoundError:
@@ -148,7 +154,7 @@ def _read_state(path: str) -> SavedState | None:
         raise StateError(f"cannot be opened: {explain_open_error(error, path)}") from None
     with file:
         try:
-            return parse_state(file.read(MAX_STATE_FILE_BYTES + 1))
+            return file.read(MAX_STATE_FILE_BYTES + 1)
         except OSError as error:
             raise StateError(f"cannot be read: {error.strerror}") from None
 
