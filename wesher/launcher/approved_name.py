@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import os
 
+import privhelper.signatures  # noqa: F401 - a reader may be unable to import it
 from nacl.bindings import crypto_scalarmult_base
 
-import privhelper.signatures  # noqa: F401 - a reader may be unable to import it
 from privhelper.addressing import Network
 from wesher.agent.state import read_state_bytes
 from wesher.host.reader import call_in_reader, delegate

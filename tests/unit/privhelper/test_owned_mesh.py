@@ -9,6 +9,7 @@ from dataclasses import fields, replace
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from tests.lab.helper_side import decode_request
 
 from privhelper.options import Pinned
 from privhelper.owner import PROOF, Proof
@@ -30,7 +31,6 @@ from tests.lab.helper_protocol import (
     build_set_requests,
     encode_request,
 )
-from tests.lab.helper_side import decode_request
 from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import (
     OK,

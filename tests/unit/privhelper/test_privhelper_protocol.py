@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from tests.lab.helper_side import decode_request, encode_reply
 
 from privhelper import protocol
 from privhelper.protocol import (
@@ -47,7 +48,6 @@ from tests.lab.helper_protocol import (
     decode_reply,
     encode_request,
 )
-from tests.lab.helper_side import decode_request, encode_reply
 from tests.unit.privhelper.strategies import keys, requests, sequences
 from wesher.host.wireguard import Backend
 from wesher.mesh.peer_status import PeerStatus

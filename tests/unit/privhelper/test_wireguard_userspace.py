@@ -18,12 +18,12 @@ from ipaddress import ip_address
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.lab.helper_side import encode_reply
 
 from privhelper import wireguard_userspace as userspace
 from privhelper.protocol import Op, Peer
 from privhelper.wireguard import UserspaceDevice
 from tests.lab.helper_protocol import OperationFailure, StatusPart, decode_reply
-from tests.lab.helper_side import encode_reply
 from tests.unit.privhelper.helper_with_fakes import PINNED
 from wesher.mesh.peer_status import PeerStatus
 
