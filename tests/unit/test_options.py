@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.options import AcceptedSubnet, Pinned
-from tests.lab.helper_protocol import Hello
+from privhelper.protocol import Op, Topic
 from tests.lab.owner import Owner
 from tests.unit.default_options import DEFAULTS
 from tests.unit.privhelper.helper_with_fakes import Helper
@@ -269,10 +269,9 @@ def test_a_given_address_needs_static_addresses(capsys: pytest.CaptureFixture[st
 
 
 @given(pinned)
-def test_all_pinned_options_fit_into_the_reply_to_hello(value: Pinned) -> None:
+def test_all_pinned_options_fit_into_the_greeting(value: Pinned) -> None:
     """So no option accepts a value that the protocol cannot send."""
-    reply = Helper(value).send(Hello("test"))
-    assert isinstance(reply, PinnedPolicy)
+    reply = PinnedPolicy.from_json(Helper(value).send(Op.READ, Topic.GREETING, 0))
     assert replace(value, hosts_file="") == Pinned(*(getattr(reply, field.name) for field in fields(Pinned)))
 
 

@@ -12,9 +12,9 @@ owners, which say whose keys count, and the known doors at which a node asks for
 `paths` chooses the path of each tunnel, judges whether a tunnel is silent, and plans and watches hole punching. Only
 unit tests judge its mutants, because the simulator takes seconds for each.
 
-`helper` protects the helper from an agent that an attacker controls. It has the valid requests, their order and the
-refusals of the policy. Only peers that the policy accepts may become active. No agent unblocks an address, and none
-gets a tunnel that an owner has not signed. In this set, the tables of a module are rules, too."""
+`helper` is the helper's first tier, which protects the host from a hostile agent, along with its lifetime and schedule.
+Only peers that the rules accept get a tunnel, no agent unblocks an address, and names are held.
+In this set, the tables of a module are rules, too."""
 
 from __future__ import annotations
 
@@ -23,12 +23,10 @@ from dataclasses import dataclass, field
 from enum import EnumMeta
 from typing import Final
 
-from privhelper.monitor import Phase
-
 from privhelper.lifetime import Cause
-from privhelper.protocol import Event, Flag, HostsResult, Op, ViolationCode
+from privhelper.names import Admission
+from privhelper.protocol import Event, Op, Topic
 from privhelper.rules import HostsVerdict, PeerVerdict
-from wesher.host.wireguard import Backend
 from wesher.mesh.cluster_keys import KeyRole
 from wesher.mesh.saved_state import LastState
 from wesher.mesh.traversal.attempts import RelayReason
@@ -227,40 +225,37 @@ SETS: Final = {
     "helper": Rules(
         modules={
             "privhelper.addressing": ALL,
-            "privhelper.certificates": ALL,
             "privhelper.lifetime": ALL,
+            "privhelper.mesh": ALL,
+            "privhelper.names": ALL,
+            "privhelper.owner": ALL,
+            "privhelper.peer_table": ALL,
             "privhelper.protocol": ALL,
-            "privhelper.policy": ALL,
-            "privhelper.monitor": ALL,
-            "privhelper.tunnels": ALL,
-            "privhelper.signatures": ALL,
+            "privhelper.rules": ALL,
+            "privhelper.schedule": ALL,
         },
-        enums=(Op, Flag, Event, ViolationCode, Backend, HostsResult, Phase, PeerVerdict, HostsVerdict, Cause),
+        enums=(Op, Topic, Event, PeerVerdict, HostsVerdict, Admission, Cause),
         tests=(
+            "tests/unit/privhelper/test_accepted_subnets.py",
             "tests/unit/privhelper/test_access.py",
             "tests/unit/privhelper/test_addressing.py",
+            "tests/unit/privhelper/test_blocked_addresses.py",
             "tests/unit/privhelper/test_certificates.py",
             "tests/unit/privhelper/test_lifetime.py",
-            "tests/unit/privhelper/test_privhelper_protocol.py",
-            "tests/unit/privhelper/test_policy.py",
-            "tests/unit/privhelper/test_monitor.py",
+            "tests/unit/privhelper/test_mesh.py",
+            "tests/unit/privhelper/test_names.py",
             "tests/unit/privhelper/test_owned_mesh.py",
-            "tests/unit/privhelper/test_signatures.py",
-            "tests/unit/privhelper/test_tokens.py",
-            "tests/unit/privhelper/test_tunnels.py",
+            "tests/unit/privhelper/test_record.py",
             "tests/unit/privhelper/test_relays.py",
-            "tests/unit/privhelper/test_blocked_addresses.py",
-            "tests/unit/privhelper/test_accepted_subnets.py",
+            "tests/unit/privhelper/test_requests.py",
+            "tests/unit/privhelper/test_rules.py",
+            "tests/unit/privhelper/test_schedule.py",
+            "tests/unit/privhelper/test_signatures.py",
             "tests/unit/launcher/wireguard/test_overlay_check.py",
         ),  # without test_against_a_model.py, because each rule should have a test that explains it
         tables=True,
         excuses={
-            "Monitor._encode_part: Flag.NONE -> Flag.REPLY": "every reply has this flag",
             "is_edge: 2 -> 3": "the size of a network is a power of two",
-            "Tunnels._converge: True -> False": "`strict` of zip: one list is made from the other",
-            "Tunnels._apply: self._on_device or {} -> self._on_device": "the device has been read if it was None",
-            "Tunnels._select_lines: * or *.name -> *(*)": "a peer without a name under the suffix never gets a line",
-            "Tunnels._select_lines: *.name -> not *.name": "a peer without a name under the suffix never gets a line",
         },
     ),
 }

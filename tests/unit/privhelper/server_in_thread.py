@@ -8,28 +8,22 @@ import select
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
+from unittest import mock
 
-from privhelper.lifetime import NEVER, TunnelsLost
-from privhelper.protocol import MAX_MESSAGE, Event, Peer, Violation
+from privhelper.lifetime import NEVER, Lifetime, TunnelsLost
+from privhelper.log import Log
+from privhelper.protocol import CHUNK_BYTES, LAYOUTS, REPLY, Event, Op, Peer, Topic, Violation
 from privhelper.server import SIGNALS, Server, catch_signals
 from privhelper.service_manager import ServiceManager
 from privhelper.wireguard import UserspaceDevice
-from tests.lab.helper_protocol import (
-    Hello,
-    Reply,
-    Request,
-    SetAddr,
-    SetPeers,
-    decode_reply,
-    encode_request,
-)
 from tests.lab.until import bound, until
-from tests.unit.privhelper.helper_with_fakes import PINNED, Helper
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from tests.unit.privhelper.helper_with_fakes import Helper
+from wesher.agent.tunnels.helper_client import encode_request
 
 SOON = 5.0
 """The seconds in which the server must have done what it does at once."""
@@ -43,7 +37,6 @@ class FakeChanges:
         self._reader.setblocking(False)
         self.gate = threading.Event()
         self.gate.set()
-        self.is_foreign = True
         self._count = 0
 
     def fileno(self) -> int:
@@ -57,7 +50,7 @@ class FakeChanges:
     def count(self) -> int:
         """Return how many changes other programs have made so far."""
         with suppress(BlockingIOError):
-            self._count += self.is_foreign * len(self._reader.recv(4096))
+            self._count += len(self._reader.recv(4096))
         assert self.gate.wait(bound(SOON))
         return self._count
 
@@ -91,43 +84,48 @@ class Manager:
         self._socket.close()
 
 
+class Reply(NamedTuple):
+    op: Op
+    errno: int = 0
+    result: bytes = b""
+
+
 class Agent:
     """The agent's end of a connection to the helper."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.socket = connection
         self.socket.settimeout(bound(SOON))
-        self._sequence = 0
 
-    def send(self, request: Request) -> None:
+    def send(self, op: Op, *fields: object) -> None:
         """Send a request, and do not wait for its reply."""
-        self._sequence += 1
-        self.socket.send(encode_request(self._sequence, request))
+        self.socket.send(encode_request(op, *fields))
 
     def read(self) -> Reply | Event | None:
         """Return the helper's next message, or None if the helper has disconnected."""
-        data = self.socket.recv(MAX_MESSAGE + 1)
-        return decode_reply(data)[1] if data else None
+        data = self.socket.recv(REPLY.size + CHUNK_BYTES)
+        if not data:
+            return None
+        _, subject, errno = REPLY.unpack_from(data)
+        return Reply(Op(subject), errno, data[REPLY.size :]) if subject in LAYOUTS else Event(subject)
 
-    def ask(self, request: Request) -> Reply:
+    def ask(self, op: Op, *fields: object) -> Reply:
         """Send a request and return its reply. Events that come before the reply are ignored."""
-        self.send(request)
+        self.send(op, *fields)
         while isinstance(message := self.read(), Event):
             pass
         assert message is not None, "the helper has disconnected"
         return message
 
-    def greet(self) -> PinnedPolicy:
-        """Send HELLO and return the policy."""
-        policy = self.ask(Hello("test"))
-        assert isinstance(policy, PinnedPolicy)
-        return policy
+    def count_peers(self) -> int:
+        return len(self.ask(Op.READ, Topic.PEERS, 0).result) // LAYOUTS[Op.SET_PEER].size
 
     def configure(self, *peers: Peer) -> Agent:
-        """Send HELLO, SET_ADDR and SET_PEERS."""
-        self.greet()
-        self.ask(SetAddr(0))
-        self.ask(SetPeers(peers))
+        """Send SET_ADDR, a SET_PEER for each peer, and WRITE_HOSTS."""
+        self.ask(Op.SET_ADDR, 0)
+        for peer in peers:
+            assert self.ask(Op.SET_PEER, peer) == Reply(Op.SET_PEER, result=b"\0")
+        self.ask(Op.WRITE_HOSTS)
         return self
 
     def has_no_message(self) -> bool:
@@ -154,41 +152,31 @@ class Serving:
         agent_uid: int | None = None,
         with_device: bool = False,
         has_successor: bool = False,
+        helper: Helper | None = None,
     ) -> None:
         self._restore = [(number, signal.getsignal(number)) for number in SIGNALS]
-        self.helper = Helper()
-        self.tunnels = self.helper.tunnels
+        self.helper = helper or Helper()
         self.changes = FakeChanges()
+        self.helper.link.notifications, self.helper.link.count_changes = self.changes, self.changes.count
         self._open: list[Any] = [self.changes]
-        self._notify = ServiceManager(manager.environment if manager is not None else {})
-        if self._notify._socket is not None:
-            self._open.append(self._notify._socket)
-        device: UserspaceDevice | None = None
+        notify = ServiceManager(manager.environment if manager is not None else {})
+        if notify._socket is not None:
+            self._open.append(notify._socket)
         if with_device:
             connection, self.wireguard = self._pair(socket.SOCK_STREAM)
-            device = UserspaceDevice(connection, PINNED)
+            self.helper.mesh.device = mock.Mock(UserspaceDevice, wraps=self.helper.device, socket=connection)
+        lifetime = Lifetime(time.monotonic(), linger, has_successor)
+        self.server = Server(self.helper.mesh, lifetime, notify, catch_signals(), Log())
         if linger is None:
-            ours, theirs = self._pair(socket.SOCK_SEQPACKET)
+            self.server.agent, theirs = self._pair(socket.SOCK_SEQPACKET)
             self.agent = Agent(theirs)
-            self.server = Server(self.tunnels, self._notify, catch_signals(), self.changes, device, agent=ours)  # type: ignore[arg-type]
         else:
-            listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self.server.listener = listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self.server.agent_uid = os.getuid() if agent_uid is None else agent_uid
             listener.bind("")
             listener.listen(4)
             self.address = listener.getsockname()
             self._open.append(listener)
-            uid = os.getuid() if agent_uid is None else agent_uid
-            self.server = Server(
-                self.tunnels,
-                self._notify,
-                catch_signals(),
-                self.changes,  # type: ignore[arg-type]
-                device,
-                listener=listener,
-                agent_uid=uid,
-                linger=linger,
-                has_successor=has_successor,
-            )
         self.status: int | None = None
         self.violation: str | None = None
         self.failure: BaseException | None = None
@@ -208,15 +196,15 @@ class Serving:
         try:
             self.server.run()
             self.status = self.server.lifetime.status
-        except Violation as violation:
-            self.violation = violation.code.value
-        except TunnelsLost as lost:
-            self.violation = str(lost)
+        except (Violation, TunnelsLost) as error:
+            self.violation = str(error)
         except BaseException as failure:  # `wait_for_end` raises it
             self.failure = failure
 
     def connect(self) -> Agent:
-        """Connect another agent."""
+        """Connect another agent, or return the launcher's."""
+        if self.server.listener is None:
+            return self.agent
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._open.append(connection)
         connection.connect(self.address)
@@ -227,7 +215,7 @@ class Serving:
         os.kill(os.getpid(), number)
 
     def wait_for_end(self) -> int | str:
-        """Wait for the server to end. Return its exit status, the violation code, or the text of TunnelsLost."""
+        """Wait for the server to end. Return its exit status or the text of its Violation or TunnelsLost."""
         self._thread.join(bound(SOON))
         assert not self._thread.is_alive(), "the server has not ended"
         if self.failure is not None:
@@ -235,10 +223,6 @@ class Serving:
         ended = self.violation if self.status is None else self.status
         assert ended is not None
         return ended
-
-    def get_due_time(self, what: str) -> float | None:
-        """Return when the server will call its method `what`, or None if it will not."""
-        return self.server._due.get(getattr(self.server, what))
 
     def is_waiting(self) -> bool:
         """Return whether the last agent has disconnected, and the server waits for the next one."""
@@ -257,13 +241,12 @@ class Serving:
         self.changes.gate.set()
         while self._thread.is_alive():
             self.server.lifetime = replace(self.server.lifetime, end_at=0.0)
-            self.changes.is_foreign = False
             self.changes.report()
             self._thread.join(0.05)
         os.close(signal.set_wakeup_fd(-1))
         for number, handler in self._restore:
             signal.signal(number, handler)
-        self._open += [self.server.signals, self.server._selector]
+        self._open += [self.server.signals]
         if self.server.agent is not None:
             self._open.append(self.server.agent)
         for source in self._open:

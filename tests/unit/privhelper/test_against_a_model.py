@@ -1,502 +1,452 @@
-"""The helper is compared with a simple model in random histories.
+"""The helper keeps its promises in random histories.
 
-The kernel can refuse any step, and other programs change this host. Agents come and go: with BYE, without BYE, or after
-a violation. The model has its own version of three rules: why a peer is refused, when each request may come, and which
-names get a line.
+An agent sends single requests in any order, about peers whose keys, names, addresses, endpoints and relays collide.
+Meanwhile the kernel refuses steps, time passes, other programs change the host, and the helper is restarted or killed.
+The promises are checked before every step in the kernel, so they also hold at any moment of a request.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
+import errno
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cache
 from ipaddress import ip_address, ip_network
+from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from privhelper.addressing import Address, derive
-from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer
-from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
-from tests.lab.helper_protocol import (
-    ActivePeers,
-    Bye,
-    ByeReply,
-    GetActivePeers,
-    Hello,
-    OperationFailure,
-    OwnAddress,
-    Request,
-    SetAddr,
-    SetPeers,
-    StagedPart,
-    Status,
-    StatusPart,
-    Verdicts,
-    WriteHosts,
-)
-from tests.unit.privhelper.helper_with_fakes import NET, OWN_KEY, PINNED, Helper, line
-from wesher.agent.tunnels.helper_client import PinnedPolicy
+from privhelper.protocol import LEARNED, Op, Peer
+from privhelper.rules import PeerVerdict, Surroundings
+from tests.contract.fakes import FakeDevice, FakeHosts, FakeMachine, Kernel
+from tests.lab.owner import Owner
+from tests.unit.privhelper.helper_with_fakes import DAY_S, LINGER_S, NET, OWNER, PINNED, TOKEN, Helper, line
+from wesher.options import parse_access_rules
 
-NODES = [*(f"node-{i}" for i in range(6)), "localhost", "git"]
-TAKEN = frozenset(("git",))
-"""The names that the operator uses at first. `localhost` is reserved on every host."""
-ADDRESSES = [derive(NET, name.encode(), attempt) for name in NODES for attempt in (0, 1)]
-LIMIT = 4
-INTRUDER = b"\x99" * 32
+LIMIT = 3
+NAMES = ["web-1", "web-2", "admin", "db", "WEB-1", "localhost"]
+KEYS = [bytes([number]) * 32 for number in range(1, 7)]
+OWN_ADDRESSES = [derive(NET, b"self", attempt) for attempt in (0, 1)]
+ADDRESSES = [*(derive(NET, name.encode(), 0) for name in NAMES[:4]), *OWN_ADDRESSES]
+PUBLIC = [ip_address("192.0.2.1"), ip_address("192.0.2.2")]
+OWNERS = [OWNER, Owner(b"\7" * 32)]
+
+OPEN = replace(PINNED, max_peers=LIMIT, static_addresses=True)
+OWNED = replace(OPEN, owners=(OWNER.public_key,), allow=parse_access_rules("web*:80,admin*:22"))
 
 
-def _peer(name: str, key: int, attempt: int, host: int) -> Peer:
-    """Return one of the peers that a name can have. They differ in key, overlay address and endpoint."""
-    return Peer(
-        (key * 16 + NODES.index(name)).to_bytes(32, "big"),
-        ip_address(0xC0000200 + host),
-        derive(NET, name.encode(), attempt),
-        name,
-    )
+@dataclass(frozen=True)
+class Claim:
+    """A peer, and how it got its certificate."""
+
+    peer: Peer
+    signer: Owner | None
+    has_token: bool
+
+    @property
+    def keys(self) -> set[bytes]:
+        return {self.peer.public_key, TOKEN.public_key} if self.has_token else {self.peer.public_key}
 
 
-UNUSUAL: list[Callable[[Peer], Peer]] = [
-    lambda peer: replace(peer, overlay_addr=ip_address("192.168.3.4")),
-    lambda peer: replace(peer, overlay_addr=peer.overlay_addr + 1),
-    lambda peer: replace(peer, endpoint=ip_address("127.0.0.1")),
-    lambda peer: replace(peer, endpoint=peer.overlay_addr),
-    lambda peer: replace(peer, endpoint=ADDRESSES[0]),  # the address of node-0, which may be a peer
-    lambda peer: replace(peer, endpoint=LEARNED),
-    lambda peer: replace(peer, relay_port=7946),
-    lambda peer: replace(peer, endpoint=derive(NET, b"self", 0)),
-    lambda peer: replace(peer, public_key=bytes(32)),
-    lambda peer: replace(peer, public_key=peer.public_key[:31] + b"\x80"),
-]
-peers = st.builds(_peer, st.sampled_from(NODES), st.integers(1, 2), st.integers(0, 1), st.integers(1, 3))
-relayed = st.builds(
-    lambda peer, relay: replace(peer, endpoint=relay, relay_port=7946), peers, st.sampled_from(ADDRESSES)
-)
-wanted_sets = st.lists(
-    peers | peers | relayed | st.builds(lambda peer, change: change(peer), peers, st.sampled_from(UNUSUAL)),
-    unique_by=(lambda p: p.name, lambda p: p.public_key, lambda p: p.overlay_addr),
-    max_size=2 * LIMIT,
-)
-endpoints = [ip_address(0xC0000200 + host) for host in (1, 2, 3)]
-surroundings = st.builds(
-    lambda covered, near, needed: Surroundings(
-        networks=tuple(map(ip_network, covered)),
-        lans=tuple(map(ip_network, near)),
-        needed=frozenset(needed),
-    ),
-    st.lists(st.sampled_from(ADDRESSES), max_size=2),
-    st.lists(st.sampled_from(ADDRESSES), max_size=2),
-    st.lists(st.sampled_from(ADDRESSES), max_size=1),
-)
-refused_endpoints = st.dictionaries(
-    st.sampled_from(endpoints),
-    st.sampled_from([PeerVerdict.ENDPOINT_LOCAL, PeerVerdict.ENDPOINT_TUNNELLED]),
-    max_size=2,
-)
-
-PHASES: dict[str, str] = {
-    "NEW": "Hello",
-    "GREETED": "GetActivePeers SetAddr Status Bye",
-    "ADDRESSED": "GetActivePeers SetAddr SetPeers Status Bye",
-    "STAGING": "SetPeers",
-    "CONFIGURED": "GetActivePeers SetAddr SetPeers WriteHosts Status Bye",
-    "ENDED": "",
-}
-"""The requests that may come in each phase."""
-REQUESTS: list[Request] = [
-    Hello("again"),
-    GetActivePeers(0),
-    SetAddr(1),
-    SetPeers(()),
-    SetPeers((_peer("node-5", 2, 1, 1),), True),
-    WriteHosts(),
-    Status(1),
-    Bye(),
-]
-A, B = _peer("node-1", 1, 0, 1), _peer("node-2", 1, 0, 1)
-VIOLATIONS: list[tuple[str, Request]] = [
-    ("duplicate_key", SetPeers((A, replace(B, public_key=A.public_key)))),
-    ("duplicate_address", SetPeers((A, replace(B, overlay_addr=A.overlay_addr)))),
-    ("duplicate_name", SetPeers((A, replace(B, name="NODE-1")))),
-    ("count", SetPeers(tuple(_peer(name, key, 0, 1) for name in NODES for key in (1, 2)), True)),
-    ("attempt", SetAddr(FIXED_ADDRESS)),  # none is pinned
-]
-"""Requests that no honest agent sends, each with the code of its violation."""
+@cache
+def make_certificate(plain: Peer, signer: Owner | None, has_token: bool) -> bytes:
+    return b"" if signer is None else signer.certify(plain, TOKEN if has_token else None, "web-").certificate
 
 
-def _add_unknown_peer(helper: Helper) -> None:
-    helper.device.peers[INTRUDER] = ip_address("192.0.2.99")
+@st.composite
+def claims(draw: st.DrawFn) -> Claim:
+    """Draw one of four honest nodes, of which up to three fields are changed."""
+    number = draw(st.integers(0, 3))
+    fields: dict[str, Any] = {"signer": OWNER, "has_token": number == 1, "endpoint": PUBLIC[0]}
+    fields |= {"public_key": KEYS[number], "overlay_addr": ADDRESSES[number], "name": NAMES[number]}
+    changes = [
+        *({"public_key": key} for key in KEYS),
+        *({"overlay_addr": address} for address in ADDRESSES),
+        *({"name": name} for name in NAMES),
+        *({"endpoint": endpoint} for endpoint in (*ADDRESSES, PUBLIC[1], LEARNED)),
+        *({"endpoint": relay, "relay_port": 7946} for relay in ADDRESSES[:4] * 2 + PUBLIC[:1]),
+        *({"signer": signer} for signer in (None, OWNERS[1])),
+        *({flag: True} for flag in ("has_token", "is_name_deferred", "is_reset", "keeps_endpoint") * 2),
+    ]
+    for change in draw(st.lists(st.sampled_from(changes), max_size=3)):
+        fields |= change
+    signer, has_token = fields.pop("signer"), fields.pop("has_token")
+    peer = Peer(**fields)
+    certificate = make_certificate(Peer(peer.public_key, LEARNED, peer.overlay_addr, peer.name), signer, has_token)
+    return Claim(replace(peer, certificate=certificate), signer, has_token)
 
 
-def _take_allowed_ips(helper: Helper) -> None:
-    for key in list(helper.device.peers)[:1]:
-        helper.device.take_addresses(key)
+class Killed(BaseException):
+    """The helper has received SIGKILL."""
 
 
-def _give_all_addresses_to_the_last_peer(helper: Helper) -> None:
-    helper.device.allowed |= dict.fromkeys(helper.device.allowed, next(reversed(helper.device.peers), INTRUDER))
-    if INTRUDER in helper.device.allowed.values():
-        _add_unknown_peer(helper)
+class WatchedKernel(Kernel):
+    """It calls `watch` before each step, and can let a single one go wrong."""
+
+    def __init__(self, watch: Callable[[str, object], None]) -> None:
+        super().__init__()
+        self.watch = watch
+        self.mishaps: dict[int, BaseException] = {}  # by the number of the step
+        self.count = 0
+
+    def step(self, verb: str, what: object) -> None:
+        self.watch(verb, what)
+        self.count += 1
+        if self.count in self.mishaps:
+            raise self.mishaps.pop(self.count)
+        super().step(verb, what)
 
 
-def _widen_allowed_ips(helper: Helper) -> None:
-    for key in list(helper.device.peers)[:1]:
-        helper.device.allowed[ip_network("192.168.0.0/16")] = key
+class LateFailingDevice(FakeDevice):
+    """A timeout can make a change fail although WireGuard has made it."""
+
+    last_set: dict[bytes, Peer]
+
+    def set_peer(self, peer: Peer, *args: Any, **options: Any) -> None:
+        super().set_peer(peer, *args, **options)
+        self.last_set[peer.public_key] = peer
+        self.kernel.step("answer", None)
 
 
-def _remove_peer(helper: Helper) -> None:
-    for key in list(helper.device.peers)[:1]:
-        del helper.device.peers[key]
-        helper.device.take_addresses(key)
+class LockableHosts(FakeHosts):
+    """Like the real file, it loses its stale lines even if the rest of a write fails."""
+
+    def write(self, names: Mapping[Address, str], *, at_exit: bool = False) -> None:
+        self.lines = tuple(one for one in self.lines if one in names.items())
+        super().write(names, at_exit=at_exit)
 
 
-def _change_link(helper: Helper) -> None:
-    helper.link.state = dict.fromkeys(helper.link.state, False)
+class Promises(RuleBasedStateMachine):
+    pinned = OPEN
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.kernel = WatchedKernel(lambda *_: None)
+        self.device = LateFailingDevice(self.kernel)
+        self.device.last_set = {}
+        self.helper = Helper(
+            self.pinned, machine=FakeMachine(self.kernel, self.device, hosts=LockableHosts(self.kernel))
+        )
+        self.link = self.helper.link
+        self.claim_of: dict[Peer, Claim] = {}
+        self.revoked: set[bytes] = set()
+        self.blocked: dict[Address, float] = {}  # the addresses that must be blocked, and when each was last in use
+        self.named: dict[tuple[Address, str], Claim] = {}  # the lines that must be in the hosts file
+        self.last_live: dict[tuple[Address, str], float] = {}
+        self.started_at = 0.0
+        self.are_blocks_flushed = False
+        self.kernel.watch = self._check_step
 
-def _take_address(helper: Helper) -> None:
-    helper.link.address = None
+    @initialize(wanted=st.lists(claims(), max_size=4))
+    def configure(self, wanted: list[Claim]) -> None:
+        self.set_address(0)
+        self.set_peers(wanted, writes_hosts=True)
 
+    @property
+    def peers(self) -> list[Peer]:
+        return list(self.helper.mesh.peers.by_key.values())
 
-def _flush_routes(helper: Helper) -> None:
-    helper.link.routes.clear()
+    # --- the promises
 
+    def _check_step(self, verb: str, what: object) -> None:
+        if verb in ("route", "assign") and not self.are_blocks_flushed:
+            assert what in self.link.blocked
+        self.an_address_is_blocked_while_it_is_routed_or_named()
+        self.a_name_never_points_to_another_node()
+        self.nobody_has_rights_that_their_name_does_not_give()
+        self.wireguard_has_no_peer_that_the_helper_cannot_revoke()
 
-FOREIGN: list[Callable[[Helper], None]] = [
-    _change_link,
-    _take_address,
-    _flush_routes,
-    _add_unknown_peer,
-    _remove_peer,
-    _take_allowed_ips,
-    _give_all_addresses_to_the_last_peer,
-    _widen_allowed_ips,
-]
+    @invariant()
+    def an_address_is_blocked_while_it_is_routed_or_named(self) -> None:
+        named = {address for address, _ in self.helper.lines}
+        assert self.are_blocks_flushed or {*self.link.routes, *self.device.allowed, *named} <= self.link.blocked
 
+    @invariant()
+    def a_name_never_points_to_another_node(self) -> None:
+        for address, name in self.helper.lines:
+            assert name != "localhost"
+            assert address != self.link.address
+            assert address not in self.device.allowed or self.device.last_set[self.device.allowed[address]].name == name
 
-class AgainstAModel(RuleBasedStateMachine):
-    """The model knows the list of the active peers. If a failure has left them unknown, the list is None.
+    @invariant()
+    def nobody_has_rights_that_their_name_does_not_give(self) -> None:
+        access = self.helper.machine.access
+        if access is not None:
+            assert not (access.is_deleted and self.device.peers)
+            for address, key in self.device.allowed.items():
+                name = self.device.last_set[key].name.lower()
+                assert all(name.startswith(pattern[:-1]) for pattern, has in access.sets.items() if address in has)
 
-    `broken`: the kernel may refuse steps. `disturbed`: another program has changed something, or a new network covers a
-    peer, and no repair has followed yet.
-    """
+    @invariant()
+    def wireguard_has_no_peer_that_the_helper_cannot_revoke(self) -> None:
+        assert self.device.peers.keys() <= {*self.helper.mesh.peers.by_key, *self.helper.mesh.unconfirmed}
 
-    @initialize()
-    def start(self) -> None:
-        """Start with an agent that has sent HELLO and has an address."""
-        self.helper = Helper(replace(PINNED, max_peers=LIMIT))
-        self.helper.hosts.taken = TAKEN
-        self.helper.addressed()
-        self.broken = self.disturbed = False
-        self.ever_wanted: set[Peer] = set()
-        self.own: Address = derive(NET, b"self", 0)
-        self._begin()
+    @invariant()
+    def peers_are_distinct_and_within_the_limit(self) -> None:
+        assert len(self.peers) <= LIMIT
+        assert len(self.peers) == len({p.name.lower() for p in self.peers}) == len({p.overlay_addr for p in self.peers})
 
-    def _begin(self) -> None:
-        self.active: list[Peer] | None = []
-        self.wanted: list[Peer] = []
-        self.names: list[Peer] | None = []
-        self._copy_closed_addresses()
+    @invariant()
+    def relays_form_no_loop(self) -> None:
+        holders = {peer.overlay_addr: peer for peer in self.peers}
+        for peer in self.peers:
+            if relay := holders.get(peer.endpoint):
+                assert peer.relay_port
+                assert not relay.relay_port
+                assert relay.endpoint not in (LEARNED, *holders)
+            assert not peer.relay_port or peer.endpoint in self.helper.mesh.blocked
 
-    def _copy_closed_addresses(self) -> None:
-        """Copy the closed addresses from the helper, because test_blocked_addresses.py tests them."""
-        self.closed = set(self.helper.link.blocked)
+    @invariant()
+    def addresses_and_names_stay_until_there_is_a_reason(self) -> None:
+        assert self.are_blocks_flushed or self.blocked.keys() <= self.link.blocked
+        assert self.named.keys() <= self.helper.lines
 
-    def _phase(self) -> str:
-        return self.helper.monitor.phase.name
+    # --- what the model expects
+
+    def _is_admitted(self, claim: Claim) -> bool:
+        peer, owners = claim.peer, self.helper.pinned.owners
+        if not owners:
+            return True
+        fits_token = peer.name.startswith("web-") and peer.overlay_addr == derive(NET, peer.name.encode(), 0)
+        is_signed = claim.signer is not None and claim.signer.public_key in owners
+        return is_signed and (fits_token or not claim.has_token) and not claim.keys & self.revoked
+
+    def _is_covered(self, address: Address) -> bool:
+        return any(address in network for network in self.link.around.networks)
+
+    def _may_stay(self, claim: Claim) -> bool:
+        peer, own = claim.peer, self.helper.mesh.address
+        relay = next((other for other in self.peers if other.overlay_addr == peer.endpoint), None)
+        has_relay = relay is not None and not relay.relay_port and relay.endpoint != LEARNED
+        return (
+            self._is_admitted(claim)
+            and own not in (peer.overlay_addr, peer.endpoint)
+            and peer.endpoint != peer.overlay_addr
+            and not self._is_covered(peer.overlay_addr)
+            and peer.overlay_addr not in self.link.around.needed
+            and (has_relay if peer.relay_port else relay is None and peer.endpoint not in self.link.refused)
+        )
+
+    def _has_room(self, peer: Peer) -> bool:
+        def is_replaced(other: Peer) -> bool:
+            is_captured = other.endpoint == peer.overlay_addr and (
+                not other.relay_port or peer.relay_port or peer.endpoint == LEARNED
+            )
+            same = other.public_key == peer.public_key, other.overlay_addr == peer.overlay_addr
+            return any(same) or other.name.lower() == peer.name.lower() or bool(is_captured)
+
+        return sum(not is_replaced(other) for other in self.peers) < LIMIT
+
+    def _excuse_names(self, is_excused: Callable[[Claim], object]) -> None:
+        self.named = {one: claim for one, claim in self.named.items() if not is_excused(claim)}
+
+    @contextmanager
+    def _act(self) -> Iterator[None]:
+        """Let the helper do something, which may fail or get it killed. Then excuse what may have expired."""
+        mesh, now, entries = self.helper.mesh, self.helper.now, set(self.helper.mesh.names.entries)
+        self._note_use()
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in (errno.EIO, errno.EADDRNOTAVAIL, errno.EBADMSG):
+                raise
+        except Killed:
+            self._start()
+        live = set(mesh.peers.by_address)
+        if len({*entries, *mesh.names.entries} - live) > LIMIT:
+            self._excuse_names(lambda claim: claim.peer.overlay_addr not in live)
+        self._excuse_names(lambda claim: self._is_covered(claim.peer.overlay_addr))
+        self._excuse_names(lambda claim: now - self.last_live[line(claim.peer)] > self._get_hold_s(claim))
+        self.blocked = {ip: at for ip, at in self.blocked.items() if now - at <= 3 * DAY_S and not self._is_covered(ip)}
+        self._note_use()
+
+    def _note_use(self) -> None:
+        own = self.helper.mesh.address
+        self.last_live |= dict.fromkeys(map(line, self.peers), self.helper.now)
+        in_use = [peer.overlay_addr for peer in self.peers] + [own] * (own is not None)
+        self.blocked |= dict.fromkeys(in_use, self.helper.now)
+
+    def _get_hold_s(self, claim: Claim) -> float:
+        return 600.0 if claim.has_token and self.pinned.owners else 3 * DAY_S
+
+    def _start(self, owner: Owner | None = None) -> None:
+        pinned = self.helper.pinned
+        if self.are_blocks_flushed:  # what hasn't reached the record is lost
+            self.blocked.clear()
+        if len(self.helper.machine.names_record) > LIMIT:
+            self.named.clear()
+        self.helper.start(replace(pinned, owners=(owner.public_key,)) if owner and pinned.owners else pinned)
+        self.started_at = self.helper.now
+
+    def _check_written_names(self) -> None:
+        live = set(map(line, self.peers))
+        assert len(self.helper.lines - live) <= LIMIT
+        assert len(self.helper.lines) == len({name.lower() for _, name in self.helper.lines})
+        assert not {name.lower() for _, name in self.helper.lines} & self.helper.hosts.taken
+        assert not any(self._is_covered(address) for address, _ in self.helper.lines - live)
+        self.named |= {line(peer): self.claim_of[peer] for peer in self.peers if line(peer) in self.helper.lines}
+        self._excuse_names(lambda claim: claim.keys & self.revoked)
 
     # --- requests
 
-    @precondition(lambda self: self._phase() in ("ADDRESSED", "CONFIGURED"))
-    @rule(wanted=wanted_sets, cuts=st.lists(st.integers(0, 8), max_size=2))
-    def set_peers(self, wanted: list[Peer], cuts: list[int]) -> None:
-        """Send a wanted set in up to three parts."""
-        self.ever_wanted.update(wanted)
-        start = 0
-        for cut in sorted(cuts):
-            if start < cut < len(wanted):
-                assert StagedPart() == self.helper.send(SetPeers(tuple(wanted[start:cut]), True))
-                start = cut
-        self._copy_closed_addresses()
-        reply = self.helper.send(SetPeers(tuple(wanted[start:])))
-        self.wanted = wanted
-        if isinstance(reply, OperationFailure):
-            assert self.broken or self.disturbed
-            self.active = self.names = None
-            return
-        assert isinstance(reply, Verdicts)
-        verdicts = [PeerVerdict(verdict) for verdict, _ in reply.verdicts]
-        if self.active is None:  # the peers that were active and keep their places are unknown
-            self.active = [p for p, v in zip(wanted, verdicts, strict=True) if v is not PeerVerdict.TOO_MANY]
-        assert self._expected(wanted, self.active) == verdicts
-        self.active = [p for p, verdict in zip(wanted, verdicts, strict=True) if verdict is PeerVerdict.ACCEPTED]
-        names = [self._name(p, verdict) for p, verdict in zip(wanted, verdicts, strict=True)]
-        assert names == [HostsVerdict(verdict) for _, verdict in reply.verdicts]
-        if self.names is None and HostsVerdict.UNREADABLE in names:
-            return  # the lines that stay are unknown
-        kept = {line(p) for p in self.names or ()}  # while the file cannot be read, no line is added
-        self.names = [
-            p
-            for p, verdict in zip(wanted, names, strict=True)
-            if verdict is HostsVerdict.ACCEPTED or (verdict is HostsVerdict.UNREADABLE and line(p) in kept)
-        ]
+    @rule(attempt=st.integers(0, 1))
+    def set_address(self, attempt: int) -> None:
+        """This is a way to take a name's address, but not an approved node's."""
+        is_approved = bool(self.pinned.owners)
+        self._excuse_names(lambda c: c.peer.overlay_addr == OWN_ADDRESSES[attempt] and (c.has_token or not is_approved))
+        with self._act():
+            assert self.helper.send(Op.SET_ADDR, attempt) == OWN_ADDRESSES[attempt].packed == self.link.address.packed
 
-    def _expected(self, wanted: list[Peer], active: list[Peer]) -> list[PeerVerdict]:
-        """Return the expected peer verdicts. A peer without a reason against it gets a place while there is one, active
-        peers first. The overlay address of a peer with a place can only be the endpoint of a relay, which is public."""
-        keys = {p.public_key for p in active}
-        free = [p for p in wanted if self._get_reason_against(p) is None]
-        placed = sorted(free, key=lambda p: p.public_key not in keys)[:LIMIT]
-        overlay = {p.overlay_addr: p for p in placed}
-        found = []
-        for p in wanted:
-            if p in placed:
-                relay = overlay.get(p.endpoint)
-                is_public = relay and relay.endpoint not in {LEARNED, *overlay} and not relay.relay_port
-                is_wrong = not is_public if p.relay_port else relay
-                found.append(PeerVerdict.ENDPOINT_OVERLAY if is_wrong else PeerVerdict.ACCEPTED)
-            else:
-                found.append(self._get_reason_against(p) or PeerVerdict.TOO_MANY)
-        return found
+    @precondition(lambda self: self.helper.mesh.address is not None)
+    @rule(wanted=st.lists(claims(), min_size=1, max_size=4), writes_hosts=st.booleans())
+    def set_peers(self, wanted: list[Claim], writes_hosts: bool) -> None:
+        for claim in wanted:
+            if self.helper.mesh.address is not None:
+                self._set_peer(claim)
+                self.relays_form_no_loop()
+        if writes_hosts:
+            self.write_hosts()
 
-    def _get_reason_against(self, peer: Peer) -> PeerVerdict | None:
-        """Return the first reason against a single peer, in the order in which the helper reports reasons."""
-        around = self.helper.link.around
-        reasons = {
-            PeerVerdict.ENDPOINT_CLASS: peer.endpoint.is_loopback,
-            PeerVerdict.OUTSIDE_NET: str(peer.overlay_addr).split(".")[0] != "10",
-            PeerVerdict.OWN_ADDRESS: peer.overlay_addr == self.own,
-            PeerVerdict.NOT_DERIVED: peer.overlay_addr not in ADDRESSES,
-            PeerVerdict.LOCAL_NETWORK: any(peer.overlay_addr in net for net in around.networks)
-            or peer.overlay_addr in around.needed,
-            PeerVerdict.ENDPOINT_OVERLAY: peer.endpoint == self.own,
-            PeerVerdict.ENDPOINT_LOCAL: self._refused(peer) is PeerVerdict.ENDPOINT_LOCAL,
-            PeerVerdict.ENDPOINT_TUNNELLED: self._refused(peer) is PeerVerdict.ENDPOINT_TUNNELLED,
-            PeerVerdict.OWN_KEY: peer.public_key == OWN_KEY,
-            PeerVerdict.WEAK_KEY: peer.public_key[31] >= 0x80 or not any(peer.public_key),
-        }
-        is_near = peer.overlay_addr not in self.closed and any(peer.overlay_addr in net for net in around.lans)
-        last = PeerVerdict.LOCAL_NETWORK if is_near else None
-        return next((reason for reason, applies in reasons.items() if applies), last)
+    def _set_peer(self, claim: Claim) -> None:
+        if not self.pinned.owners:
+            claim = Claim(replace(claim.peer, certificate=b""), None, has_token=False)
+        peer = claim.peer
+        is_acceptable = self._may_stay(claim) and self._has_room(peer)
+        if is_acceptable:
+            self.claim_of[peer] = claim
+            self._excuse_names(
+                lambda other: (
+                    (other.peer.overlay_addr == peer.overlay_addr or other.peer.name.lower() == peer.name.lower())
+                    and (line(other.peer), other.keys) != (line(peer), claim.keys)
+                )
+            )
+        with self._act():
+            assert (self.helper.set(peer) is PeerVerdict.ACCEPTED) is is_acceptable
+            assert (peer.public_key in self.device.peers) is is_acceptable
+            if is_acceptable:
+                assert self.device.allowed[peer.overlay_addr] == peer.public_key
+                assert peer.overlay_addr in self.link.routes
 
-    def _refused(self, peer: Peer) -> PeerVerdict | None:
-        return self.helper.link.refused.get(peer.endpoint)
+    @rule(key=st.sampled_from(KEYS), is_forgotten=st.booleans())
+    def drop_peer(self, key: bytes, is_forgotten: bool) -> None:
+        self._excuse_names(lambda claim: is_forgotten and not self.pinned.owners and key in claim.keys)
+        with self._act():
+            self.helper.send(Op.DROP_PEER, key, is_forgotten)
+            assert key not in self.device.peers
 
-    def _name(self, peer: Peer, verdict: PeerVerdict) -> HostsVerdict:
-        reasons = {
-            HostsVerdict.NO_PEER: verdict is not PeerVerdict.ACCEPTED,
-            HostsVerdict.UNREADABLE: self.helper.hosts.unreadable,
-            HostsVerdict.RESERVED: peer.name == "localhost",
-            HostsVerdict.TAKEN: peer.name in self.helper.hosts.taken,
-        }
-        return next((reason for reason, applies in reasons.items() if applies), HostsVerdict.ACCEPTED)
-
-    @precondition(lambda self: self._phase() in ("GREETED", "ADDRESSED", "CONFIGURED"))
-    @rule(attempt=st.integers(0, 15))
-    def ask_for_another_address(self, attempt: int) -> None:
-        """Ask for one of this node's sixteen addresses."""
-        self._set_addr(attempt)
-
-    def _set_addr(self, attempt: int) -> None:
-        reply = self.helper.send(SetAddr(attempt))
-        if isinstance(reply, OwnAddress):
-            assert derive(NET, b"self", attempt) == reply.address
-            self.own = reply.address
-        else:
-            assert self.broken or self.disturbed
-
-    @precondition(lambda self: self.active is not None and self._phase() in ("GREETED", "ADDRESSED", "CONFIGURED"))
-    @rule()
-    def ask_for_active_peers(self) -> None:
-        """Ask for the active peers, as a restarted agent does."""
-        reply = self.helper.send(GetActivePeers(0))
-        assert isinstance(reply, ActivePeers)
-        assert self.active is not None
-        assert len(self.active) == len(reply.peers)
-        assert set(self.active) == set(reply.peers)
-
-    @precondition(lambda self: self._phase() == "CONFIGURED")
     @rule()
     def write_hosts(self) -> None:
-        """Write the names of the last set."""
-        reply = self.helper.send(WriteHosts())
-        if isinstance(reply, OperationFailure):
-            assert self.broken
-        elif self.names is not None:
-            assert tuple(map(line, self.names)) == self.helper.hosts.lines
+        with self._act():
+            self.helper.send(Op.WRITE_HOSTS)
+            assert self.device.peers.keys() <= {peer.public_key for peer in self.peers}
+            self._check_written_names()
 
-    @precondition(lambda self: self._phase() in ("GREETED", "ADDRESSED", "CONFIGURED"))
-    @rule()
-    def status(self) -> None:
-        """Ask for the status of the peers."""
-        reply = self.helper.send(Status(0))
-        assert self.broken or isinstance(reply, StatusPart)
+    @precondition(lambda self: self.pinned.owners)
+    @rule(key=st.sampled_from([*KEYS, TOKEN.public_key]), signer=st.sampled_from(OWNERS))
+    def revoke(self, key: bytes, signer: Owner) -> None:
+        is_new = signer.public_key in self.helper.pinned.owners and key not in self.revoked
+        if is_new:
+            self.revoked.add(key)
+            self._excuse_names(lambda claim: key in claim.keys)
+        with self._act():
+            self.helper.send(Op.REVOKE, key, signer.revoke(key).signature)
+            assert not (is_new and any(key in self.claim_of[self.device.last_set[k]].keys for k in self.device.peers))
 
-    # --- agents
+    # --- the helper's own doings
 
-    @rule(request=st.sampled_from(REQUESTS))
-    def send_a_request_in_the_wrong_phase(self, request: Request) -> None:
-        """Commit a violation of order. The helper changes nothing."""
-        if type(request).__name__ not in PHASES[self._phase()].split():
-            self._check_violation("order", request)
+    @rule(seconds=st.sampled_from([0.0, 0.0, 30.0, 400.0, 2 * DAY_S]))
+    def check(self, seconds: float) -> None:
+        """Afterwards, WireGuard has only what the rules allow, except for peers that may yet be confirmed."""
+        self.helper.now += seconds
+        with self._act():
+            self.helper.check()
+            self.are_blocks_flushed &= not all(address in self.link.blocked for address, _ in self.helper.lines)
+            assert all(self._may_stay(self.claim_of[peer]) for peer in self.peers)
+            assert self.link.routes >= {peer.overlay_addr for peer in self.peers}
+            if self.helper.now >= self.started_at + LINGER_S + 30:
+                assert self.device.peers.keys() <= {peer.public_key for peer in self.peers}
+            if not self.helper.mesh.unconfirmed:
+                assert self.link.routes == {peer.overlay_addr for peer in self.peers}
 
-    @precondition(lambda self: self._phase() in ("ADDRESSED", "CONFIGURED"))
-    @rule(violation=st.sampled_from(VIOLATIONS), staged=st.booleans())
-    def commit_a_violation(self, violation: tuple[str, Request], staged: bool) -> None:
-        """Send a request that no honest agent sends. The helper carries out no part of it."""
-        if staged and isinstance(violation[1], SetPeers):
-            assert StagedPart() == self.helper.send(SetPeers((_peer("node-5", 1, 0, 1),), True))
-        self._check_violation(*violation)
-
-    def _check_violation(self, code: str, request: Request) -> None:
-        """Check that the request is a violation that changes nothing. Then the server takes everything down, and
-        another one starts."""
-        self.helper.kernel.forget()
-        assert code == self.helper.violation(request)
-        assert [] == self.helper.pop_steps()
-        self.helper.kernel.recover()
-        self.helper.tunnels.take_down()
-        assert self.helper.is_down()
-        self.start()
-
-    @precondition(lambda self: self._phase() in ("ADDRESSED", "CONFIGURED"))
-    @rule(part=wanted_sets.filter(bool))
-    def disconnect_between_two_parts(self, part: list[Peer]) -> None:
-        """Disconnect the agent after the first part of a set. The helper forgets this part."""
-        assert StagedPart() == self.helper.send(SetPeers(tuple(part), True))
-        self.disconnect()
-
-    @rule()
-    def disconnect(self) -> None:
-        """Disconnect the agent without BYE. The next agent finds everything unchanged."""
-        self.helper.next_agent()
-        self._connect()
-
-    def _connect(self) -> None:
-        """Connect the next agent, and ask for an address of this node."""
-        reply = self.helper.send(Hello("test"))
-        assert isinstance(reply, PinnedPolicy)
-        if self.active is not None:
-            assert len(self.active) == reply.active_peer_count
-        self._set_addr(0)
-
-    @precondition(lambda self: self._phase() in ("GREETED", "ADDRESSED", "CONFIGURED"))
-    @rule()
-    def end_with_bye(self) -> None:
-        """Send BYE, which takes everything down in every state. This helper ends, and another one starts."""
-        reply = self.helper.send(Bye())
-        if isinstance(reply, OperationFailure):
-            assert self.broken
-            assert self.helper.tunnels.failures
-        else:
-            assert ByeReply() == reply
-            assert self.helper.is_down()
-        self.start()
+    @rule(
+        how=st.sampled_from(["handover", "kill", "power cut", "BYE", "service's stop", "stop by hand"]),
+        owner=st.sampled_from([OWNER, OWNER, *OWNERS]),
+    )
+    def restart(self, how: str, owner: Owner) -> None:
+        mesh = self.helper.mesh
+        with self._act():
+            if how == "handover":
+                mesh.save()
+            elif how == "BYE":
+                self.helper.send(Op.BYE)
+            elif how == "stop by hand":
+                self.named, self.blocked = {}, {}
+                self.helper.stop(is_service=False)
+            elif how == "service's stop":
+                self.helper.stop(is_service=True)
+                assert len(self.helper.lines) <= 2 * LIMIT
+        if how == "stop by hand":
+            self.blocked.clear()
+        if how == "power cut":
+            self.link.lose()
+            self.link.blocked.clear()
+            self.blocked.clear()
+        self._start(owner)
+        self.check(0.0)
+        self.set_address(0)
 
     # --- the host
 
-    @precondition(lambda self: not self.broken)
-    @rule(steps=st.integers(0, 12))
-    def let_the_kernel_refuse_steps(self, steps: int) -> None:
-        """Let the kernel refuse all steps after the next `steps`."""
-        self.helper.kernel.fail_in(steps)
-        self.broken = True
+    @rule(after=st.integers(1, 8), how=st.sampled_from(["once", "once", "twice", "kill"]))
+    def let_a_step_go_wrong(self, after: int, how: str) -> None:
+        for number in range(self.kernel.count + after, self.kernel.count + after + 1 + (how == "twice")):
+            self.kernel.mishaps[number] = Killed() if how == "kill" else OSError(errno.EIO, "the kernel says no")
 
-    @precondition(lambda self: self.broken)
-    @rule()
-    def let_the_kernel_accept_steps(self) -> None:
-        """Let the kernel accept all steps again."""
-        self.helper.kernel.recover()
-        self.broken = False
-
-    @rule(change=st.sampled_from(FOREIGN))
-    def change_something_from_outside(self, change: Callable[[Helper], None]) -> None:
-        """Let another program change the link, its address, its routes or its peers."""
-        change(self.helper)
-        self.disturbed = True
-
-    @rule(around=surroundings, refused=refused_endpoints)
-    def change_networks(self, around: Surroundings, refused: dict[Address, PeerVerdict]) -> None:
-        """Let local networks, addresses and routes of this host come and go."""
-        self.helper.link.around, self.helper.link.refused = around, refused
-
-    @rule(unreadable=st.booleans(), taken=st.sets(st.sampled_from(NODES), max_size=2))
-    def change_the_hosts_file(self, unreadable: bool, taken: set[str]) -> None:
-        """Make the file unreadable for a while, or let the operator use other names."""
-        self.helper.hosts.unreadable = unreadable
-        self.helper.hosts.taken = frozenset(taken)
-
-    @rule(is_kernel_fixed=st.booleans())
-    def repair(self, is_kernel_fixed: bool) -> None:
-        """Run a check. Afterwards everything is correct, and a second check finds nothing."""
-        if is_kernel_fixed:
-            self.let_the_kernel_accept_steps()
-        tunnels = self.helper.tunnels
-        self._copy_closed_addresses()
-        try:
-            found = tunnels.check()
-        except OSError:
-            assert self.broken
-            self.active = self.names = None
-            return
-        self.disturbed = not tunnels._has_set  # until the first set, peers can be those of the last helper
-        if self.active is None:
-            assert set(tunnels.active_peers) <= set(self.wanted)
-            assert not any(map(self._get_reason_against, tunnels.active_peers))
-            self.active = tunnels.active_peers
+    @rule(what=st.sampled_from(["routes", "blocks", "peers"]))
+    def flush(self, what: str) -> None:
+        if what == "routes":
+            self.link.routes.clear()
+        elif what == "blocks":
+            self.link.blocked.clear()
+            self.are_blocks_flushed = True
         else:
-            verdicts = self._expected(self.wanted, self.active)
-            before, self.active = self.active, []
-            for p, verdict in zip(self.wanted, verdicts, strict=True):
-                self.active += [p] * (verdict is PeerVerdict.ACCEPTED)
-            assert set(self.active) == set(tunnels.active_peers)
-            assert bool(set(self.active) - set(before)) == ("peers accepted again" in found)
-            assert bool(set(before) - set(self.active)) == ("peers now refused" in found)
-        assert self.helper.is_link_intact()
-        assert set(self.helper.hosts.lines) <= {line(p) for p in self.active}
-        if self.names is not None:
-            judged = [(p, self._name(p, PeerVerdict.ACCEPTED)) for p in self.active]
-            self.names = [
-                p
-                for p, verdict in judged
-                if verdict is HostsVerdict.ACCEPTED or (verdict is HostsVerdict.UNREADABLE and p in self.names)
-            ]
-        if not self.broken:
-            self._check_again()
+            self.device.peers.clear()
+            self.device.allowed.clear()
 
-    def _check_again(self) -> None:
-        """Check that a second check finds nothing. But a peer that lost its place because of its endpoint may have left
-        it to another peer."""
-        assert self.active is not None
-        if len(self.active) == LIMIT or len(self.wanted) <= LIMIT:
-            assert [] == self.helper.tunnels.check()
-
-    @invariant()
-    def the_kernel_has_only_wanted_peers_and_routes(self) -> None:
-        """Every tunnel and every route was wanted at some time. Without failures, they are exactly those of the active
-        peers."""
-        if not hasattr(self, "helper") or self.disturbed:
-            return
-        endpoints = {(p.public_key, None if p.endpoint == LEARNED else p.endpoint) for p in self.ever_wanted}
-        assert self.helper.device.peers.items() <= endpoints
-        addresses = {(p.public_key, p.overlay_addr) for p in self.ever_wanted}
-        assert {(key, address) for key, (_, address) in self.helper.device_peers.items()} <= addresses
-        assert self.helper.link.routes <= {p.overlay_addr for p in self.ever_wanted}
-        assert self.helper.link.routes <= self.helper.link.blocked_in_kernel.keys()
-        if self.active is not None:
-            assert self.helper.has(self.active)
-            relays = {p.endpoint for p in self.ever_wanted if p.relay_port}  # WireGuard may still send to these
-            assert len(self.helper.link.blocked_in_kernel.keys() - relays) <= 2 * LIMIT
+    @rule(
+        covered=st.sets(st.sampled_from(ADDRESSES[:4]), max_size=1),
+        needed=st.frozensets(st.sampled_from(ADDRESSES[:4]), max_size=1),
+        local=st.sets(st.sampled_from(PUBLIC[1:])),
+        taken=st.frozensets(st.sampled_from(NAMES[:4]), max_size=1),
+    )
+    def change_the_host(
+        self, covered: set[Address], needed: frozenset[Address], local: set[Address], taken: frozenset[str]
+    ) -> None:
+        self.link.around = Surroundings(tuple(map(ip_network, covered)), needed=needed)
+        self.link.refused = dict.fromkeys(local, PeerVerdict.ENDPOINT_LOCAL)
+        self.helper.hosts.taken = taken
+        self._excuse_names(lambda claim: claim.peer.name.lower() in taken)
 
     def teardown(self) -> None:
-        """After any history, a working kernel keeps nothing of this instance."""
-        if not hasattr(self, "helper"):
-            return
-        self.helper.kernel.recover()
-        self.helper.tunnels.take_down()
-        assert [] == self.helper.tunnels.failures
+        """After any history, a stop by hand leaves nothing behind."""
+        self.kernel.mishaps.clear()
+        self.kernel.watch = lambda *_: None
+        self.helper.stop(is_service=False)
         assert self.helper.is_down()
+        assert (self.helper.lines, self.link.blocked) == (set(), set())
 
 
-AgainstAModel.TestCase.settings = settings(max_examples=200, stateful_step_count=50, deadline=None)
-TestAgainstAModel = AgainstAModel.TestCase
+class PromisesWithAnOwner(Promises):
+    pinned = OWNED
+
+
+Promises.TestCase.settings = PromisesWithAnOwner.TestCase.settings = settings(
+    max_examples=60, stateful_step_count=40, deadline=None
+)
+TestWithoutAnOwner = Promises.TestCase
+TestWithAnOwner = pytest.mark.guards("T-66")(PromisesWithAnOwner.TestCase)

@@ -1,19 +1,17 @@
-"""Closed addresses: an address that had a tunnel leads through a tunnel or nowhere. The tests show when the helper
-closes an address, and when it opens the address again."""
+"""An address that has had a tunnel leads through a tunnel or nowhere, until time or the administrator unblocks it."""
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Callable
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
 
-from privhelper.addressing import Address, derive
+from privhelper import mesh
 from privhelper.host_networks import instance_number, relevant_route
 from privhelper.netlink import FAMILY, attribute, nested, u32
-from privhelper.protocol import Op, Peer
+from privhelper.protocol import Op, Topic
 from privhelper.rtnetlink import (
     MAIN_TABLE,
     PROTOCOL_KERNEL,
@@ -24,291 +22,166 @@ from privhelper.rtnetlink import (
     RTAX_SSTHRESH,
     UNREACHABLE,
 )
-from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
-from tests.lab.helper_protocol import (
-    Bye,
-    ByeReply,
-    OperationFailure,
-    Overlap,
-    SetPeers,
-    Status,
-    StatusPart,
-    Verdicts,
+from privhelper.rules import PeerVerdict, Surroundings
+from tests.unit.privhelper.helper_with_fakes import (
+    DAY_S,
+    OWN_ADDRESS,
+    OWNED,
+    PINNED,
+    A,
+    B,
+    C,
+    Helper,
+    by_token,
+    moved,
+    peer,
+    signed,
 )
-from tests.unit.privhelper.helper_with_fakes import NET, OK, PINNED, A, B, C, Helper, peer
 
 LAN = ip_network(f"{A.overlay_addr}/24", strict=False)
 
+# --- peers' addresses ------------------------------------------------------------------------------------------------
 
-def closed(helper: Helper) -> set[Address]:
-    """Return the addresses that are closed in the kernel."""
-    return set(helper.link.blocked_in_kernel)
-
-
-# --- addresses stay closed ---------------------------------------------------------------------------------------
-
-
-def test_an_address_is_closed_before_it_has_a_route() -> None:
-    """If the kernel refuses the route, no packet leaves in clear."""
-    helper = Helper().addressed()
-    helper.kernel.forget()
-    helper.send(SetPeers((A,)))
-    steps = helper.pop_steps()
-    assert steps.index(("close", A.overlay_addr)) < steps.index(("route", A.overlay_addr))
-
-
-def test_the_address_of_a_member_that_has_gone_stays_closed() -> None:
-    """Other programs may still send to it."""
-    helper = Helper().configured(A, B)
-    helper.send(SetPeers((B,)))
-    assert helper.has((B,))
-    assert closed(helper) == {A.overlay_addr, B.overlay_addr}
-
-
-def test_a_member_that_moves_leaves_its_old_address_closed() -> None:
-    """Other programs may still have connections to the old address."""
-    helper = Helper().configured(A)
-    moved = replace(A, overlay_addr=derive(NET, b"node-a", 1))
-    helper.send(SetPeers((moved,)))
-    assert closed(helper) == {A.overlay_addr, moved.overlay_addr}
-    helper.send(SetPeers(()))
-    assert closed(helper) == {A.overlay_addr, moved.overlay_addr}
-
-
-def _lose_agent(helper: Helper) -> None:
-    helper.tunnels.take_down()
-
-
-def _lose_link(helper: Helper) -> None:
-    helper.lose_link()
-
-
-@pytest.mark.parametrize("happens", [_lose_agent, _lose_link])
-def test_an_address_stays_closed_when_its_tunnel_is_lost(happens: Callable[[Helper], None]) -> None:
-    """This happens if no agent comes back in time, or if another program deletes the link."""
-    helper = Helper().configured(A, B)
-    happens(helper)
-    assert helper.link.routes == set()
-    assert closed(helper) == {A.overlay_addr, B.overlay_addr}
-
-
-def test_an_address_that_another_program_opens_is_closed_again() -> None:
-    """For example, systemd-networkd deletes routes that it does not know."""
-    helper = Helper().configured(A, B)
-    helper.send(SetPeers((B,)))
-    helper.link.blocked_in_kernel.clear()
-    assert ["routes"] == helper.tunnels.check()
-    assert closed(helper) == {A.overlay_addr, B.overlay_addr}
-    assert [] == helper.tunnels.check()
-
-
-# --- addresses are opened ----------------------------------------------------------------------------------------
+ENDS: dict[str, Callable[[Helper], object]] = {
+    "dropped": lambda helper: helper.drop(A),
+    "forgotten": lambda helper: helper.drop(A, is_forgotten=True),
+    "refused": lambda helper: helper.set(replace(A, name="other")),
+    "moved": lambda helper: helper.set(moved(A)),
+    "replaced": lambda helper: helper.set(replace(moved(A), public_key=B.public_key)),
+    "a stranger's gateway": lambda helper: setattr(helper.link, "around", Surroundings(needed={A.overlay_addr})),
+}
 
 
 @pytest.mark.guards("F-87")
-@pytest.mark.parametrize("wanted", [(), (B,), (replace(A, public_key=B.public_key),), (replace(A, name="other"),)])
-def test_no_set_of_peers_opens_an_address_that_had_a_tunnel(wanted: tuple[Peer, ...]) -> None:
-    """An attacker who controls the agent can send any set, one after the other."""
-    helper = Helper(replace(PINNED, max_peers=2)).configured(A)
-    helper.device.received[A.public_key] = 1
-    helper.send(SetPeers(wanted))
+@pytest.mark.parametrize("end", ENDS)
+def test_an_address_stays_blocked_for_three_days_after_its_tunnel_whatever_the_agent_does(end: str) -> None:
+    helper = Helper(replace(PINNED, max_peers=3)).configured(A, C)
+    helper.wait(10 * DAY_S)
+    ENDS[end](helper)
+    helper.check()
     for number in range(9):
-        helper.send(SetPeers((peer(f"made-up-{number}", number), peer(f"invented-{number}", 99 + number))))
-    assert A.overlay_addr in closed(helper)
-
-
-def test_a_reset_does_not_make_a_used_address_look_unused() -> None:
-    """It clears the peer's counters, so an attacker who controls the agent could then have the address opened."""
-    helper = Helper(replace(PINNED, max_peers=2)).configured(A)
-    helper.device.received[A.public_key] = 1
-    helper.send(SetPeers((replace(A, is_reset=True),)))
-    helper.device.received.clear()
-    for number in range(9):
-        helper.send(SetPeers((peer(f"made-up-{number}", 9 + number), peer(f"invented-{number}", 99 + number))))
-    assert A.overlay_addr in closed(helper)
-
-
-def test_an_address_opens_three_days_after_its_tunnel_has_ended() -> None:
-    """The helper checks this by its own clock. An address with a tunnel stays closed behind it."""
-    times = [100.0]
-    helper = Helper().configured(A, B)
-    helper.tunnels.clock = lambda: times[-1]
-    helper.device.received |= {A.public_key: 1, B.public_key: 1}
-    helper.send(SetPeers((B,)))
-    three_days_s = 3 * 24 * 3600.0
-    for seconds in (1.0, three_days_s):
-        times.append(100.0 + seconds)
-        assert [] == helper.tunnels.check()
-        assert closed(helper) == {A.overlay_addr, B.overlay_addr}
-    times.append(100.0 + three_days_s + 1)
-    assert [] == helper.tunnels.check()
-    assert closed(helper) == {B.overlay_addr}
+        invented = peer(f"made-up-{number}", 10 + number)
+        helper.configured(invented).drop(invented, is_forgotten=True)
+    helper.wait(3 * DAY_S)
+    assert A.overlay_addr in helper.link.blocked - helper.link.routes
+    helper.wait(1.0)
+    assert helper.link.blocked == helper.link.routes | {OWN_ADDRESS} >= {C.overlay_addr}
+    helper.check()
+    assert helper.rebooted().link.blocked.isdisjoint([A.overlay_addr])
 
 
 @pytest.mark.guards("F-85")
-@pytest.mark.parametrize("is_first", [True, False])
-def test_bye_opens_no_address_but_the_administrator_does(is_first: bool) -> None:
-    """An attacker who controls the agent can send BYE. The administrator stops the helper before or after it."""
+def test_bye_unblocks_nothing_but_the_administrator_does() -> None:
     helper = Helper().configured(A, B)
-    helper.send(SetPeers((B,)))
-    if is_first:
-        assert ByeReply() == helper.send(Bye())
-        assert closed(helper) == {A.overlay_addr, B.overlay_addr}
-    helper.pop_steps()
-    helper.tunnels.take_down(unblock=True)
-    assert closed(helper) == set()
-    assert helper.is_down()
-    assert is_first == ({"open"} == {step for step, _ in helper.pop_steps()})
+    helper.drop(A)
+    helper.send(Op.BYE)
+    assert helper.link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
+    helper.stop(is_service=False)
+    assert helper.link.blocked == set()
+    assert helper.rebooted().link.blocked == {A.overlay_addr, B.overlay_addr, OWN_ADDRESS}
 
 
-def test_the_agent_gets_an_error_if_an_address_cannot_be_opened() -> None:
-    """It can then try again."""
-    helper = Helper().configured(A)
-    helper.link.unblock = lambda _: (_ for _ in ()).throw(OSError(errno.EIO, "no"))  # type: ignore[method-assign]
-    assert OperationFailure(Op.SET_PEERS, errno.EIO) == helper.send(SetPeers(()))
+@pytest.mark.guards("F-69", "F-87")
+@pytest.mark.parametrize("is_rebooted", [False, True])
+def test_all_addresses_stay_blocked_after_a_kill(is_rebooted: bool) -> None:
+    """The next agent's first peers come before gossip has found any node."""
+    nodes = [peer(f"node-{number}", number, number) for number in range(7)]
+    helper = Helper(replace(PINNED, max_peers=1))
+    for node in nodes:
+        helper.configured(node).drop(node)
+    helper.rebooted() if is_rebooted else helper.start(helper.pinned)
+    helper.configured().wait(3 * DAY_S)
+    assert helper.link.blocked >= {node.overlay_addr for node in nodes}
 
 
-def test_a_configured_network_opens_the_addresses_that_it_covers() -> None:
-    """The hosts in this network must be reachable. Other addresses stay closed."""
+@pytest.mark.parametrize("end", [lambda helper: helper.send(Op.BYE), Helper.check, Helper.restarted])
+def test_an_address_is_recorded_even_if_the_agent_never_asks_for_the_names(end: Callable[[Helper], object]) -> None:
+    helper = Helper().addressed()
+    helper.set(A)
+    end(helper)
+    assert A.overlay_addr in helper.rebooted().link.blocked
+
+
+def test_a_configured_network_takes_the_addresses_that_it_covers() -> None:
     helper = Helper().configured(A, B, C)
-    helper.send(SetPeers((A,)))
+    helper.drop(B, C)
     helper.link.around = Surroundings((ip_network(A.overlay_addr), ip_network(B.overlay_addr)))
-    assert ["peers now refused"] == helper.tunnels.check()
-    assert closed(helper) == {C.overlay_addr}
+    helper.check()
+    assert helper.has()
+    assert helper.link.blocked == {C.overlay_addr, OWN_ADDRESS}
 
 
-@pytest.mark.guards("T-08", "F-87")
-def test_invented_members_neither_fill_the_routing_table_nor_open_an_address() -> None:
-    """A hostile member can join under many names, one after the other. Nothing answers at their addresses."""
-    limit = 3
-    helper = Helper(replace(PINNED, max_peers=limit)).addressed()
-    real = peer("real", 100)
-    helper.send(SetPeers((real,)))
-    helper.device.received[real.public_key] = 1
-    for number in range(5 * limit):
-        assert Verdicts((OK,)) == helper.send(SetPeers((peer(f"made-up-{number}", number),)))
-        assert len(closed(helper)) <= 2 * limit
-        assert real.overlay_addr in closed(helper)
-    assert Verdicts((OK, OK)) == helper.send(SetPeers((peer("new", 101), real)))
+def test_a_route_that_could_not_be_removed_does_not_outlast_the_block() -> None:
+    """It would lead the administrator's network into the interface, and no repair would find it any more."""
+    helper = Helper().configured(A)
+    helper.kernel.fail_in(1)
+    with pytest.raises(OSError, match="the kernel says no"):
+        helper.drop(A)
+    helper.kernel.recover()
+    helper.link.around = Surroundings((LAN,))
+    helper.check()
+    assert (helper.link.routes, helper.link.blocked) == (set(), {OWN_ADDRESS})
 
 
-@pytest.mark.guards("F-87")
-def test_a_key_that_comes_back_proves_its_new_address_with_the_first_packet() -> None:
-    """WireGuard counts from zero again, and the last reading is older."""
-    helper = Helper(replace(PINNED, max_peers=1)).configured(A)
-    helper.device.received[A.public_key] = 1000
-    helper.send(SetPeers(()))
-    moved = replace(A, overlay_addr=derive(NET, b"node-a", 1))
-    helper.send(SetPeers((moved,)))
-    helper.send(SetPeers((replace(moved, endpoint=B.endpoint),)))
-    helper.device.received[A.public_key] = 1
-    for number in range(5):
-        helper.send(SetPeers((peer(f"made-up-{number}", number),)))
-    assert moved.overlay_addr in closed(helper)
+@pytest.mark.guards("T-08")
+def test_at_the_limit_only_known_and_approved_nodes_get_a_tunnel(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert mesh.MAX_BLOCKED == 65536
+    monkeypatch.setattr(mesh, "MAX_BLOCKED", 3)
+    helper = Helper(replace(OWNED, unsigned=("go",))).configured(by_token(A), by_token(B))
+    helper.drop(A, B)
+    assert helper.set(by_token(C)) is helper.set(peer("go", 9)) is PeerVerdict.TOO_MANY
+    assert len(helper.link.blocked) == 3
+    assert helper.configured(signed(C), by_token(A)).has(A, C)
+    assert helper.set(peer("go", 9)) is PeerVerdict.TOO_MANY
 
 
-@pytest.mark.guards("F-87")
-def test_a_key_that_comes_back_to_an_unproven_address_proves_it_with_the_first_packet() -> None:
-    """The packets before its move do not count, and WireGuard has forgotten them since."""
-    helper = Helper(replace(PINNED, max_peers=1)).configured(A)
-    moved = replace(A, overlay_addr=derive(NET, b"node-a", 1))
-    helper.device.received[A.public_key] = 1000
-    for wanted in ((moved,), (), (moved,)):
-        helper.send(SetPeers(wanted))
-    helper.device.received[A.public_key] = 1
-    for number in range(5):
-        helper.send(SetPeers((peer(f"made-up-{number}", number),)))
-    assert moved.overlay_addr in closed(helper)
+# --- this node's address ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.guards("F-87")
-def test_a_key_that_moves_proves_no_second_address() -> None:
-    """Only packets since the move count. Otherwise one hostile member could use up all closed addresses. A member that
-    moves needs no new handshake to send them."""
-    helper = Helper(replace(PINNED, max_peers=1)).configured(A)
-    helper.device.received[A.public_key] = 1
-    moved = [replace(A, name=f"name-{n}", overlay_addr=derive(NET, f"name-{n}".encode(), 0)) for n in range(5)]
-    for record in moved:
-        helper.send(SetPeers((record,)))
-    assert closed(helper) == {A.overlay_addr, moved[-2].overlay_addr, moved[-1].overlay_addr}
-    helper.device.received[A.public_key] = 2
-    for number in range(5):
-        helper.send(SetPeers((peer(f"made-up-{number}", number),)))
-    assert moved[-1].overlay_addr in closed(helper)
-    assert moved[-2].overlay_addr not in closed(helper)
+def test_the_own_address_is_blocked_before_it_is_assigned() -> None:
+    assert Helper().addressed().pop_steps() == [("block", OWN_ADDRESS), ("assign", OWN_ADDRESS)]
 
 
-# --- addresses from an earlier run -------------------------------------------------------------------------------
+@pytest.mark.parametrize("end", [lambda helper: helper.send(Op.BYE), lambda helper: helper.stop(is_service=True)])
+def test_the_own_address_stays_blocked_without_the_link_and_after_a_reboot(end: Callable[[Helper], object]) -> None:
+    helper = Helper().addressed()
+    helper.wait(10 * DAY_S)
+    end(helper)
+    assert helper.link.blocked == {OWN_ADDRESS}
+    assert helper.rebooted().link.blocked == {OWN_ADDRESS}
 
 
-def after_a_crash(*peers: Peer) -> Helper:
-    """Return a helper that starts after another one with `peers` was killed."""
-    killed = Helper().configured(*peers)
-    helper = Helper()
-    helper.link.blocked_in_kernel = killed.link.blocked_in_kernel
-    helper.tunnels.check()  # the server begins with a check
-    return helper
+def test_a_former_own_address_stays_blocked_for_three_days() -> None:
+    helper = Helper().addressed()
+    helper.wait(10 * DAY_S)
+    current = ip_address(helper.send(Op.SET_ADDR, 1))
+    helper.wait(3 * DAY_S)
+    assert helper.link.blocked == {OWN_ADDRESS, current}
+    helper.wait(1.0)
+    assert helper.link.blocked == {current}
 
 
-@pytest.mark.guards("F-87")
-def test_addresses_that_a_crash_left_closed_stay_closed() -> None:
-    """The new helper cannot know which of their tunnels had a handshake. So invented members open none of them."""
-    helper = after_a_crash(A, B, C)
-    assert helper.addressed().tunnels.check() == []
-    helper.send(SetPeers((A,)))
-    for number in range(5):
-        helper.send(SetPeers((peer(f"made-up-{number}", number),)))
-    assert closed(helper) >= {A.overlay_addr, B.overlay_addr, C.overlay_addr}
+# --- networks that come from DHCP or a router ------------------------------------------------------------------------
 
 
-# --- networks that appear by themselves --------------------------------------------------------------------------
-
-
-def test_a_network_that_appears_by_itself_takes_no_address_that_had_a_tunnel() -> None:
-    """Peers and returning members keep their addresses. The status shows the network."""
+def test_an_advertised_network_takes_no_address_that_has_had_a_tunnel() -> None:
     helper = Helper().configured(A, B)
-    helper.send(SetPeers((A,)))
-    helper.link.around = Surroundings(lans=(LAN, ip_network(B.overlay_addr), ip_network("10.0.0.0/30")))
-    assert [] == helper.tunnels.check()
-    assert Verdicts((OK, OK)) == helper.send(SetPeers((A, B)))
-    assert helper.has((A, B))
-    reading = helper.send(Status(0))
-    assert isinstance(reading, StatusPart)
-    assert [Overlap(LAN), Overlap(ip_network(B.overlay_addr))] == [r for r in reading.records if isinstance(r, Overlap)]
+    helper.drop(B)
+    helper.link.around = Surroundings(lans=(LAN, ip_network(B.overlay_addr)), doubtful=(ip_network("10.0.0.0/9"),))
+    helper.check()
+    assert helper.configured(B).has(A, B)
+    assert helper.send(Op.READ, Topic.LANS, 0).decode().split() == [str(LAN), f"{B.overlay_addr}/32", "10.0.0.0/9"]
 
 
 @pytest.mark.guards("T-50")
-def test_a_new_peer_gets_no_address_of_a_network_that_appeared_by_itself() -> None:
-    """Members choose their names, and so their addresses. One could take the address of a host nearby."""
+def test_a_new_peer_gets_no_address_in_an_advertised_network() -> None:
+    """Nodes choose their names, and so their addresses. One could take the address of a host nearby."""
     helper = Helper(surroundings=Surroundings(lans=(LAN,))).addressed()
-    refused = (PeerVerdict.LOCAL_NETWORK, HostsVerdict.NO_PEER)
-    assert Verdicts((refused, OK)) == helper.send(SetPeers((A, B)))
-    helper.link.around = Surroundings()
-    assert ["peers accepted again"] == helper.tunnels.check()
+    assert helper.set(A) is PeerVerdict.LOCAL_NETWORK
+    assert A.overlay_addr not in helper.link.blocked
 
 
-def test_no_peer_gets_an_address_that_this_host_needs() -> None:
-    """The address may be that of a gateway, or may come from a stranger's DHCP server. It stays closed, so neither the
-    member nor the stranger gets a packet."""
-    helper = Helper().configured(A, B)
-    helper.link.around = Surroundings(needed=frozenset((A.overlay_addr,)))
-    assert ["peers now refused"] == helper.tunnels.check()
-    assert helper.has((B,))
-    assert closed(helper) == {A.overlay_addr, B.overlay_addr}
-
-
-def test_the_status_shows_at_most_eight_networks() -> None:
-    """A stranger can announce thousands. The widest ones come first."""
-    helper = Helper().configured(A)
-    wide = [ip_network(f"{A.overlay_addr}/{length}", strict=False) for length in range(9, 30)]
-    helper.link.around = Surroundings(doubtful=tuple(wide))
-    helper.tunnels.check()
-    reading = helper.send(Status(0))
-    assert isinstance(reading, StatusPart)
-    assert [Overlap(network) for network in wide[:8]] == list(reading.records[1:])
-
-
-# --- the route that closes an address ----------------------------------------------------------------------------
+# --- the blocking route ----------------------------------------------------------------------------------------------
 
 
 def mark_in(text: str, threshold: int | None = None) -> int:
@@ -325,13 +198,13 @@ def mark_in(text: str, threshold: int | None = None) -> int:
 
 
 @pytest.mark.parametrize("address", ["10.1.2.3", "fd00::3"])
-def test_each_instance_recognises_its_own_closing_routes(address: str) -> None:
+def test_each_instance_recognises_its_own_blocking_routes(address: str) -> None:
     """Other instances see that the route belongs to an instance. So it is no network of the host for them."""
     mark = mark_in(address, threshold=instance_number("wgoverlay"))
     assert instance_number("wgoverlay") == mark != instance_number("wgoverlay2")
 
 
-def test_a_route_of_the_operator_is_no_closing_route() -> None:
+def test_a_route_of_the_operator_is_no_blocking_route() -> None:
     """This also holds for an unreachable route with another metric."""
     assert 0 == mark_in("10.1.2.3")
     assert 0 == mark_in("10.1.2.3", threshold=0x12345678)

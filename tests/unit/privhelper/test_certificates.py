@@ -13,10 +13,9 @@ from hypothesis import strategies as st
 from privhelper.addressing import derive
 from privhelper.owner import PROOF, Proof
 from privhelper.protocol import Peer
-from privhelper.rules import PeerVerdict, admission_verdict
-from tests.lab.helper_protocol import Revoke, RevokedKey, SetPeers, Verdicts, WriteHosts
+from privhelper.rules import PeerVerdict, judge_peer
 from tests.lab.owner import Owner
-from tests.unit.privhelper.helper_with_fakes import NET, OWNED, OWNER, Helper, line, peer
+from tests.unit.privhelper.helper_with_fakes import NET, OWN_KEY, OWNED, OWNER, Helper, lines_of, peer
 
 TOKEN, OTHER_TOKEN, STRANGER = (Owner(bytes([number]) * 32) for number in (1, 2, 3))
 WEB1, WEB2, DB1, DB2 = (peer(name, number, number) for number, name in enumerate(("web-1", "web-2", "db1", "db2"), 1))
@@ -29,11 +28,7 @@ def forge(of: Peer, **fields: Any) -> Peer:
 
 
 def judge(wanted: Peer, *revoked: bytes) -> PeerVerdict:
-    return admission_verdict(replace(OWNED, static_addresses=True), revoked, wanted)
-
-
-def revoke(key: bytes) -> Revoke:
-    return Revoke(key, OWNER.revoke(key).signature)
+    return judge_peer(replace(OWNED, static_addresses=True), wanted, own_key=OWN_KEY, own_address=None, revoked=revoked)
 
 
 VALID = {
@@ -90,23 +85,17 @@ def test_a_revoked_key_of_zeros_evicts_nobody() -> None:
     """That is the token key in the record of every peer that has no token."""
     helper = Helper(replace(OWNED, unsigned=("db1",)))
     helper.configured(BY_OWNER, replace(DB1, certificate=bytes(PROOF.size)))
-    assert helper.send(revoke(bytes(32))) == RevokedKey()
-    assert helper.has([WEB1, DB1])
+    helper.revoke(bytes(32))
+    assert helper.has(WEB1, DB1)
 
 
 def test_revoking_a_token_removes_all_of_its_peers_at_once_and_after_a_restart() -> None:
     wanted = BY_TOKEN, OWNER.certify(WEB2, TOKEN, "web-"), OWNER.certify(DB1), OWNER.certify(DB2, OTHER_TOKEN, "db")
-    helper, file = Helper(OWNED).configured(*wanted), bytearray()
-    helper.tunnels.append_revoked = lambda data: file.extend(data) or len(data)
-    helper.send(WriteHosts())
-    assert helper.has([WEB1, WEB2, DB1, DB2])
+    helper = Helper(OWNED).configured(*wanted)
+    helper.revoke(TOKEN.public_key)
+    assert helper.has(DB1, DB2)
+    assert helper.lines == lines_of(DB1, DB2)
 
-    assert helper.send(revoke(TOKEN.public_key)) == RevokedKey()
-    assert helper.has([DB1, DB2])
-    assert set(helper.hosts.lines) == {line(DB1), line(DB2)}
-
-    helper.restarted().tunnels.revoked = frozenset(map(bytes.fromhex, file.decode().split()[::2]))
-    reply = helper.addressed().send(SetPeers(wanted))
-    assert isinstance(reply, Verdicts)
-    assert [verdict for verdict, _ in reply.verdicts] == [PeerVerdict.REVOKED] * 2 + [PeerVerdict.ACCEPTED] * 2
-    assert helper.has([DB1, DB2])
+    helper.restarted().addressed()
+    assert [helper.set(one) for one in wanted] == [PeerVerdict.REVOKED] * 2 + [PeerVerdict.ACCEPTED] * 2
+    assert helper.has(DB1, DB2)

@@ -13,7 +13,6 @@ import struct
 import tracemalloc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from ipaddress import ip_address
 from itertools import groupby
 from pathlib import Path
@@ -26,11 +25,9 @@ from hypothesis import strategies as st
 
 from privhelper import hosts
 from privhelper.addressing import Address
-from privhelper.hosts import MAX_FILE, HostsFile, parse_names
-from privhelper.options import Pinned
-from privhelper.protocol import HostsResult
-from tests.unit.privhelper.helper_with_fakes import PINNED
+from privhelper.hosts import MAX_FILE, HostsFile, make_banner, parse_names
 from wesher.launcher.directories import HostsFileUnavailable, open_hosts_file
+from wesher.launcher.helper_process import _remove_old_names
 
 Line = tuple[Address, str]
 
@@ -53,20 +50,28 @@ A, B, C = entry("node-a", "10.0.0.1"), entry("node-b", "10.0.0.2"), entry("node-
 LINES = [line("node-a", "10.0.0.1"), line("node-b", "10.0.0.2"), line("node-c", "fd00::3")]
 
 
-def pinned(path: Path | str, interface: str = WG) -> Pinned:
-    """Return the options of an instance with this file and this interface."""
-    return replace(PINNED, hosts_file=str(path), interface=interface)
+def open_as(fd: int, path: Path | str, interface: str = WG, host_name: str = "") -> HostsFile:
+    return HostsFile(fd, str(path), make_banner(interface), host_name)
+
+
+def clear(file: HostsFile) -> None:
+    file.write({}, at_exit=True)
+
+
+def ended(content: bytes) -> bytes:
+    """Return `content` with a final newline, which a file gains when lines are appended to it."""
+    return content if content.endswith(b"\n") or not content else content + b"\n"
 
 
 @contextmanager
-def hosts_file(content: bytes, *, alone: bool = True, interface: str = WG) -> Iterator[tuple[Path, HostsFile]]:
+def hosts_file(content: bytes, *, interface: str = WG) -> Iterator[tuple[Path, HostsFile]]:
     """Yield a real file with `content`, and the object under test for it."""
     with TemporaryDirectory() as directory:
         path = Path(directory) / "hosts"
         path.write_bytes(content)
         fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
         try:
-            yield path, HostsFile(fd, pinned(path, interface), alone=alone)
+            yield path, open_as(fd, path, interface)
         finally:
             os.close(fd)
 
@@ -98,7 +103,7 @@ def files(draw: st.DrawFn) -> bytes:
 names = st.sampled_from(["node-a", "node-b", "node-c", "d"])
 line_sets = st.lists(
     st.builds(entry, names, st.sampled_from(["10.0.0.1", "10.0.0.2", "fd00::3"])),
-    unique_by=lambda pair: pair[1],
+    unique_by=(lambda pair: pair[0], lambda pair: pair[1]),
     max_size=4,
 )
 
@@ -125,10 +130,9 @@ def operators(content: bytes) -> bytes:
     return b"".join(piece for piece in split(content) if not is_managed(piece))
 
 
-def without_ours(content: bytes, *, alone: bool = True) -> bytes:
+def without_ours(content: bytes) -> bytes:
     """Return the file without the lines of this instance."""
-    ends = (BANNER, OLD_BANNER) if alone else (BANNER,)
-    return b"".join(piece for piece in split(content) if not piece.strip().endswith(ends))
+    return b"".join(piece for piece in split(content) if not piece.strip().endswith(BANNER))
 
 
 def ours_in(content: bytes) -> list[bytes]:
@@ -149,34 +153,32 @@ def meaning(content: bytes) -> set[tuple[bytes, ...]]:
 
 CRLF = b"127.0.0.1 localhost\r\n192.168.1.1 git\r\n"
 MEGABYTE = b"".join(b"192.168.%d.%d host-%d # a comment\n" % (i >> 8 & 255, i & 255, i) for i in range(27000))
-GAP = b"\n# wesher added the line end above, and removes it when it stops\n"
 INTERLEAVED = b"127.0.0.1 localhost\n" + LINES[0] + b"192.168.1.1 git\n" + LINES[1] + b"192.168.1.2 wiki"
 
 
 @settings(deadline=None)  # disks can be slow
-@given(files(), st.lists(line_sets, max_size=4), st.booleans())
-@example(CRLF, [[A]], True)
-@example(b"127.0.0.1 localhost", [[A]], True)
-@example(b"", [[A]], True)
-@example(b"\n\n\n", [[A]], True)
-@example(b"a\0b\nc\n", [[A]], True)
-@example(INTERLEAVED, [[A], [B]], True)
-@example(b"1.2.3.4 x " + BANNER + b"\rmore\n", [[A]], True)
-@example(b"a\n" + LINES[0][:-1], [[B]], True)
-def test_the_end_of_wesher_leaves_every_byte_of_the_others(content: bytes, sets: list[list[Line]], alone: bool) -> None:
-    """A missing last line end is missing again. Each line of the operator and of other instances is at its place."""
-    with hosts_file(content, alone=alone) as (path, file):
+@given(files(), st.lists(line_sets, max_size=4))
+@example(CRLF, [[A]])
+@example(b"127.0.0.1 localhost", [[A]])
+@example(b"", [[A]])
+@example(b"\n\n\n", [[A]])
+@example(b"a\0b\nc\n", [[A]])
+@example(INTERLEAVED, [[A], [B]])
+@example(b"1.2.3.4 x " + BANNER + b"\rmore\n", [[A]])
+@example(b"a\n" + LINES[0][:-1], [[B]])
+def test_the_end_of_wesher_leaves_every_byte_of_the_others(content: bytes, sets: list[list[Line]]) -> None:
+    """Each line of the operator and of other instances is in its place. The file may gain a final newline."""
+    with hosts_file(content) as (path, file):
         for lines in sets:
-            file.write(lines)
+            file.write(dict(lines))
             assert text_of(lines) == set(ours_in(path.read_bytes()))
             assert len(lines) == len(ours_in(path.read_bytes()))
-        file.clear()
-        assert without_ours(content, alone=alone) == path.read_bytes()
+        clear(file)
+        assert path.read_bytes() in (without_ours(content), ended(without_ours(content)))
 
 
 edits = st.one_of(
     st.tuples(st.just("set"), line_sets),
-    st.tuples(st.just("keep"), line_sets),
     st.tuples(st.just("restart"), st.none()),
     st.tuples(st.just("append"), st.sampled_from([b"192.168.1.7 new\n", b"192.168.1.8 no-end", b"\n", b"# x\n"])),
 )
@@ -192,22 +194,20 @@ def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
     expected = without_ours(content)
     with hosts_file(content) as (path, first), path.open("r+b") as opened:
         current = first
-        current.write([])
+        current.write({})
         for verb, what in actions:
             if verb == "set":
-                current.write(what)
-            elif verb == "keep":
-                current.keep_only(what)
+                current.write(dict(what))
             elif verb == "restart":
-                current = HostsFile(opened.fileno(), pinned(path))
+                current = open_as(opened.fileno(), path)
             else:
                 if path.read_bytes().endswith(b"\n") and expected and not expected.endswith(b"\n"):
                     expected += b"\n"  # this text begins a line, because wesher has ended the one before
                 with path.open("ab") as edited:
                     edited.write(what)
                 expected += what
-        current.clear()
-        assert expected == path.read_bytes()
+        clear(current)
+        assert path.read_bytes() in (expected, ended(expected))
 
 
 @pytest.mark.parametrize("how", ["another set", "clear"])
@@ -223,7 +223,7 @@ def test_a_line_that_the_operator_appends_while_others_move_is_kept(how: str) ->
             return write(fd, data, offset)
 
         with mock.patch.object(os, "pwrite", append_late):
-            file.clear() if how == "clear" else file.write([])
+            clear(file) if how == "clear" else file.write({})
         assert line("x", interface="wg9") + b"192.168.1.7 late\n" == path.read_bytes()
 
 
@@ -236,7 +236,7 @@ def test_only_managed_lines_are_written_before_the_end(content: bytes, sets: lis
         for lines in sets:
             before = path.read_bytes()
             with Disk() as disk:
-                file.write(lines)
+                file.write(dict(lines))
             offset = 0
             for piece in split(before):
                 if not is_managed(piece):
@@ -251,9 +251,9 @@ def test_only_managed_lines_are_written_before_the_end(content: bytes, sets: lis
 def test_writing_the_same_lines_again_changes_nothing(content: bytes, lines: list[Line]) -> None:
     """This holds even if the operator's last line had no end."""
     with hosts_file(content) as (path, file):
-        file.write(lines)
+        file.write(dict(lines))
         once = path.read_bytes()
-        file.write(lines)
+        file.write(dict(lines))
         assert once == path.read_bytes()
 
 
@@ -262,43 +262,30 @@ def test_writing_the_same_lines_again_changes_nothing(content: bytes, lines: lis
 def test_the_lines_of_other_instances_stay_in_their_order(content: bytes, lines: list[Line]) -> None:
     """Lines with the old banner stay, too, because they may belong to the other instance."""
     others = [piece for piece in lines_of(content) if is_managed(piece) and not piece.strip().endswith(BANNER)]
-    with hosts_file(content, alone=False) as (path, file):
-        file.write(lines)
+    with hosts_file(content) as (path, file):
+        file.write(dict(lines))
         now = lines_of(path.read_bytes())
     assert others == [piece for piece in now if is_managed(piece) and not piece.strip().endswith(BANNER)]
 
 
-def test_two_instances_restore_a_file_without_a_last_line_end() -> None:
-    """Only the last one can remove the line end, because the lines of the other one still need it."""
-    with hosts_file(b"127.0.0.1 localhost", alone=False) as (path, first):
-        second = HostsFile(first._fd, pinned(path, "wg2"), alone=False)
-        first.write([A])
-        second.write([B])
-        first.clear()
-        assert {"localhost"} == first.taken_names()
-        assert path.read_bytes().endswith(line("node-b", "10.0.0.2", "wg2"))
-        second.clear()
-        assert b"127.0.0.1 localhost" == path.read_bytes()
-
-
 @pytest.mark.guards("C-91")
-def test_lines_with_the_old_banner_are_removed_if_no_other_instance_runs() -> None:
-    """Go wesher 0.2.x left them, and no other program removes them."""
+def test_lines_with_the_old_banner_are_removed_only_by_the_launcher() -> None:
+    """The Go wesher 0.2 left them. The launcher knows whether they may belong to another instance."""
     content = b"127.0.0.1 localhost\n10.0.0.4\told\t" + OLD_BANNER + b"\n"
-    for alone in (True, False):
-        with hosts_file(content, alone=alone) as (path, file):
-            file.write([])
-            assert path.read_bytes() == (b"127.0.0.1 localhost\n" if alone else content)
+    with hosts_file(content) as (path, file), path.open("r+b") as opened:
+        file.write(dict([A]))
+        assert path.read_bytes() == content + LINES[0]
+        _remove_old_names(opened.fileno(), str(path))
+        assert path.read_bytes() == b"127.0.0.1 localhost\n" + LINES[0]
 
 
-@pytest.mark.parametrize("alone", [True, False])
-def test_a_banner_belongs_to_exactly_one_interface(alone: bool) -> None:
+def test_a_banner_belongs_to_exactly_one_interface() -> None:
     """The interface `wg` is not `wgoverlay`, although the names begin in the same way."""
     theirs = line("x", interface="wgoverlay0") + line("y", interface="wg")
     quoted = b"10.0.0.1 z " + BANNER + b" and more\n# about " + OLD_BANNER + b" lines\n"
-    with hosts_file(theirs + quoted + LINES[0], alone=alone) as (path, file):
-        assert {"z"} == file.taken_names()
-        file.write([])
+    with hosts_file(theirs + quoted + LINES[0]) as (path, file):
+        assert {"z"} == file.read_taken_names()
+        file.write({})
         assert theirs + quoted == path.read_bytes()
 
 
@@ -308,7 +295,7 @@ def test_an_interface_name_may_have_special_characters(interface: str) -> None:
     theirs = line("x", interface=interface)
     assert frozenset() == parse_names(theirs)
     with hosts_file(theirs + LINES[0], interface=interface) as (path, file):
-        file.write([])
+        file.write({})
         assert LINES[0] == path.read_bytes()
 
 
@@ -317,14 +304,14 @@ def test_an_operators_line_of_any_length_stays(length: int) -> None:
     """The line stays even if it is as long as a banner, and ends with the name of the interface."""
     content = b"x" * length + WG.encode() + b"\n"
     with hosts_file(content) as (path, file):
-        file.write([])
+        file.write({})
         assert content == path.read_bytes()
 
 
 def test_the_operators_last_line_gets_an_end_only_if_managed_lines_follow() -> None:
     """Otherwise the file would change without a reason."""
     with hosts_file(b"127.0.0.1 localhost") as (path, file):
-        file.write([])
+        file.write({})
         assert b"127.0.0.1 localhost" == path.read_bytes()
 
 
@@ -332,17 +319,17 @@ def test_the_operators_last_line_gets_an_end_only_if_managed_lines_follow() -> N
 def test_a_managed_line_is_the_same_as_in_the_go_wesher() -> None:
     """So each program recognises the lines of the other. The lines are sorted, so equal sets give equal files."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file):
-        file.write([C, A, B])
+        file.write(dict([C, A, B]))
         assert b"127.0.0.1 localhost\n" + b"".join(LINES) == path.read_bytes()
 
 
 def test_scattered_managed_lines_are_used_where_they_are() -> None:
     """The Go wesher leaves them between the operator's lines. Those that no peer needs are comments until the end."""
     with hosts_file(INTERLEAVED + b"\n") as (path, file):
-        assert HostsResult.WRITTEN is file.write([B, C])
+        file.write(dict([B, C]))
         off = b"#" + LINES[0][1:]
         assert INTERLEAVED.replace(LINES[0], off) + b"\n" + LINES[2] == path.read_bytes()
-        file.clear()
+        clear(file)
         assert operators(INTERLEAVED) + b"\n" == path.read_bytes()
 
 
@@ -350,13 +337,13 @@ def test_scattered_managed_lines_are_used_where_they_are() -> None:
 def test_lines_do_not_pile_up_while_members_change_their_names(operators_line: bytes) -> None:
     """A mesh runs for months, and one member never changes. A line of the operator in between makes no difference."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file):
-        file.write([A, B])
+        file.write(dict([A, B]))
         with path.open("ab") as edited:
             edited.write(operators_line)
         for number in range(300):
-            file.write([B, entry(f"a{'b' * (number % 50)}-{number}"), entry(f"c-{number}", "10.0.0.8")])
+            file.write(dict([B, entry(f"a{'b' * (number % 50)}-{number}"), entry(f"c-{number}", "10.0.0.8")]))
             assert path.read_bytes().count(b"\n") <= 6
-        file.clear()
+        clear(file)
         assert b"127.0.0.1 localhost\n" + operators_line == path.read_bytes()
 
 
@@ -366,90 +353,81 @@ def test_lines_do_not_pile_up_while_members_change_their_names(operators_line: b
 def test_a_file_of_a_megabyte_works_like_a_short_one(content: bytes) -> None:
     """Block lists are that long."""
     with hosts_file(content) as (path, file):
-        file.write([A])
+        file.write(dict([A]))
         assert [LINES[0]] == ours_in(path.read_bytes())
-        file.clear()
-        assert operators(content) == path.read_bytes()
+        clear(file)
+        assert ended(operators(content)) == ended(path.read_bytes())
 
 
 def test_a_file_that_is_too_large_is_an_error_and_stays_unchanged() -> None:
     """No real hosts file is that long."""
     with hosts_file(b"#" * (MAX_FILE + 1)) as (path, file):
-        for call in (file.taken_names, lambda: file.write([A])):
+        for call in (file.read_taken_names, lambda: file.write(dict([A]))):
             with pytest.raises(OSError, match=os.strerror(errno.EFBIG)):
                 call()
         assert MAX_FILE + 1 == path.stat().st_size
         os.truncate(path, MAX_FILE)
-        assert frozenset() == file.taken_names()
+        assert frozenset() == file.read_taken_names()
 
 
 def test_an_unchanged_set_writes_nothing() -> None:
     """There is no write and no sync, also after a start."""
     with hosts_file(b"127.0.0.1 localhost\n") as (_, file), Disk() as disk:
-        file.write([A, B])
+        file.write(dict([A, B]))
         disk.steps.clear()
-        assert HostsResult.WRITTEN is file.write([B, A])
+        file.write(dict([B, A]))
         assert [] == disk.steps
 
 
 @pytest.mark.parametrize(
-    ("content", "lacking"),
+    "content",
     [
-        (b"".join(LINES[:2]), False),
-        (b"127.0.0.1 localhost\n" + b"".join(reversed(LINES)), False),
-        (b"127.0.0.1 localhost\n", True),
-        (LINES[0], True),
-        (LINES[0] + b"#" + LINES[1][1:], True),
-        (LINES[0] + LINES[1].rstrip(b"\n"), True),
-        (LINES[0] + line("node-b", "10.0.0.2", "wg-other"), True),
+        b"".join(reversed(LINES)),
+        b"127.0.0.1 localhost\n",
+        LINES[0] * 2 + LINES[1],
+        LINES[0] + b"#" + LINES[1][1:],
+        LINES[0] + LINES[1].rstrip(b"\n"),
+        LINES[0] + line("node-b", "10.0.0.2", "wg-other"),
     ],
 )
-def test_a_line_that_another_program_removed_is_missing(content: bytes, lacking: bool) -> None:
-    """A line is also missing if its end was removed, if it is a comment now, or if it names another interface."""
+def test_a_line_that_another_program_has_altered_is_written_again(content: bytes) -> None:
     with hosts_file(b"") as (path, file):
-        file.write([A, B])
+        file.write(dict([A, B]))
         path.write_bytes(content)  # in place, as container engines write it
-        assert lacking is file.lacks([A, B])
+        file.write(dict([A, B]))
+        assert sorted(ours_in(path.read_bytes())) == LINES[:2]
 
 
-def test_in_a_replaced_file_no_line_is_missing() -> None:
-    """The helper must not write to the new file."""
-    with hosts_file(b"") as (path, file):
-        file.write([A])
-        path.with_name("new").write_bytes(b"")
-        path.with_name("new").rename(path)
-        assert not file.lacks([A])
+@pytest.mark.parametrize(("except_for", "staying"), [("", []), ("other", []), ("node-a", LINES[:1])])
+def test_the_lines_for_one_address_are_disabled_without_a_lock_or_disk_space(
+    except_for: str, staying: list[bytes]
+) -> None:
+    similar = [line("longer", "110.0.0.1"), line("later", "10.0.0.11")]
+    theirs = b"10.0.0.1\toperator\n" + line("x", "10.0.0.1", "wg9")
+    content = b"".join([LINES[0], line("twin", "10.0.0.1"), theirs, *similar])
+    with hosts_file(content) as (path, file), path.open("r+b") as other:
+        fcntl.fcntl(other, fcntl.F_OFD_SETLK, FLOCK)
+        file.disable(A[0], except_for=except_for)
+        assert ours_in(path.read_bytes()) == staying + similar
+        assert (without_ours(path.read_bytes()), path.stat().st_size) == (theirs, len(content))
 
 
 def test_only_lines_from_the_first_changed_one_are_written() -> None:
     """The operator's bytes and the lines before it are not touched."""
     with hosts_file(b"127.0.0.1 localhost\n") as (_, file), Disk() as disk:
-        file.write([A, B])
+        file.write(dict([A, B]))
         disk.steps.clear()
-        file.write([A, C])
+        file.write(dict([A, C]))
         kept = len(b"127.0.0.1 localhost\n" + LINES[0])
         assert {True} == {offset >= kept for verb, offset, _ in disk.steps if verb != "sync"}
-
-
-def test_a_line_end_that_the_operator_adds_is_kept() -> None:
-    """This line end looks like the one that managed lines need. But there was no managed line when the operator added
-    it."""
-    with hosts_file(b"127.0.0.1 localhost") as (path, file):
-        file.write([A])
-        file.clear()
-        with path.open("ab") as edited:
-            edited.write(b"\n")
-        file.write([A])
-        file.clear()
-        assert b"127.0.0.1 localhost\n" == path.read_bytes()
 
 
 def test_an_empty_line_that_the_operator_adds_is_kept() -> None:
     """Before that, the file had no line of the operator."""
     with hosts_file(b"") as (path, file):
-        file.write([A])
+        file.write(dict([A]))
         path.write_bytes(b"\n" + path.read_bytes())
-        file.clear()
+        clear(file)
         assert b"\n" == path.read_bytes()
 
 
@@ -490,7 +468,7 @@ def test_names_in_managed_lines_are_not_taken() -> None:
     """This holds for the lines of every instance."""
     content = b"192.168.1.1 git\n" + line("node-a") + line("node-x", interface="wg9") + b"1.2.3.4 o " + OLD_BANNER
     with hosts_file(content) as (_, file):
-        assert {"git"} == file.taken_names()
+        assert {"git"} == file.read_taken_names()
 
 
 # --- the file itself ---------------------------------------------------------------------------------------------
@@ -510,7 +488,9 @@ def test_a_replaced_file_is_noticed_and_nothing_is_written(how: str) -> None:
             path.rename(other)
             if how == "kept as a copy":
                 path.write_bytes(b"127.0.0.1 new\n")
-        assert HostsResult.REPLACED is file.write([A])
+        with pytest.raises(OSError, match="replaced"):
+            file.write(dict([A]))
+        assert file.has_replacement() is (how in ("renamed over", "kept as a copy"))
         assert [] == disk.steps
         assert how == "unlinked" or b"node-a" not in (path if path.exists() else other).read_bytes()
 
@@ -519,8 +499,9 @@ def test_a_mounted_file_that_was_deleted_on_the_host_counts_as_replaced() -> Non
     """A container still finds the old file at the path after the host has put another one in its place."""
     with hosts_file(b"127.0.0.1 localhost\n") as (path, _), path.open("r+b") as opened, Disk() as disk:
         path.unlink()
-        mounted = HostsFile(opened.fileno(), pinned(f"/proc/self/fd/{opened.fileno()}"))
-        assert HostsResult.REPLACED is mounted.write([A])
+        mounted = open_as(opened.fileno(), f"/proc/self/fd/{opened.fileno()}")
+        with pytest.raises(OSError, match="replaced"):
+            mounted.write(dict([A]))
         assert [] == disk.steps
 
 
@@ -531,7 +512,7 @@ def test_the_hosts_file_is_open_only_in_this_process(tmp_path: Path) -> None:
     fd = open_hosts_file(str(path))
     try:
         assert not os.get_inheritable(fd)
-        assert HostsResult.WRITTEN is HostsFile(fd, pinned(path)).write([A])
+        open_as(fd, path).write(dict([A]))
     finally:
         os.close(fd)
     assert b"127.0.0.1 localhost\n" + LINES[0] == path.read_bytes()
@@ -590,10 +571,10 @@ def test_a_lock_of_another_process_is_an_error_after_a_limited_time(
         lock = struct.pack("@hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, *where, 0)
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, lock)
         with pytest.raises(BlockingIOError):
-            file.write([A])
+            file.write(dict([A]))
         assert b"127.0.0.1 localhost\n" == path.read_bytes()
         other.close()
-        assert HostsResult.WRITTEN is file.write([A])
+        file.write(dict([A]))
 
 
 def test_the_helper_waits_for_a_lock_that_is_released_soon(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -601,25 +582,25 @@ def test_the_helper_waits_for_a_lock_that_is_released_soon(monkeypatch: pytest.M
     with hosts_file(b"127.0.0.1 localhost\n") as (path, file), path.open("r+b") as other:
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, FLOCK)
         monkeypatch.setattr(hosts.time, "sleep", lambda _: fcntl.fcntl(other, fcntl.F_OFD_SETLK, UNLOCK))
-        assert HostsResult.WRITTEN is file.write([A])
+        file.write(dict([A]))
 
 
 def test_all_managed_lines_can_be_removed_from_a_locked_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A name must not outlive its tunnel. If the file was replaced, the caller gets an error, because the new file may
-    have the lines."""
+    """A name must not outlive its blocked address. If the file was replaced, the caller gets an error, because the new
+    file may have the lines."""
     monkeypatch.setattr(hosts, "LOCK_TIMEOUT_S", 0.05)
     with hosts_file(b"127.0.0.1 localhost") as (path, file), path.open("r+b") as other:
         for held in (True, False):
-            file.write([A, B])
+            file.write(dict([A, B]))
             if held:
                 fcntl.fcntl(other, fcntl.F_OFD_SETLK, FLOCK)
-            file.clear()
-            assert b"127.0.0.1 localhost" == path.read_bytes()
+            clear(file)
+            assert b"127.0.0.1 localhost\n" == path.read_bytes()
             fcntl.fcntl(other, fcntl.F_OFD_SETLK, UNLOCK)
-        file.write([A])
+        file.write(dict([A]))
         moved = path.rename(path.with_name("moved"))
         with pytest.raises(OSError, match="replaced"):
-            file.clear()
+            clear(file)
         assert b"node-a" in moved.read_bytes()
 
 
@@ -627,17 +608,17 @@ def test_removed_names_have_no_effect_even_if_the_file_is_locked(monkeypatch: py
     """The tunnels of these names are removed in any case. The next write that works removes the lines."""
     monkeypatch.setattr(hosts, "LOCK_TIMEOUT_S", 0.05)
     with hosts_file(INTERLEAVED) as (path, file), path.open("r+b") as other:
-        file.write([A, B, C])
+        file.write(dict([A, B, C]))
         everything = meaning(path.read_bytes())
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, FLOCK)
         with pytest.raises(BlockingIOError):
-            file.write([B, entry("node-d")])
+            file.write(dict([B, entry("node-d")]))
         assert everything - meaning(path.read_bytes()) == meaning(LINES[0] + LINES[2])
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, UNLOCK)
-        file.write([B])
+        file.write(dict([B]))
         assert meaning(path.read_bytes()) == meaning(operators(INTERLEAVED) + b"\n" + LINES[1])
-        file.clear()
-        assert path.read_bytes() == operators(INTERLEAVED)
+        clear(file)
+        assert ended(path.read_bytes()) == ended(operators(INTERLEAVED))
 
 
 @pytest.mark.guards("F-48")
@@ -652,11 +633,11 @@ def test_removed_names_have_no_effect_even_on_a_full_disk(how: str) -> None:
             return write(fd, data, offset)
 
         with mock.patch.object(os, "pwrite", in_place), pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
-            file.clear() if how == "clear" else file.write([B, C])
+            clear(file) if how == "clear" else file.write(dict([B, C]))
         kept = meaning(LINES[1]) if how == "another set" else set()
         assert meaning(path.read_bytes()) == meaning(operators(INTERLEAVED)) | kept
-        file.clear()
-        assert path.read_bytes() == operators(INTERLEAVED)
+        clear(file)
+        assert ended(path.read_bytes()) == ended(operators(INTERLEAVED))
 
 
 def test_the_file_is_locked_during_a_write_and_released_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -669,7 +650,7 @@ def test_the_file_is_locked_during_a_write_and_released_after_it(monkeypatch: py
             raise OSError(errno.ENOSPC, "full")
 
         with mock.patch.object(os, "pwrite", look), pytest.raises(OSError, match="full"):
-            file.write([A])
+            file.write(dict([A]))
         fcntl.fcntl(other, fcntl.F_OFD_SETLK, FLOCK)
 
 
@@ -753,7 +734,7 @@ def states(content: bytes, steps: Sequence[Step]) -> Iterator[bytes]:
 def check_states(content: bytes, new: bytes, steps: Sequence[Step]) -> None:
     """Check all contents that the file has had. The operator's lines are always there. Every other line with a meaning
     is an old or a new one. A name that stays is never missing, except if another program has altered its line."""
-    operator = set(lines_of(operators(content).replace(GAP, b"\n")))
+    operator = set(lines_of(operators(content)))
     altered = (piece for piece in split(content) if piece.rstrip().endswith(BANNER) and piece not in LINES)
     allowed, staying = meaning(content) | meaning(new), meaning(content) & meaning(new) - meaning(b"".join(altered))
     for state in states(content, steps):
@@ -772,21 +753,21 @@ def check_every_end(content: bytes, first: Sequence[Line], second: Sequence[Line
         for lines in (first, second, None):
             before = path.read_bytes()
             with Disk() as disk:
-                file.clear() if lines is None else file.write(lines)
+                clear(file) if lines is None else file.write(dict(lines))
             check_states(before, path.read_bytes(), disk.steps)
             whole = {contents_after(before, disk.steps[:count]) for count in range(len(disk.steps) + 1)}
             for killed in whole | set(states(before, disk.steps)):
                 with hosts_file(killed) as (again, fresh), mock.patch.object(os, "fsync"):  # it runs thousands of times
-                    fresh.write(second)
+                    fresh.write(dict(second))
                     assert text_of(second) == set(ours_in(again.read_bytes()))
                     assert len(second) == len(ours_in(again.read_bytes()))
-                    fresh.clear()
+                    clear(fresh)
                     left = again.read_bytes()
                 assert meaning(operators(content)) == meaning(left)
                 assert not ours_in(left)
                 if killed in whole and lines is not None:
-                    assert without_ours(content) == left
-        assert without_ours(content) == path.read_bytes()
+                    assert ended(without_ours(content)) == ended(left)
+        assert ended(without_ours(content)) == ended(path.read_bytes())
 
 
 KILLED = [
@@ -814,7 +795,7 @@ def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line],
 def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, lines: list[Line]) -> None:
     """Readers do not lock the file."""
     with hosts_file(content) as (path, file), Disk() as disk:
-        file.write(lines)
+        file.write(dict(lines))
         check_states(content, path.read_bytes(), disk.steps)
 
 
@@ -824,14 +805,14 @@ def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, li
 def test_the_operators_bytes_are_restored_after_a_kill(content: bytes, first: list[Line], second: list[Line]) -> None:
     """The helper was killed between any two system calls. The next one stops properly."""
     with hosts_file(content) as (path, file):
-        file.write(first)
+        file.write(dict(first))
         before = path.read_bytes()
         with Disk() as disk:
-            file.write(second)
+            file.write(dict(second))
     for count in range(len(disk.steps) + 1):
         with hosts_file(contents_after(before, disk.steps[:count])) as (path, fresh), mock.patch.object(os, "fsync"):
-            fresh.clear()
-            assert operators(content) == operators(path.read_bytes())
+            clear(fresh)
+            assert ended(operators(content)) == ended(operators(path.read_bytes()))
 
 
 @pytest.mark.parametrize("space", range(0, 420, 15))
@@ -849,14 +830,14 @@ def test_a_file_is_restored_after_the_disk_was_full(space: int, content: bytes) 
         with mock.patch.object(os, "pwrite", pwrite):
             for lines in ([A, B, C], [B], [entry("node-d"), B]):
                 with suppress(OSError):
-                    file.write(lines)
+                    file.write(dict(lines))
                 assert meaning(operators(content)) <= meaning(path.read_bytes())
                 assert meaning(path.read_bytes()) <= meaning(b"\n".join([operators(content), *text_of(lines)]))
             with suppress(OSError):
-                file.clear()
+                clear(file)
             assert meaning(operators(content)) == meaning(path.read_bytes())
-        file.clear()
-        assert operators(content) == path.read_bytes()
+        clear(file)
+        assert ended(operators(content)) == ended(path.read_bytes())
 
 
 @pytest.mark.parametrize("works", range(14))
@@ -867,7 +848,7 @@ def test_a_full_disk_loses_no_line(works: int, content: bytes, first: list[Line]
         with Disk() as disk:
             disk.full_in(works)
             try:
-                file.write(first)
+                file.write(dict(first))
                 reported = False
             except OSError:
                 reported = True
@@ -876,7 +857,7 @@ def test_a_full_disk_loses_no_line(works: int, content: bytes, first: list[Line]
             assert meaning(operators(content)) | meaning(
                 b"".join(line(name, str(address)) for address, name in first)
             ) == (meaning(path.read_bytes()))
-        file.write(second)
+        file.write(dict(second))
         assert meaning(operators(content)) == meaning(operators(path.read_bytes()))
         assert len(second) == len(ours_in(path.read_bytes()))
 
@@ -885,7 +866,7 @@ def test_moved_lines_are_on_disk_before_their_old_place_is_overwritten() -> None
     """The power can fail, too. So there is a sync after the copy is written, and another one before the copy is cut
     off."""
     with hosts_file(INTERLEAVED) as (_, file), Disk() as disk:
-        file.clear()
+        clear(file)
     moving = [step for step in disk.steps if len(step[2]) != 1]  # one byte turns a line on or off
     verbs = ["over" if verb == "write" and at < len(INTERLEAVED) else verb for verb, at, _ in moving]
     assert ["write", "sync", "over", "sync", "cut", "sync"] == [verb for verb, _ in groupby(verbs)]
@@ -896,7 +877,7 @@ def test_a_full_disk_leaves_the_operators_file_unchanged() -> None:
     with hosts_file(b"127.0.0.1 localhost") as (path, file), Disk() as disk:
         disk.full_in(0)
         with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
-            file.write([A, B])
+            file.write(dict([A, B]))
         assert b"127.0.0.1 localhost" == path.read_bytes()
 
 
@@ -906,8 +887,8 @@ def test_the_name_of_this_host_is_taken_even_if_the_node_has_another_name(tmp_pa
     path = tmp_path / "hosts"
     path.write_bytes(b"192.0.2.1 printer\n")
     with path.open("r+b") as file:
-        hosts = HostsFile(file.fileno(), pinned(path), host_name="Web.Example.org")
-        assert hosts.taken_names() == {"printer", "web.example.org", "web"}
+        hosts = open_as(file.fileno(), path, host_name="Web.Example.org")
+        assert hosts.read_taken_names() == {"printer", "web.example.org", "web"}
 
 
 def test_reading_a_small_file_takes_a_small_buffer() -> None:
@@ -915,7 +896,7 @@ def test_reading_a_small_file_takes_a_small_buffer() -> None:
     with hosts_file(b"192.168.1.1 git\n") as (_, file):
         tracemalloc.start()
         try:
-            assert file.taken_names() == {"git"}
+            assert file.read_taken_names() == {"git"}
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
@@ -927,4 +908,4 @@ def test_a_file_that_grows_just_before_it_is_read_is_read_in_full() -> None:
         before = path.stat()
         path.write_bytes(b"192.168.1.1 git\n192.168.1.2 mail\n")
         with mock.patch.object(os, "fstat", return_value=before):
-            assert file.taken_names() == {"git", "mail"}
+            assert file.read_taken_names() == {"git", "mail"}

@@ -7,13 +7,13 @@ import select
 import socket
 from collections.abc import Iterator
 from contextlib import closing
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 
 import pytest
 
-from privhelper.host_networks import GROUPS, Changes
+from privhelper.host_networks import GROUPS, Host
 from privhelper.netlink import Netlink, connect
-from privhelper.routes import Link
+from privhelper.routes import Routes
 from tests.lab.namespaces import Namespaces, inside
 from tests.lab.until import until
 from tests.unit.privhelper.helper_with_fakes import PINNED
@@ -51,21 +51,21 @@ def index(routing: Netlink) -> int:
 
 
 @pytest.fixture
-def changes(routing: Netlink, index: int) -> Iterator[Changes]:
+def changes(routing: Netlink, index: int) -> Iterator[Host]:
     """Yield a reader for the notifications that come after the set-up."""
     with closing(connect(socket.NETLINK_ROUTE, GROUPS)) as notifications:
-        yield Changes(notifications, routing, ip_network("10.0.0.0/8"), index)
+        yield Host(routing, notifications, PINNED, index)
 
 
 @pytest.fixture
-def link(routing: Netlink, index: int, changes: Changes) -> Link:
+def link(routing: Netlink, index: int, changes: Host) -> Routes:
     """Return the helper's link."""
-    return Link(routing, PINNED, index, changes)
+    return Routes(routing, PINNED, index)
 
 
-def has_notification(changes: Changes, within: float = 0.0) -> bool:
+def has_notification(changes: Host, within: float = 0.0) -> bool:
     """Return whether there is a notification to read. Wait at most `within` seconds for it."""
-    return bool(select.select([changes], [], [], within)[0])
+    return bool(select.select([changes.notifications], [], [], within)[0])
 
 
 @pytest.mark.parametrize(
@@ -83,49 +83,48 @@ def has_notification(changes: Changes, within: float = 0.0) -> bool:
         "link add another type bridge",
     ],
 )
-def test_a_change_by_another_program_counts(namespaces: Namespaces, changes: Changes, command: str) -> None:
+def test_a_change_by_another_program_counts(namespaces: Namespaces, changes: Host, command: str) -> None:
     """This concerns links, addresses, and routes through the helper's link or into the overlay net."""
     assert not has_notification(changes)
     namespaces.ip(command)
-    until(lambda: changes.count() > 0, 5, "the change has counted")
+    until(lambda: changes.count_changes() > 0, 5, "the change has counted")
 
 
-def test_a_route_that_does_not_concern_the_overlay_does_not_count(namespaces: Namespaces, changes: Changes) -> None:
+def test_a_route_that_does_not_concern_the_overlay_does_not_count(namespaces: Namespaces, changes: Host) -> None:
     """A router may have hundreds of thousands of such routes, and they change all the time."""
     namespaces.ip("route add 192.0.2.0/24 dev lo", "route add 2001:db8::/32 dev lo", "route add 10.0.0.0/7 dev lo")
     until(lambda: has_notification(changes), 5, "the kernel has reported the routes")
-    assert 0 == changes.count()
+    assert 0 == changes.count_changes()
 
 
-def test_routes_of_the_helper_itself_do_not_count(changes: Changes, link: Link) -> None:
-    """Otherwise each set of a thousand peers would cause a check of this host's whole state."""
-    peers = [ip_address(f"10.1.{i}.1") for i in range(50)]
-    for wanted in (peers, peers[:10], []):
-        link.route(wanted)
+def test_routes_of_the_helper_itself_do_not_count(changes: Host, link: Routes) -> None:
+    """Otherwise each new peer would cause a check of this host's whole state."""
+    for change in (link.block, link.add_tunnel, link.remove_tunnel, link.unblock):
+        change(ip_address("10.1.1.1"))
         assert has_notification(changes, 5)
-        assert 0 == changes.count()
+        assert 0 == changes.count_changes()
 
 
 def test_a_foreign_change_counts_among_changes_of_the_helper(
-    namespaces: Namespaces, changes: Changes, link: Link
+    namespaces: Namespaces, changes: Host, link: Routes
 ) -> None:
     """Here another program adds a route between two changes of the helper."""
-    link.route([ip_address("10.1.1.1")])
+    link.add_tunnel(ip_address("10.1.1.1"))
     namespaces.ip("route add 10.1.1.2 dev ours")
-    link.route([ip_address("10.1.1.1"), ip_address("10.1.1.3")])
-    assert 1 == changes.count()
-    link.route([])
-    assert 1 == changes.count()
+    link.add_tunnel(ip_address("10.1.1.3"))
+    assert 1 == changes.count_changes()
+    link.remove_tunnel(ip_address("10.1.1.1"))
+    assert 1 == changes.count_changes()
 
 
-def test_lost_notifications_count_as_a_foreign_change(changes: Changes, link: Link) -> None:
+def test_lost_notifications_count_as_a_foreign_change(changes: Host, link: Routes) -> None:
     """The kernel drops notifications if the socket's buffer is full. Any change may be among them."""
-    some, others = ([ip_address(f"10.{net}.{i // 200}.{i % 200 + 1}") for i in range(2000)] for net in (1, 2))
-    link.route(some)
-    link.route(others)
-    assert changes.count() > 0
+    changes.notifications.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
+    for number in range(50):
+        link.add_tunnel(ip_address("10.1.1.1") + number)
+    assert changes.count_changes() > 0
     while has_notification(changes):
-        changes.count()
-    before = changes.count()
-    link.route(others[:1995])
-    assert before == changes.count()
+        changes.count_changes()
+    before = changes.count_changes()
+    link.remove_tunnel(ip_address("10.1.1.1"))
+    assert before == changes.count_changes()

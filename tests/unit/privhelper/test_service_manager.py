@@ -7,11 +7,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from privhelper import lifetime, server
-from privhelper.protocol import Event
-from tests.lab.helper_protocol import Bye, ByeReply, SetAddr, SetPeers, Status, Verdicts
-from tests.unit.privhelper.helper_with_fakes import OK, A, B
-from tests.unit.privhelper.server_in_thread import Manager, Serving, Start
+from privhelper import lifetime, schedule, server
+from privhelper.protocol import Event, Op, Topic
+from tests.unit.privhelper.helper_with_fakes import A, B, Helper
+from tests.unit.privhelper.server_in_thread import Manager, Reply, Start
 
 
 @pytest.fixture
@@ -38,12 +37,12 @@ def test_the_agent_can_leave_after_a_signal_that_ends_the_helper(
 ) -> None:
     """The agent leaves the mesh first, and needs its tunnels for this. The exit status is 0."""
     serving = start(linger)
-    agent = serving.connect() if linger is not None else serving.agent
+    agent = serving.connect()
     agent.configure(A)
     serving.send_signal(number)
     assert Event.TERMINATE is agent.read()
-    assert Verdicts((OK, OK)) == agent.ask(SetPeers((A, B)))
-    assert ByeReply() == agent.ask(Bye())
+    agent.configure(B)
+    assert Reply(Op.BYE) == agent.ask(Op.BYE)
     agent.disconnect()
     assert 0 == serving.wait_for_end()
 
@@ -52,7 +51,7 @@ def test_the_agent_can_leave_after_a_signal_that_ends_the_helper(
 def test_the_helper_ends_at_once_if_its_agent_disconnects_after_sigterm(start: Start, linger: float | None) -> None:
     """No other agent will come, so no tunnel is kept."""
     serving = start(linger)
-    agent = serving.connect() if linger is not None else serving.agent
+    agent = serving.connect()
     agent.configure(A)
     serving.send_signal(signal.SIGTERM)
     assert Event.TERMINATE is agent.read()
@@ -67,7 +66,7 @@ def test_an_agent_that_does_not_leave_after_sigterm_is_disconnected(
     """The exit status is 1, because it has not left the mesh. A second signal gives it no more time."""
     monkeypatch.setattr(lifetime, "AGENT_TIMEOUT_S", 0.3)
     serving = start(linger)
-    agent = serving.connect() if linger is not None else serving.agent
+    agent = serving.connect()
     agent.configure(A)
     serving.send_signal(signal.SIGTERM)
     assert Event.TERMINATE is agent.read()
@@ -80,7 +79,7 @@ def test_an_agent_that_does_not_leave_after_sigterm_is_disconnected(
 
 
 def test_sigterm_without_an_agent_gives_exit_status_0(start: Start) -> None:
-    """The last agent has disconnected before HELLO."""
+    """The last agent has disconnected without a request."""
     serving = start(300.0)
     serving.connect().disconnect()
     serving.wait_until(serving.is_waiting, "the agent has gone")
@@ -112,7 +111,8 @@ def test_another_hosts_file_is_left_to_the_next_helper(
     start: Start, monkeypatch: pytest.MonkeyPatch, has_successor: bool
 ) -> None:
     """Without a next helper, the agent gets an event, and then learns about the file when it asks for the names."""
-    monkeypatch.setattr(server, "CHECK_INTERVAL_S", 0.3)
+    for module in (server, schedule):
+        monkeypatch.setattr(module, "CHECK_INTERVAL_S", 0.3)
     serving = start(300.0, has_successor=has_successor)
     agent = serving.connect().configure(A)
     serving.helper.hosts.replaced = True
@@ -124,15 +124,11 @@ def test_another_hosts_file_is_left_to_the_next_helper(
         assert serving.is_running()
 
 
-def test_tunnels_of_the_last_helper_end_if_no_agent_comes() -> None:
+def test_tunnels_of_the_last_helper_end_if_no_agent_comes(start: Start) -> None:
     """Without such tunnels, a helper waits for its first agent as long as necessary."""
-    serving = Serving(0.3)
-    serving.helper.device.apply([], [A])
-    try:
-        assert 0 == serving.start().wait_for_end()
-        assert "no agent connected" in serving.server.lifetime.reason
-    finally:
-        serving.close()
+    serving = start(0.3, helper=Helper().configured(A).restarted())
+    assert 0 == serving.wait_for_end()
+    assert "no agent connected" in serving.server.lifetime.reason
 
 
 def test_sighup_is_only_passed_on_to_the_agent(start: Start) -> None:
@@ -150,15 +146,15 @@ def test_sighup_is_only_passed_on_to_the_agent(start: Start) -> None:
 
 
 def test_a_reload_is_reported_to_the_service_manager(start: Start, make_manager: Callable[..., Manager]) -> None:
-    """systemd waits for this report. There is none before the first whole set, and none after SIGTERM."""
+    """systemd waits for this report. There is none before the first WRITE_HOSTS, and none after SIGTERM."""
     manager = make_manager()
     serving = start(manager=manager)
     agent = serving.agent
-    agent.greet()
+    agent.count_peers()
     serving.send_signal(signal.SIGHUP)
     assert Event.RELOAD is agent.read()
-    agent.ask(SetAddr(0))
-    agent.ask(SetPeers((A,)))
+    agent.ask(Op.SET_ADDR, 0)
+    agent.configure(A)
     serving.send_signal(signal.SIGHUP)
     assert Event.RELOAD is agent.read()
     serving.wait_until(lambda: len(manager.read_messages()) == 3, "the reload is reported")
@@ -167,24 +163,24 @@ def test_a_reload_is_reported_to_the_service_manager(start: Start, make_manager:
     assert Event.TERMINATE is agent.read()
     serving.send_signal(signal.SIGHUP)
     assert Event.RELOAD is agent.read()
-    agent.ask(Bye())
+    agent.ask(Op.BYE)
     agent.disconnect()
     assert 0 == serving.wait_for_end()
     assert ["READY=1", "RELOADING=1", "READY=1", "STOPPING=1"] == manager.read_messages()
 
 
-def test_a_launched_helper_is_ready_after_the_first_whole_set(
+def test_a_launched_helper_is_ready_once_the_agent_has_written_the_names(
     start: Start, make_manager: Callable[..., Manager]
 ) -> None:
     """The helper reports this once."""
     manager = make_manager()
     serving = start(manager=manager)
     agent = serving.agent
-    agent.greet()
-    agent.ask(SetAddr(0))
+    agent.count_peers()
+    agent.ask(Op.SET_ADDR, 0)
     assert [] == manager.read_messages()
     for _ in range(3):
-        agent.ask(SetPeers((A,)))
+        agent.configure(A)
     agent.disconnect()
     assert 1 == serving.wait_for_end()
     assert ["READY=1"] == manager.read_messages()
@@ -196,7 +192,7 @@ def test_a_listening_helper_is_ready_when_it_listens(start: Start, make_manager:
     serving = start(300.0, manager=manager)
     for _ in range(2):
         serving.connect().configure(A).disconnect()
-    serving.connect().greet()
+    serving.connect().count_peers()
     waiting, serves = (f"STATUS={text} the agent" for text in ("waiting for", "serving"))
     assert ["READY=1", serves, waiting, serves, waiting, serves] == manager.read_messages()
 
@@ -210,9 +206,9 @@ def test_a_launched_helper_feeds_the_watchdog_after_each_request(
     assert [] == manager.read_messages()
     serving.agent.configure(A)
     for _ in range(3):
-        serving.agent.ask(Status(0))
+        serving.agent.ask(Op.READ, Topic.COUNTERS, 0)
     serving.wait_until(lambda: manager.read_messages().count("WATCHDOG=1") == 6, "each request has fed the watchdog")
-    assert serving.get_due_time("_keep_pinging_watchdog") is None
+    assert serving.server._watchdog_at == lifetime.NEVER
 
 
 def test_a_listening_helper_feeds_the_watchdog_without_an_agent(

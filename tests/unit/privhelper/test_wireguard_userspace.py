@@ -7,25 +7,22 @@ this.
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import re
 import socket
 import traceback
 from collections.abc import Callable, Iterator
-from ipaddress import ip_address
+from dataclasses import replace
+from ipaddress import ip_address, ip_network
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.lab.helper_side import encode_reply
 
-from privhelper import wireguard_userspace as userspace
-from privhelper.protocol import Op, Peer
-from privhelper.wireguard import UserspaceDevice
-from tests.lab.helper_protocol import OperationFailure, StatusPart, decode_reply
+from privhelper import wireguard
+from privhelper.protocol import Op, Peer, encode_reply
+from privhelper.wireguard import Reading, UserspaceDevice
 from tests.unit.privhelper.helper_with_fakes import PINNED
-from wesher.mesh.peer_status import PeerStatus
 
 KEY, KEY2 = b"\x11" * 32, b"\x22" * 32
 PEER = Peer(KEY, ip_address("192.0.2.7"), ip_address("10.1.2.3"), "node-a")
@@ -40,7 +37,7 @@ class WireGuardGo:
     def __init__(self) -> None:
         self._socket, ours = socket.socketpair()
         self._socket.settimeout(5)
-        self.device = UserspaceDevice(ours, PINNED)
+        self.device = UserspaceDevice(ours, replace(PINNED, keepalive=25))
 
     def prepare_answer(self, answer: str | bytes) -> None:
         """Put an answer into the socket."""
@@ -71,45 +68,34 @@ def wg() -> Iterator[WireGuardGo]:
     go = WireGuardGo()
     yield go
     go.close()
-    go.device._connection.close()
+    go.device.socket.close()
 
 
-def test_one_request_first_removes_peers_and_then_adds_others(wg: WireGuardGo) -> None:
-    """So an address can move from an old key to a new one. The only allowed IP is the overlay address."""
+def set_peer(device: UserspaceDevice, peer: Peer = PEER, *, sets_endpoint: bool = True) -> None:
+    device.set_peer(peer, [ip_network(peer.overlay_addr)], sets_endpoint=sets_endpoint)
+
+
+PEER_LINES = "persistent_keepalive_interval=25 replace_allowed_ips=true"
+REQUESTS: dict[str, Callable[[UserspaceDevice], object]] = {
+    f"set=1 public_key={KEY.hex()} endpoint=192.0.2.7:51820 {PEER_LINES} allowed_ip=10.1.2.3/32": set_peer,
+    f"set=1 public_key={KEY2.hex()} endpoint=[2001:db8::7]:4000 {PEER_LINES} allowed_ip=fd00::3/128": (
+        lambda device: set_peer(device, replace(PEER6, nat_port=4000))
+    ),
+    f"set=1 public_key={KEY.hex()} {PEER_LINES} allowed_ip=10.1.2.3/32": (
+        lambda device: set_peer(device, sets_endpoint=False)
+    ),
+    f"set=1 public_key={KEY.hex()} remove=true": lambda device: device.remove_peer(KEY),
+    f"set=1 replace_peers=true private_key={'00' * 32}": UserspaceDevice.clear,
+    "set=1 listen_port=51820": UserspaceDevice.listen,
+    "get=1": UserspaceDevice.read,
+}
+
+
+@pytest.mark.parametrize("lines", REQUESTS)
+def test_each_request_has_exactly_these_lines(lines: str, wg: WireGuardGo) -> None:
     wg.prepare_answer(OK)
-    wg.device.apply([b"\x33" * 32], [PEER, PEER6])
-    assert [
-        "set=1",
-        f"public_key={'33' * 32}",
-        "remove=true",
-        f"public_key={'11' * 32}",
-        "endpoint=192.0.2.7:51820",
-        "persistent_keepalive_interval=0",
-        "replace_allowed_ips=true",
-        "allowed_ip=10.1.2.3/32",
-        f"public_key={'22' * 32}",
-        "endpoint=[2001:db8::7]:51820",
-        "persistent_keepalive_interval=0",
-        "replace_allowed_ips=true",
-        "allowed_ip=fd00::3/128",
-        "",
-        "",
-    ] == wg.read_requests()
-
-
-def test_without_a_change_no_request_is_sent(wg: WireGuardGo) -> None:
-    """There is no answer in the socket, so a request would fail."""
-    wg.device.apply([], [])
-    wg.prepare_answer(OK)
-    wg.device.reset(bytes(32))
-    assert [
-        "set=1",
-        "replace_peers=true",
-        f"private_key={'00' * 32}",
-        "listen_port=51820",
-        "",
-        "",
-    ] == wg.read_requests()
+    REQUESTS[lines](wg.device)
+    assert wg.read_requests() == [*lines.split(), "", ""]
 
 
 ANSWER = f"""private_key={SECRET}
@@ -126,38 +112,24 @@ rx_bytes=7
 persistent_keepalive_interval=0
 allowed_ip=10.1.2.3/32
 public_key={"22" * 32}
-endpoint=[2001:db8::7]:51820
-last_handshake_time_sec=0
-last_handshake_time_nsec=0
-tx_bytes=0
-rx_bytes=0
-allowed_ip=fd00::3/128
-allowed_ip=fd00::4/128
-public_key={"33" * 32}
-endpoint=[fe80::1%eth0]:51820
-public_key={"44" * 32}
 errno=0
 
 """
-READING = [
-    PeerStatus(KEY, ip_address("192.0.2.7"), 1_700_000_000, 7, 2**64 - 1, 51820),
-    PeerStatus(KEY2, ip_address("2001:db8::7"), 0, 0, 0, 51820),
-    PeerStatus(b"\x33" * 32, ip_address("fe80::1"), 0, 0, 0, 51820),
-    PeerStatus(b"\x44" * 32, None, 0, 0, 0),
-]
+READING = Reading(True, 51820, ANSWER[ANSWER.index("\npublic_key") : ANSWER.index("errno")].encode())
 
 
-def test_a_reading_has_every_peer(wg: WireGuardGo) -> None:
-    """Some peers have no endpoint, an endpoint of IPv6 or one with a zone. Most of them had no handshake."""
-    wg.prepare_answer(ANSWER)
-    assert READING == list(wg.device.read() or {})
-    assert ["get=1", "", ""] == wg.read_requests()
+def test_a_reading_has_the_peers_and_never_the_private_key(wg: WireGuardGo) -> None:
+    for answer, reading in ((ANSWER, READING), (f"private_key={SECRET}\n{OK}", Reading(True, 0, b""))):
+        wg.prepare_answer(answer)
+        assert wg.device.read() == reading
+    assert SECRET not in repr(READING) + repr(vars(wg.device))
 
 
-def test_a_reading_without_peers_is_empty(wg: WireGuardGo) -> None:
-    """The answer has only the fields of the device."""
-    wg.prepare_answer(f"private_key={SECRET}\nlisten_port=51820\nerrno=0\n\n")
-    assert {} == wg.device.read()
+@pytest.mark.parametrize("line", [f"private_key={'77' * 32}\n", ""])
+def test_a_key_that_another_program_has_changed_or_removed_is_noticed(line: str, wg: WireGuardGo) -> None:
+    for answer in (ANSWER, f"{line}listen_port=51820\n{OK}"):
+        wg.prepare_answer(answer)
+        assert wg.device.read().has_key is (answer == ANSWER)
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 64])
@@ -174,15 +146,10 @@ def test_an_answer_can_come_in_pieces(size: int) -> None:
             piece, self._rest = self._rest[:size], self._rest[size:]
             return piece
 
-    assert READING == list(UserspaceDevice(Piecemeal(), PINNED).read() or {})  # type: ignore[arg-type]
+    assert READING == UserspaceDevice(Piecemeal(), PINNED).read()  # type: ignore[arg-type]
 
 
-CALLS: list[Callable[[UserspaceDevice], object]] = [
-    lambda device: device.reset(b"\x55" * 32),
-    lambda device: device.apply([KEY], [PEER]),
-    lambda device: device.read(),
-    lambda device: device.reset(bytes(32)),
-]
+CALLS = [set_peer, UserspaceDevice.read, UserspaceDevice.clear]
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -197,7 +164,7 @@ def test_an_error_of_wireguard_go_raises_os_error_and_the_connection_stays(
     assert code == raised.value.errno
     wg.read_requests()
     wg.prepare_answer(ANSWER)
-    assert READING == list(wg.device.read() or {})
+    assert READING == wg.device.read()
 
 
 GARBAGE = {
@@ -205,10 +172,10 @@ GARBAGE = {
     "nothing but the end": "\n\n",
     "errno is no number": f"private_key={SECRET}\nerrno={SECRET}\n\n",
     "errno is empty": "errno=\n\n",
-    "errno too large for a reply": "errno=-4096\n\n",
+    "errno too large for a reply": "errno=-65536\n\n",
     "errno too large for C": f"errno={10**30}\n\n",
     "errno too long for int": "errno=" + "9" * 5000 + "\n\n",
-    "not ASCII": b"private_key=\xff\xfe\nerrno=0\n\n",
+    "two answers": f"private_key={SECRET}\n{OK}{OK}",
     "text after errno": f"errno=0\nprivate_key={SECRET}\n\n",
 }
 
@@ -239,7 +206,7 @@ def test_a_missing_answer_raises_os_error_and_closes_the_connection(
     monkeypatch: pytest.MonkeyPatch, wg: WireGuardGo
 ) -> None:
     """A late answer would be taken for the next one. The closed connection ends the helper."""
-    monkeypatch.setattr(userspace, "ANSWER_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(wireguard, "ANSWER_TIMEOUT_S", 0.05)
     with pytest.raises(OSError, match="does not answer"):
         wg.device.read()
     assert wg.is_disconnected()
@@ -247,7 +214,7 @@ def test_a_missing_answer_raises_os_error_and_closes_the_connection(
 
 def test_an_endless_answer_raises_os_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the answer could fill the memory."""
-    monkeypatch.setattr(userspace, "MAX_ANSWER", 1000)
+    monkeypatch.setattr(wireguard, "MAX_ANSWER_BYTES", 1000)
 
     class Endless:
         def __init__(self) -> None:
@@ -270,34 +237,11 @@ def test_an_endless_answer_raises_os_error(monkeypatch: pytest.MonkeyPatch) -> N
     assert connection.is_closed
 
 
-@pytest.mark.parametrize(
-    "field",
-    [
-        "public_key=11",
-        f"public_key={'11' * 33}",
-        f"public_key={'xy' * 32}",
-        "public_key=",
-        f"public_key={'11' * 32}\nendpoint=nowhere:1",
-        f"public_key={'11' * 32}\nendpoint=192.0.2.256:1",
-        f"public_key={'11' * 32}\nrx_bytes=-1",
-        f"public_key={'11' * 32}\ntx_bytes={2**64}",
-        f"public_key={'11' * 32}\nlast_handshake_time_sec=-62135596800",
-        f"public_key={'11' * 32}\nlast_handshake_time_sec=soon",
-    ],
-)
-def test_a_peer_with_invalid_values_raises_os_error(field: str, wg: WireGuardGo) -> None:
-    """Such values do not fit into a reply, and would end the helper."""
-    wg.prepare_answer(f"{field}\nerrno=0\n\n")
-    with pytest.raises(OSError, match="invalid peers") as raised:
-        wg.device.read()
-    assert errno.EPROTO == raised.value.errno
-
-
 uapi_lines = st.one_of(
     st.sampled_from(["public_key=" + "11" * 32, "errno=0", "errno=-22", "endpoint=[::1]:5", "rx_bytes=12", "="]),
     st.builds(
         "{}={}".format,
-        st.sampled_from(["public_key", "endpoint", "rx_bytes", "tx_bytes", "last_handshake_time_sec", "errno"]),
+        st.sampled_from(["public_key", "endpoint", "listen_port", "private_key", "errno"]),
         st.text(st.characters(codec="utf-8", exclude_characters="\n"), max_size=10)
         | st.integers().map(str)
         | st.just("ff" * 32),
@@ -312,42 +256,19 @@ def test_every_answer_gives_a_reading_that_fits_into_a_reply_or_os_error(answer:
     go = WireGuardGo()
     go.prepare_answer(answer + "\n\n")
     try:
-        reading = StatusPart(tuple(status for status in go.device.read() or {} if any(status.public_key)), False)
+        encode_reply(Op.READ, go.device.read().peers)
     except OSError as error:
-        failure = OperationFailure(Op.STATUS, error.errno or 0)
-        assert (1, failure) == decode_reply(encode_reply(1, failure))
-    else:
-        assert (1, reading) == decode_reply(encode_reply(1, reading))
+        encode_reply(Op.READ, errno=error.errno)
     finally:
         go.close()
-        go.device._connection.close()
+        go.device.socket.close()
 
 
-@pytest.mark.parametrize("name", [*GARBAGE, "good", "refused"])
-def test_the_private_key_is_in_no_exception_and_no_log(
-    name: str, wg: WireGuardGo, caplog: pytest.LogCaptureFixture
-) -> None:
-    """The key is also not in the causes of an exception, or in the repr of the device."""
-    caplog.set_level(logging.DEBUG)
-    answers = {"good": OK, "refused": "errno=-22\n\n"} | GARBAGE
-    wg.prepare_answer(answers[name])
-    errors: list[BaseException] = []
-    try:
-        wg.device.reset(b"\x55" * 32)
-    except OSError as error:
-        errors.append(error)
-    private = wg.read_requests()[2].removeprefix("private_key=")
-    if name in GARBAGE:
-        other = WireGuardGo()
-        other.prepare_answer(answers[name])
-        with pytest.raises(OSError, match="does not answer") as raised:
-            other.device.read()
-        errors.append(raised.value)
-        other.close()
-        other.device._connection.close()
-    texts = [repr(wg.device), str(vars(wg.device)), caplog.text]
-    while errors:
-        error = errors.pop()
-        texts += [repr(error), str(error), *traceback.format_exception(error, chain=True)]
-        errors += [cause for cause in (error.__cause__, error.__context__) if cause is not None]
-    assert [] == [text for text in texts if private in text or SECRET in text]
+@pytest.mark.parametrize(
+    "answer", [*GARBAGE.values(), f"private_key={SECRET}\nerrno=-22\n\n"], ids=[*GARBAGE, "refused"]
+)
+def test_the_private_key_is_in_no_exception(answer: str, wg: WireGuardGo) -> None:
+    wg.prepare_answer(answer)
+    with pytest.raises(OSError, match="Errno") as raised:
+        wg.device.read()
+    assert SECRET not in "".join([*traceback.format_exception(raised.value), repr(raised.value.__context__)])

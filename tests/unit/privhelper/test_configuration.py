@@ -6,8 +6,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from privhelper.configuration import Configuration
+from privhelper.log import Log
 from privhelper.sandbox import Sandbox
 from tests.unit.privhelper.strategies import addresses, keys, pinned, printable
+from wesher.launcher.helper_process import encode_configuration
+from wesher.options import LOG_LEVELS
 
 numbers = st.integers(0, 2**31 - 1)
 descriptors = st.none() | numbers
@@ -20,13 +23,17 @@ starts = st.builds(
     family=numbers,
     resolvers=st.lists(addresses, max_size=3).map(tuple),
     host_name=st.text(max_size=64),
-    is_alone=st.booleans(),
+    link_address=st.none() | addresses,
+    blocked=st.lists(addresses, max_size=3).map(tuple),
+    inherited=st.dictionaries(keys, st.none() | addresses, max_size=3),
+    revoked=st.frozensets(keys, max_size=3),
+    greeting=st.binary(),
+    access_sets=st.dictionaries(printable(64), printable(64), max_size=3),
     descriptors=st.dictionaries(st.sampled_from(["routing", "changes", "wireguard", "agent", "hosts"]), numbers),
     agent_uid=st.integers(-1, 2**32 - 2),
     linger=st.integers(0, 86400),
     children=st.integers(0, 2),
-    log_level=st.sampled_from(["debug", "info", "warn", "error"]),
-    log_format=st.sampled_from(["text", "json"]),
+    log=st.builds(Log, st.sampled_from(LOG_LEVELS), st.booleans(), st.booleans(), st.booleans()),
     sandbox=st.builds(Sandbox, descriptors, descriptors, numbers, is_strict=st.booleans()),
     remark=st.none() | printable(100),
 )
@@ -35,4 +42,4 @@ starts = st.builds(
 @given(starts)
 def test_the_helper_reads_the_data_that_the_launcher_wrote(start: Configuration) -> None:
     """This holds for all values that the options can have."""
-    assert start == Configuration.from_json(start.to_json())
+    assert start == Configuration.from_json(encode_configuration(start))

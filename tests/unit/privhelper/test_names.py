@@ -1,0 +1,523 @@
+"""How long a name stays in the hosts file. Without its line, programs would ask the DNS, and connect unencrypted."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from ipaddress import ip_network
+
+import pytest
+
+from privhelper.addressing import derive
+from privhelper.options import Pinned
+from privhelper.protocol import LEARNED, NAME, Op, Peer, Topic, Violation
+from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
+from tests.unit.privhelper.helper_with_fakes import (
+    DAY_S,
+    NET,
+    OWNED,
+    PINNED,
+    TOKEN,
+    A,
+    B,
+    C,
+    Helper,
+    by_token,
+    lines_of,
+    moved,
+    peer,
+    signed,
+)
+
+STATIC = replace(PINNED, static_addresses=True)
+OWNED_STATIC = replace(OWNED, static_addresses=True)
+
+MESHES = {
+    "no owner": (PINNED, A, 3 * DAY_S),
+    "approved": (OWNED, signed(A), 3 * DAY_S),
+    "unsigned": (replace(OWNED, unsigned=(A.name,)), by_token(A), 3 * DAY_S),  # its certificate isn't even looked at
+    "token": (OWNED, by_token(A), 600.0),
+}
+"""The options, node-a as it is admitted there, and how long its name is held."""
+
+in_each_mesh = pytest.mark.parametrize(("pinned", "node", "held_s"), MESHES.values(), ids=MESHES)
+
+
+def holding(pinned: Pinned, *peers: Peer) -> Helper:
+    """Return a helper whose `peers` have just lost their tunnels."""
+    helper = Helper(pinned).configured(*peers)
+    helper.drop(*peers)
+    assert helper.lines == lines_of(*peers)
+    return helper
+
+
+# --- which names get a line ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.guards("C-93")
+def test_a_node_with_a_refused_name_keeps_its_tunnel_and_the_agent_learns_why() -> None:
+    wanted = A, peer("wpad", 7), peer("git.corp.example", 8), B
+    helper = Helper()
+    helper.hosts.taken = frozenset([B.name])
+    helper.configured(*wanted)
+    assert helper.has(*wanted)
+    assert helper.lines == lines_of(A)
+    assert helper.read_names() == {
+        "wpad": HostsVerdict.RESERVED,
+        "git.corp.example": HostsVerdict.OTHER_DOMAIN,
+        B.name: HostsVerdict.TAKEN,
+    }
+    helper.drop(*wanted)
+    assert helper.read_names() == {A.name: HostsVerdict.HELD, B.name: HostsVerdict.TAKEN}
+
+
+def test_with_a_suffix_the_whole_name_is_written_held_and_compared() -> None:
+    helper = Helper(replace(PINNED, hosts_suffix="mesh.example"))
+    helper.hosts.taken = frozenset([A.name, "node-b.mesh.example"])
+    helper.configured(A, B).drop(A)
+    assert helper.lines == {(A.overlay_addr, "node-a.mesh.example")}
+    helper.set(A)
+    assert helper.lines == {(A.overlay_addr, "node-a.mesh.example")}
+    whole = peer("Node-A.mesh.example", 7)
+    assert helper.configured(whole).lines == lines_of(whole)
+
+
+@pytest.mark.guards("F-70")
+@pytest.mark.parametrize("works", range(3))
+def test_a_peer_that_the_kernel_has_refused_gets_no_name(works: int) -> None:
+    helper = Helper().configured(A)
+    helper.kernel.fail_in(works)
+    with pytest.raises(OSError, match="the kernel says no"):
+        helper.set(B)
+    helper.kernel.recover()
+    assert helper.configured().lines == lines_of(A)
+
+
+def test_a_new_name_can_be_deferred() -> None:
+    helper = Helper().configured(replace(A, is_name_deferred=True))
+    assert helper.has(A)
+    assert helper.lines == set()
+    assert helper.configured(A).lines == lines_of(A)
+
+
+def test_without_a_hosts_file_no_name_is_written_or_recorded() -> None:
+    helper = Helper(replace(PINNED, etc_hosts=False))
+    helper.hosts.unreadable = True
+    helper.hosts.lines = ((A.overlay_addr, "another-instance"),)
+    helper.configured(A).drop(A)
+    assert (helper.read_names(), helper.machine.names_record) == ({}, set())
+    helper.stop(is_service=False)
+    assert helper.lines == {(A.overlay_addr, "another-instance")}
+
+
+def test_the_check_restores_lines_that_another_program_has_removed() -> None:
+    """A container engine rewrites the hosts file of a pod for each container that it starts."""
+    helper = Helper().configured(A, B)
+    helper.drop(A)
+    helper.hosts.lines = ()
+    helper.check()
+    assert helper.lines == lines_of(A, B)
+
+
+@pytest.mark.parametrize(("state", "number"), [("unreadable", errno.EIO), ("replaced", errno.ESTALE)])
+def test_a_broken_hosts_file_is_reported_and_stops_no_tunnel(state: str, number: int) -> None:
+    helper = Helper().configured(A)
+    setattr(helper.hosts, state, True)
+    helper.set(B)
+    with pytest.raises(OSError, match=rf"Errno {number}\]"):
+        helper.send(Op.WRITE_HOSTS)
+    assert helper.check() == []
+    assert helper.has(A, B)
+    assert helper.lines == lines_of(A)
+
+
+def test_a_line_that_cannot_be_disabled_stops_no_tunnel() -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EFBIG, "too large")
+
+    helper = Helper()
+    helper.hosts.disable = refuse
+    assert helper.configured(A).has(A)
+
+
+@pytest.mark.guards("F-50")
+def test_old_lines_are_removed_when_a_replaced_file_comes_back() -> None:
+    helper = Helper().configured(A, B)
+    helper.hosts.replaced = True
+    helper.send(Op.DROP_PEER, A.public_key, True)
+    helper.check()
+    helper.hosts.replaced = False
+    helper.check()
+    assert helper.lines == lines_of(B)
+
+
+# --- a name stays ----------------------------------------------------------------------------------------------------
+
+
+def _drop(helper: Helper, node: Peer) -> None:
+    helper.drop(node)
+
+
+def _get_it_refused(helper: Helper, node: Peer) -> None:
+    assert helper.set(replace(node, endpoint=node.overlay_addr)) is PeerVerdict.ENDPOINT_OVERLAY
+
+
+def _lose_the_address_to_dhcp(helper: Helper, node: Peer) -> None:
+    """A stranger's router can advertise any network, gateway and resolver."""
+    helper.link.around = Surroundings(needed=frozenset([node.overlay_addr]), lans=(ip_network(node.overlay_addr),))
+
+
+def _leave_it_out_after_a_handover(helper: Helper, _: Peer) -> None:
+    helper.restarted().configured()
+
+
+def _say_bye(helper: Helper, _: Peer) -> None:
+    helper.send(Op.BYE)
+    helper.restarted()
+
+
+def _violate_the_protocol(helper: Helper, node: Peer) -> None:
+    with pytest.raises(Violation):
+        helper.set(replace(node, subnets=1))
+    helper.mesh.take_down()
+    helper.restarted()
+
+
+def _stop_the_service_and_reboot(helper: Helper, _: Peer) -> None:
+    helper.stop(is_service=True)
+    assert helper.lines == lines_of(A)
+    helper.rebooted()
+
+
+def _cut_the_power(helper: Helper, _: Peer) -> None:
+    helper.rebooted()
+
+
+LOSSES = [
+    _drop,
+    _get_it_refused,
+    _lose_the_address_to_dhcp,
+    _leave_it_out_after_a_handover,
+    _say_bye,
+    _violate_the_protocol,
+    _stop_the_service_and_reboot,
+    _cut_the_power,
+]
+
+
+@in_each_mesh
+@pytest.mark.parametrize("lose_tunnel", LOSSES)
+def test_a_name_is_held_for_its_time_however_the_tunnel_was_lost(
+    pinned: Pinned, node: Peer, held_s: float, lose_tunnel: Callable[[Helper, Peer], None]
+) -> None:
+    """The time counts from the loss, and no agent is needed to end it."""
+    helper = Helper(pinned).configured(node)
+    helper.wait(10 * DAY_S)
+    lose_tunnel(helper, node)
+    for seconds in (0.0, held_s):
+        helper.wait(seconds)
+        assert helper.has()
+        assert helper.lines == lines_of(A)
+        assert helper.read_names() == {A.name: HostsVerdict.HELD}
+    helper.mesh.has_news = False
+    helper.wait(1.0)
+    assert (helper.lines, helper.read_names(), helper.machine.names_record) == (set(), {}, set())
+    assert helper.mesh.has_news
+
+
+def test_the_agent_learns_the_key_of_a_held_name() -> None:
+    report = holding(OWNED, by_token(A)).send(Op.READ, Topic.NAMES, 0)
+    assert NAME.unpack(report) == (A.public_key, b"node-a", HostsVerdict.HELD)
+
+
+@in_each_mesh
+def test_a_node_that_returns_starts_its_time_again(pinned: Pinned, node: Peer, held_s: float) -> None:
+    helper = holding(pinned, node)
+    helper.wait(held_s)
+    helper.set(node)
+    assert helper.lines == lines_of(A)
+    assert helper.configured().read_names() == {}
+    helper.drop(node)
+    helper.wait(held_s)
+    assert helper.lines == lines_of(A)
+
+
+def test_the_lines_of_the_previous_release_stay_until_the_agent_has_set_its_peers() -> None:
+    """That release kept no record of names."""
+    helper = Helper().configured(A, B)
+    helper.machine.names_record.clear()
+    helper.start(PINNED)
+    helper.addressed().check()
+    helper.set(A)
+    helper.check()
+    assert helper.lines == lines_of(A, B)
+    assert helper.configured().lines == lines_of(A)
+
+
+ATTACKS: dict[str, Callable[[Helper, Peer], object]] = {
+    "forgetting it": lambda helper, node: helper.send(Op.DROP_PEER, node.public_key, True),
+    "forgetting its token": lambda helper, _: helper.send(Op.DROP_PEER, TOKEN.public_key, True),
+    "deferring its name": lambda helper, node: helper.set(replace(node, is_name_deferred=True)),
+    "resetting it": lambda helper, node: helper.set(replace(node, is_reset=True, endpoint=LEARNED)),
+    "leaving out its certificate": lambda helper, node: helper.set(replace(node, certificate=b"")),
+    "renaming it": lambda helper, node: helper.set(replace(node, name="other")),
+    "moving it": lambda helper, node: helper.set(moved(node)),
+    "giving it another key": lambda helper, node: helper.set(replace(node, public_key=B.public_key)),
+    "giving it a missing relay": lambda helper, node: helper.set(replace(node, endpoint=C.overlay_addr, relay_port=1)),
+    "capturing its endpoint": lambda helper, node: [
+        helper.set(replace(node, endpoint=B.overlay_addr)),
+        helper.set(signed(B)),
+    ],
+    "forging a revocation": lambda helper, node: helper.send(Op.REVOKE, node.public_key, bytes(64)),
+    "replaying another revocation": lambda helper, _: helper.revoke(C.public_key),
+    "taking each own address": lambda helper, _: [helper.send(Op.SET_ADDR, attempt) for attempt in range(16)],
+    "saying BYE": _say_bye,
+}
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+@pytest.mark.parametrize("node", [signed(A), by_token(A)], ids=["approved", "token"])
+@pytest.mark.parametrize("is_held", [False, True])
+def test_with_an_owner_the_agent_cannot_release_a_name(attack: str, node: Peer, is_held: bool) -> None:
+    helper = holding(OWNED, node) if is_held else Helper(OWNED).configured(node)
+    with suppress(OSError):
+        ATTACKS[attack](helper, node)
+    helper.drop(node, is_forgotten=True)
+    helper.wait(599.0)
+    assert helper.lines >= lines_of(A)
+    assert helper.rebooted().lines >= lines_of(A)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_agent_cannot_release_an_approved_name_by_taking_its_address_for_this_node(restarts: bool) -> None:
+    node = signed(replace(A, overlay_addr=derive(NET, b"self", 1)))
+    helper = holding(OWNED_STATIC, node)
+    if restarts:
+        helper.rebooted()
+    with pytest.raises(OSError, match=rf"Errno {errno.EADDRNOTAVAIL}\]"):
+        helper.send(Op.SET_ADDR, 1)
+    assert helper.configured().lines == lines_of(node)
+
+
+def test_a_deferred_name_does_not_displace_a_held_one_in_another_case() -> None:
+    helper = holding(PINNED, A)
+    helper.configured(replace(peer("NODE-A", 7), is_name_deferred=True))
+    assert helper.lines == lines_of(A)
+
+
+def test_a_known_name_follows_its_node_even_if_it_is_deferred() -> None:
+    helper = holding(PINNED, A)
+    assert helper.configured(replace(moved(A), is_name_deferred=True)).lines == lines_of(moved(A))
+
+
+# --- a name goes -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_without_an_owner_a_forgotten_node_takes_its_name_with_it(restarts: bool) -> None:
+    helper = Helper().configured(A, B, C)
+    helper.drop(B, C)
+    if restarts:
+        helper.rebooted()
+    helper.drop(A, B, is_forgotten=True)
+    assert helper.lines == helper.rebooted().lines == lines_of(C)
+    assert helper.link.blocked >= {A.overlay_addr, B.overlay_addr}
+
+
+@pytest.mark.parametrize(
+    ("node", "key"), [(signed(A), A.public_key), (by_token(A), A.public_key), (by_token(A), TOKEN.public_key)]
+)
+@pytest.mark.parametrize("state", ["live", "held", "held since the last boot"])
+def test_a_revocation_releases_the_name_at_once(node: Peer, key: bytes, state: str) -> None:
+    helper = Helper(OWNED).configured(node, signed(B))
+    if state != "live":
+        helper.drop(node, B)
+    if state == "held since the last boot":
+        helper.rebooted()
+    helper.revoke(key)
+    assert helper.lines == helper.rebooted().lines == lines_of(B)
+
+
+def test_revoking_a_former_key_leaves_the_name_to_the_new_one() -> None:
+    helper = holding(OWNED, signed(A))
+    renewed = signed(replace(A, public_key=C.public_key))
+    helper.configured(renewed).drop(renewed)
+    helper.revoke(A.public_key)
+    assert helper.lines == lines_of(A)
+
+
+@pytest.mark.parametrize("notice", [Helper.check, Helper.restarted, lambda helper: helper.stop(is_service=True)])
+def test_root_releases_a_name_by_erasing_its_line_in_the_record(notice: Callable[[Helper], object]) -> None:
+    helper = holding(OWNED, signed(A), signed(B))
+    helper.machine.names_record -= {line for line in helper.machine.names_record if A.name in line}
+    notice(helper)
+    assert helper.lines == helper.rebooted().lines == lines_of(B)
+    assert A.overlay_addr in helper.link.blocked
+
+
+@pytest.mark.guards("F-32")
+@pytest.mark.parametrize("cause", ["time", "network"])
+def test_a_name_is_removed_before_its_address_is_unblocked(cause: str) -> None:
+    helper = holding(PINNED, A)
+    helper.kernel.forget()
+    if cause == "network":
+        helper.link.around = Surroundings((ip_network(A.overlay_addr),))
+    helper.wait(4 * DAY_S * (cause == "time"))
+    steps = helper.pop_steps()
+    assert steps.index(("hosts", ())) < steps.index(("unblock", A.overlay_addr))
+
+
+def test_a_name_goes_when_another_instance_takes_its_address() -> None:
+    helper = holding(PINNED, A, B)
+    helper.link.around = Surroundings(taken=frozenset([A.overlay_addr]))
+    helper.check()
+    assert helper.lines == lines_of(B)
+
+
+def test_a_name_goes_when_the_overlay_net_no_longer_has_its_address() -> None:
+    helper = holding(PINNED, A)
+    assert helper.restarted(replace(PINNED, overlay_net=ip_network("172.16.0.0/12"))).lines == set()
+
+
+@pytest.mark.parametrize("name", ["node-a", "NODE-A"])
+def test_another_node_takes_a_held_name(name: str) -> None:
+    successor = moved(peer(name, 7))
+    assert holding(PINNED, A).configured(successor).lines == lines_of(successor)
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_name_stops_resolving_before_another_node_gets_its_address(is_deferred: bool, is_recorded: bool) -> None:
+    """The agent may never send WRITE_HOSTS."""
+    helper = Helper(STATIC).configured(A, C)
+    if not is_recorded:
+        helper.machine.names_record.clear()
+    helper.start(STATIC)
+    helper.addressed().kernel.fail_in(0)
+    successor = replace(B, overlay_addr=A.overlay_addr, is_name_deferred=is_deferred)
+    with pytest.raises(OSError, match="the kernel says no"):
+        helper.set(successor)
+    assert helper.lines == lines_of(C)
+    helper.kernel.recover()
+    assert helper.configured(successor, C).lines == (lines_of(C) if is_deferred else lines_of(successor, C))
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_name_never_points_to_this_node(is_pinned: bool, is_killed: bool) -> None:
+    """With --address, it is the administrator who takes the address, so an approved node's name goes too."""
+    node = replace(A, overlay_addr=derive(NET, b"self", 1))
+    helper = holding(OWNED_STATIC, signed(node)) if is_pinned else holding(STATIC, node)
+    if is_pinned:
+        helper.restarted(replace(OWNED_STATIC, address=node.overlay_addr))
+    helper.send(Op.SET_ADDR, 1)
+    assert helper.lines == set()
+    if is_killed:
+        helper.start(helper.pinned)
+    helper.check()
+    assert (helper.link.address, helper.lines) == (node.overlay_addr, set())
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_the_operators_line_wins_for_as_long_as_it_is_there(is_held: bool) -> None:
+    node = peer("Node-A")
+    helper = holding(PINNED, node) if is_held else Helper().configured(node)
+    helper.hosts.taken = frozenset(["node-a"])
+    helper.check()
+    assert (helper.lines, helper.read_names()) == (set(), {node.name: HostsVerdict.TAKEN})
+    helper.hosts.taken = frozenset()
+    helper.check()
+    assert helper.lines == lines_of(node)
+
+
+def test_a_stop_by_hand_removes_the_names_before_it_unblocks_their_addresses() -> None:
+    helper = Helper().configured(A, B)
+    helper.drop(A)
+    helper.stop(is_service=False)
+    steps = [verb for verb, _ in helper.pop_steps()]
+    assert steps.index("hosts") < steps.index("unblock")
+    assert (helper.lines, helper.link.blocked) == (set(), set())
+    assert helper.rebooted().lines == set()
+
+
+def test_a_container_has_no_names_while_it_is_stopped_and_gets_them_back() -> None:
+    """Nothing would block the addresses after a reboot of its host."""
+    helper = Helper().configured(A)
+    helper.mesh.take_down()
+    helper.mesh.shut_down(keeps_names=False, unblocks=False)
+    assert helper.lines == set()
+    assert helper.rebooted().lines == lines_of(A)
+
+
+def test_a_name_does_not_outlast_the_service_if_its_address_could_not_be_recorded() -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    helper = Helper().configured(A)
+    helper.mesh.record._write = refuse
+    helper.configured(B).stop(is_service=True)
+    assert helper.lines == lines_of(A)
+
+
+def test_the_service_stops_without_an_error_if_the_hosts_file_was_replaced() -> None:
+    helper = Helper().configured(A)
+    helper.hosts.replaced = True
+    helper.stop(is_service=True)
+    assert helper.is_down()
+
+
+@pytest.mark.parametrize(
+    "damage", ["x", "10.0.0.9 x approved", "10.0.0.9 x king 11", "x y token 11", "10.0.0.9 \ufffd token 11"]
+)
+def test_a_damaged_line_in_the_record_costs_no_other_name(damage: str) -> None:
+    helper = holding(PINNED, A)
+    helper.machine.names_record.add(damage)
+    helper.machine.blocked_record.add("10.0.0.9")
+    assert helper.rebooted().lines == lines_of(A)
+    assert damage not in helper.machine.names_record
+
+
+# --- the limit -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_approved_names_are_held_first_and_then_the_most_recent(restarts: bool) -> None:
+    unsigned = peer("go", 9)
+    helper = Helper(replace(OWNED, max_peers=4, unsigned=("go",))).configured(signed(A), unsigned)
+    helper.drop(A, unsigned)
+    if restarts:
+        helper.rebooted()
+    instances = [by_token(peer(f"node-{number}", 10 + number)) for number in range(6)]
+    for instance in instances:
+        helper.wait(1.0)
+        helper.configured(instance).drop(instance)
+    assert helper.configured(signed(B)).lines == lines_of(A, unsigned, *instances[-2:], B)
+    helper.drop(B)
+    helper.configured(signed(C), signed(peer("node-d", 4))).drop(C, peer("node-d", 4))
+    assert helper.lines == lines_of(A, B, C, peer("node-d", 4))
+
+
+def invent_nodes(helper: Helper, count: int) -> None:
+    for number in range(count):
+        assert helper.set(replace(peer(f"made-up-{number}"), public_key=A.public_key)) is PeerVerdict.ACCEPTED
+
+
+@pytest.mark.guards("F-51")
+def test_invented_names_do_not_pile_up_while_the_file_cannot_be_written() -> None:
+    helper = Helper(replace(PINNED, max_peers=2)).addressed()
+    helper.hosts.replaced = True
+    invent_nodes(helper, 20)
+    helper.check()
+    assert len(helper.mesh.names.entries) == len(helper.machine.names_record) == 2 + 1
+
+
+def test_invented_names_do_not_flood_the_file_when_the_service_stops() -> None:
+    """The agent has ten seconds after the signal, which is enough to make the file too large to be read again."""
+    helper = Helper(replace(PINNED, max_peers=2)).configured(B)
+    helper.wait(10 * DAY_S)
+    invent_nodes(helper, 20)
+    helper.stop(is_service=True)
+    assert len(helper.lines) == 2 + 2
+    assert helper.lines >= lines_of(B)
