@@ -36,7 +36,7 @@ _COMMANDS_THAT_KEEP_ROOT: Final = ("approve", "guest", "join", "leave", "revoke"
 
 _LATE_IMPORTS: Final = (
     "encodings.idna",
-    "privhelper.signatures",
+    "nacl.bindings",
     "wesher.diagnosis.remedies",
     "wesher.gateway.exits",
     "wesher.launcher.keys",

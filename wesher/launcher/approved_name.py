@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import os
 
-import privhelper.signatures  # noqa: F401 - a reader may be unable to import it
 from nacl.bindings import crypto_scalarmult_base
 
 from privhelper.addressing import Network
