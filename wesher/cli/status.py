@@ -295,11 +295,11 @@ def format_event(event: Event) -> str:
 @click.command()
 @pass_daemon
 def leave(daemon: Daemon) -> None:
-    """Returns once the tunnels, routes and hosts entries are gone. Needs root or the agent's group, and exits with
+    """Returns once the tunnels and their routes are gone. Needs root or the agent's group, and exits with
     status 1 if leaving fails. In a mesh without an owner, the other nodes forget this one and release its name.
 
-    As root, it also disables the service, so that the node stays out after a reboot, and unblocks the other nodes'
-    addresses. It does both even if the daemon is not running.
+    As root, it also disables the service, so that the node stays out after a reboot, removes the other nodes'
+    names and unblocks their addresses. It does so even if the daemon is not running.
     """
     from wesher.joining.next_boot import NextBoot  # noqa: PLC0415 - would slow down `wesher status`
     from wesher.launcher.wireguard.unblocking import describe_blocked, unblock_as_root  # noqa: PLC0415
@@ -314,9 +314,7 @@ def leave(daemon: Daemon) -> None:
     failure = None
     try:
         daemon.post(Left, {})
-        done = (
-            "this node has left the mesh: its tunnels, routes and hosts entries are removed, and the daemon is stopping"
-        )
+        done = "this node has left the mesh: its tunnels are removed, and the daemon is stopping"
     except KeyboardInterrupt:
         raise click.ClickException("interrupted, but the daemon is still leaving the mesh; see its log") from None
     except UserError as error:

@@ -99,8 +99,9 @@ def describe_blocked(interface: str) -> list[str]:
     if not _read_leftovers(interface)[0]:
         return []
     return [
-        "the nodes' overlay addresses stay blocked, so that packets for them aren't sent unencrypted; to unblock them, "
-        f"run: sudo wesher leave --interface {interface} (docs/guides/containers.md has the command for containers)"
+        "the nodes' overlay addresses stay blocked and their names held, so that nothing is sent to them unencrypted; "
+        f"to end that, run: sudo wesher leave --interface {interface} "
+        "(docs/guides/containers.md has the command for containers)"
     ]
 
 
