@@ -11,7 +11,14 @@ from tests.e2e.layouts import Running
 from tests.lab import children
 from wesher.host.running_helper import SETTINGS_DIRECTORY
 
-HELPER_DESCRIPTORS = {"/etc/hosts": 1, "settings file": 1, "blocked addresses": 1, "unix": 3, "netlink": 2}
+HELPER_DESCRIPTORS = {
+    "/etc/hosts": 1,
+    "settings file": 1,
+    "blocked addresses": 1,
+    "held names": 1,
+    "unix": 3,
+    "netlink": 2,
+}
 AGENT_DESCRIPTORS = {"seqpacket": 1, "unix": 3, "udp": 1, "tcp": 1, "epoll": 1, "/proc/self/net/if_inet6": 1}
 
 # The descriptors of each idle process, counted by kind. docs/internals/processes.md explains them. In the lab, the
@@ -69,6 +76,7 @@ def descriptors(pid: int) -> Counter[str]:
             target = re.sub(r"^/proc/\d+/", "/proc/self/", target)
             target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
             target = "blocked addresses" if target.endswith(".blocked") else target
+            target = "held names" if target.endswith(".names") else target
             found["epoll" if target == "anon_inode:[eventpoll]" else target] += 1
     return found
 

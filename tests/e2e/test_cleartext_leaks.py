@@ -15,6 +15,7 @@ from ipaddress import ip_network
 
 import pytest
 
+from privhelper.protocol import VERSION, Op
 from tests.e2e.layouts import Layout, Running
 from tests.e2e.mesh import (
     AGENT_UID,
@@ -33,8 +34,8 @@ from tests.e2e.split import as_user, helper_socket, start_helper, start_split
 from tests.lab import Daemon, Lab, Node, until
 from tests.lab.backends import USERSPACE
 from tests.lab.faults import assert_reports
-from tests.lab.helper_protocol import Bye, Hello, encode_request
 from tests.lab.lab import wesher_command
+from wesher.agent.tunnels.helper_client import encode_request
 from wesher.faults import Fault
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
@@ -323,10 +324,11 @@ for request in sys.argv[2:]:
     print("reply", len(helper.recv(1 << 20)), flush=True)
 """
 
+NONSENSE = bytes([VERSION]) + b"nonsense"
 FAREWELLS: dict[str, Sequence[bytes]] = {
-    "BYE": [encode_request(1, Hello("test")), encode_request(2, Bye())],
-    "BYE and nonsense": [encode_request(1, Hello("test")), encode_request(2, Bye()), b"nonsense"],
-    "nonsense": [encode_request(1, Hello("test")), b"nonsense"],
+    "BYE": [encode_request(Op.BYE)],
+    "BYE and nonsense": [encode_request(Op.BYE), NONSENSE],
+    "nonsense": [encode_request(Op.SET_ADDR, 1), NONSENSE],
 }
 """The last requests of an attacker who controls the agent."""
 

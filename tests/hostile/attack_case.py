@@ -1,20 +1,18 @@
-"""One attack of an agent: a message, the state in which the agent sends it, and the expected reaction of the helper."""
+"""One attack by an agent: what it sends, in which state, and how the helper must react."""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
 
 import pytest
 
-from privhelper.protocol import ViolationCode
+from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import HelperMachine
-from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent, Message
-from tests.lab.helper_protocol import OperationFailure, Reply
+from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent, Reply
 
 
 class Ending(Enum):
@@ -30,20 +28,24 @@ class Refused:
     errno_name: str
 
 
-Outcome = ViolationCode | Ending | Refused | type[Reply]
+@dataclass(frozen=True)
+class Answered:
+    errno: int = 0
+
+
+Outcome = Violation | Ending | Refused | Answered
 Act = Callable[[HostileAgent], Reply | None]
 
 
 @dataclass(frozen=True)
 class Case:
-    """An attack. `act` is a message, a function, or several messages. Each of them except the last must get a reply."""
+    """An attack that must either be a violation or change nothing. `expected` is None if it awaits no reaction."""
 
     name: str
-    at: At
-    act: Message | Sequence[Message] | Act
+    act: bytes | Act
     expected: Outcome | None
-    """None if nothing happens."""
     options: tuple[str, ...] = ()
+    at: At = At.CONFIGURED
 
 
 def table(*cases: Case) -> pytest.MarkDecorator:
@@ -55,51 +57,42 @@ def table(*cases: Case) -> pytest.MarkDecorator:
 
 def run_case(machine: HelperMachine, case: Case) -> None:
     """Attack a running helper. Then check its log, the helper and the host."""
+    if case.at is At.NEW:
+        machine.stop()  # a helper keeps its address from one agent to the next
     helper = machine.ensure_helper(*case.options)
     machine.read_log()
     with closing(machine.connect(case.at)) as agent:
-        before = None if isinstance(case.expected, ViolationCode) else machine.mesh_state()
+        before = machine.mesh_state()
         found = _outcome(machine, agent, case.act)
         assert case.expected == found
-    if isinstance(found, ViolationCode):
+    if isinstance(found, Violation):
         assert helper.wait(10) == 1
-        assert [f"ERROR helper: stopping after a protocol violation: {found.value}"] == machine.errors()
-        assert machine.mesh_state().is_nothing
+        assert [f"ERROR helper: stopping after a protocol violation: {found}"] == machine.errors()
+        after = machine.mesh_state()
+        assert after.is_down
+        assert (before.closed, before.lines) == (after.closed, after.lines)
         machine.start_helper(*case.options)
         return
     if case.at is At.ENDED:
         machine.await_end()
         return
-    after = machine.mesh_state()
-    assert before == after
+    assert before == machine.mesh_state()
     assert helper.alive()
     machine.assert_at_rest()
     machine.read_log()
 
 
-def _outcome(machine: HelperMachine, agent: HostileAgent, act: Any) -> Outcome | None:
+def _outcome(machine: HelperMachine, agent: HostileAgent, act: bytes | Act) -> Outcome | None:
     try:
-        reply = act(agent) if callable(act) else _send_all(agent, act)
+        reply = act(agent) if callable(act) else agent.ask(act)
     except ConnectionClosed:
         return _explain_end(machine)
     except OSError as error:
         return Refused(errno.errorcode[error.errno or 0])
-    return None if reply is None else type(reply)
-
-
-def _send_all(agent: HostileAgent, act: Message | Sequence[Message]) -> Reply:
-    messages = act if isinstance(act, list | tuple) else [act]
-    for message in messages[:-1]:
-        agent.ask(message)
-    return agent.ask(messages[-1])
+    return None if reply is None else Answered(reply.errno)
 
 
 def _explain_end(machine: HelperMachine) -> Outcome:
     """Return the result after the end of a connection. The helper logs a violation before it closes anything."""
     violations = [line for line in machine.helper.stderr_text().splitlines() if "violation: " in line]
-    return ViolationCode(violations[-1].rpartition("violation: ")[2]) if violations else Ending.CLOSED
-
-
-def is_failure(reply: Reply | None, number: int) -> bool:
-    """Return whether the reply has this error of the kernel."""
-    return isinstance(reply, OperationFailure) and reply.errno == number
+    return Violation(violations[-1].rpartition("violation: ")[2]) if violations else Ending.CLOSED

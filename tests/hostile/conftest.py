@@ -26,7 +26,7 @@ def machines() -> Iterator[Iterator[HelperMachine]]:
         for machine in made:
             machine.ensure_helper()
             machine.stop()
-            assert machine.mesh_state().is_nothing
+            assert machine.mesh_state().is_down
 
 
 @pytest.fixture

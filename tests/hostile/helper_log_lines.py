@@ -7,31 +7,43 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import Final
 
-from privhelper.protocol import ViolationCode
 
-REPAIRS: Final = (
-    *("alias", "MTU", "link down", "address", "routes", "peers", "port", "names"),
-    *("peers now refused", "names now refused", "peers accepted again"),
-)
+class Violation(StrEnum):
+    """The reasons that the helper gives for stopping after a request."""
+
+    OPERATION = "unknown operation"
+    LENGTH = "wrong length"
+    ATTEMPT = "unknown attempt"
+    TOPIC = "unknown topic"
+    NO_OWNER = "revocation without an owner"
+    NAME = "invalid name"
+    ADDRESS = "invalid address"
+    PORTS = "two ports"
+    SUBNET = "subnet not accepted"
+    NO_ADDRESS = "peer before address"
+    AFTER_BYE = "request after BYE"
+
+
+REPAIRS: Final = ("alias", "MTU", "link down", "routing rule", "address", "routes", "port")
 _REPAIR: Final = "|".join(REPAIRS)
 
 KNOWN_LINES: Final = (
-    *(f"ERROR helper: stopping after a protocol violation: {code.value}" for code in ViolationCode),
-    r"(DEBUG|WARNING) helper: the agent has disconnected",
+    *(f"ERROR helper: stopping after a protocol violation: {reason}" for reason in Violation),
+    r"WARNING helper: the agent has disconnected",
     r"ERROR helper: the agent is not reading its replies; disconnecting it",
     r"ERROR helper: the agent did not stop within 10 s; disconnecting it",
     r"ERROR helper: the agent uses a different protocol version; restart wesher-privhelper",
     r"WARNING helper: refused a connection from uid \d+, which is not the agent's; see --agent-uid",
     r"WARNING helper: no agent connected within \d+ s; removing all tunnels and exiting",
-    r"DEBUG helper: event sent to the agent: (terminate|reload)",
-    rf"(DEBUG|WARNING) helper: repaired: ({_REPAIR})(, ({_REPAIR}))*",
+    rf"WARNING helper: repaired: ({_REPAIR})(, ({_REPAIR}))*",
     r"WARNING helper: another file has replaced the hosts file; restarting to open it, while the tunnels stay up",
     r"ERROR helper: stopping: interface \S+ was deleted",
     r"ERROR helper: stopping: another program changed the key of interface \S+",
-    r"(DEBUG|ERROR) helper: (cannot repair the network settings|cannot remove everything): [A-Za-z /-]+",
-    r"WARNING helper: cannot record the blocked addresses for the next boot: [A-Za-z /-]+",
+    r"ERROR helper: (cannot repair the network settings|cannot remove everything): [A-Za-z /-]+",
+    r"WARNING helper: cannot record the blocked addresses and their names for the next boot: [A-Za-z /-]+",
     r"WARNING helper: sandbox without [A-Za-z0-9 ,.()]+",
 )
 _LINE: Final = re.compile(rf"\d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d,\d\d\d ({'|'.join(KNOWN_LINES)})")

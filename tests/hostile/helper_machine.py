@@ -1,6 +1,6 @@
 """A machine of the lab with an operator's settings and a running helper. The attacks use it one after the other.
 
-After a violation, the helper removes everything and ends, and a new one starts. After a refusal, the same helper
+After a violation, the helper removes the tunnels and exits, and a new one starts. After a refusal, the same helper
 continues. All settings that do not belong to the mesh must stay the same from the start of the first helper on.
 """
 
@@ -29,13 +29,28 @@ from tests.hostile.hostile_agent import At, HostileAgent
 from tests.hostile.invented_members import NAME
 from tests.hostile.operator_settings import HOSTS, OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, until
-from tests.lab.backends import KERNEL, USERSPACE
+from tests.lab.backends import KERNEL
 from tests.lab.lab import wesher_command
 from tests.lab.namespaces import ENV
 from tests.lab.owner import Owner
 
-REVOKED_KEYS: Final = f"/var/lib/wesher-priv/{INTERFACE}.revoked"
+RECORDS: Final = f"/var/lib/wesher-priv/{INTERFACE}"
+"""The path of the helper's files, without their suffixes."""
+REVOKED_KEYS: Final = f"{RECORDS}.revoked"
 CONNECT_AS_UID: Final = (Path(__file__).parent / "connect_as_uid.py").read_text()
+PASS_SOCKET: Final = """
+import contextlib, os, socket, sys
+path, *command = sys.argv[1:]
+with contextlib.suppress(FileNotFoundError):
+    os.unlink(path)
+listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+listener.bind(path)
+os.chmod(path, 0o666)
+listener.listen()
+os.set_inheritable(os.dup2(listener.detach(), 3), True)
+os.execve(command[0], command, os.environ | {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "1"})
+"""
+"""Runs a command with a listening socket, as systemd does."""
 MAX_PEERS: Final = 8
 OPTIONS: Final = ("--node-name", NAME, "--overlay-net", OVERLAY, "--max-peers", str(MAX_PEERS), "--log-level", "debug")
 """The options of each helper. A test can give other values after them, and the last value counts."""
@@ -45,26 +60,25 @@ OWNED: Final = ("--owner", OWNER.option)
 """The options of a helper in a mesh with an owner."""
 
 MAX_GROWTH: Final = 8_000
-"""kB by which a helper's memory may grow after its first idle moment. The allocator keeps the memory of the largest
-set."""
+"""kB by which a helper's memory may grow after its first idle moment."""
 
 
 class HelperMachine:
     """A machine for attacks: `with HelperMachine() as machine:`.
 
-    If `kernel`, the helper uses the kernel's WireGuard, as in the guest.
+    If `kernel`, the helper uses the kernel's WireGuard, as in the guest. Otherwise it uses the run's backend.
     """
 
     def __init__(self, *, kernel: bool = False) -> None:
-        self._lab = Lab(1, backend=KERNEL if kernel else USERSPACE)
-        self._kernel = kernel
+        self.lab = Lab(1, backend=KERNEL if kernel else None)
+        self._kernel = self.lab.backend == KERNEL
         self._helper: Daemon | None = None
         self._options: tuple[str, ...] = ()
         self._lines_read = 0
         # The descriptors without a connected agent. With the kernel's WireGuard, generic netlink replaces the UAPI
         # socket.
         self._resting = DESCRIPTORS["split"]["helper"] - Counter(("seqpacket",))
-        if kernel:
+        if self._kernel:
             self._resting = self._resting + Counter(("netlink",)) - Counter(("unix",))
         self._rss = 0
         self._is_ready = False
@@ -72,9 +86,9 @@ class HelperMachine:
         self._connectors: dict[int, tuple[socket.socket, subprocess.Popen[bytes]]] = {}
 
     def __enter__(self) -> Self:
-        self._lab.__enter__()
+        self.lab.__enter__()
         try:
-            self.node = self._lab.nodes[0]
+            self.node = self.lab.nodes[0]
             set_up_operator(self.node)
             if self._kernel:  # the kernel itself switches this off for good when a link of its WireGuard comes up.
                 self.node.run("sh", "-c", f"{PREPARE}\necho 0 >/proc/sys/net/ipv4/conf/all/send_redirects")
@@ -82,16 +96,17 @@ class HelperMachine:
                 start_wireguard(self.node)
             until(lambda: "tentative" not in self.node.run("ip", "address").stdout, 10, "addresses have settled")
             self._before = read_host(self.node)
-            assert self._before.mesh_state.is_nothing
+            assert self._before.mesh_state.is_down
         except BaseException:
-            self._lab.close()
+            self.lab.close()
             raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._lab.close()
+        self.disconnect_agents()
+        self.lab.close()
         for near, process in self._connectors.values():
             near.close()
             process.wait(30)
@@ -122,23 +137,31 @@ class HelperMachine:
         if self._helper is None or not self._helper.alive():
             self.start_helper(*options)
         if not self._is_ready:
-            helper = self.helper
-            until(lambda: not helper.alive() or is_listening(helper, helper_socket()), 20, "the helper listens")
-            assert helper.alive(), helper.stderr_text()
-            with closing(self.connect(At.GREETED)):  # the helper listens before its link exists
-                self._is_ready = True
+            self.await_socket()
+            with closing(self.connect()) as agent:
+                agent.active_peers()  # the helper listens before its link exists
+            self._is_ready = True
         return self.helper
 
-    def start_helper(self, *options: str) -> None:
-        """Start a helper without waiting for it. `ensure_helper` waits."""
+    def start_helper(self, *options: str, is_service: bool = False) -> None:
+        """Start a helper without waiting for it, which `ensure_helper` does. One that `is_service` is given its socket,
+        and so expects a successor."""
         program = os.path.join(os.path.dirname(wesher_command()), "wesher-privhelper")
-        command = (program, "--listen", helper_socket(), f"--user={USERS}", *OPTIONS, *options)
-        self._helper, self._options = self.node.start_program(*command), options
+        command: tuple[str, ...] = (program, "--listen", helper_socket())
+        if is_service:
+            command = ("python3", "-I", "-c", PASS_SOCKET, helper_socket(), program)
+        self._helper = self.node.start_program(*command, f"--user={USERS}", *OPTIONS, *options)
+        self._options = options
         self._lines_read = self._rss = 0
         self._is_ready = False
 
+    def await_socket(self) -> None:
+        helper = self.helper
+        until(lambda: not helper.alive() or is_listening(helper, helper_socket()), 20, "the helper listens")
+        assert helper.alive(), helper.stderr_text()
+
     def stop(self) -> None:
-        """Stop the helper as a service manager does, without a connected agent."""
+        """Stop the helper by hand, without a connected agent. That unblocks the addresses and releases the names."""
         if self._helper is not None and self._helper.alive():
             self.ensure_helper(*self._options)
             self._await_rest()  # otherwise the last agent would count as connected during the stop
@@ -146,13 +169,15 @@ class HelperMachine:
             self._helper.signal(15)
             assert self._helper.wait(15) == 0, self._helper.stderr_text()
             assert [] == self.errors()
-            assert not read_host(self.node).mesh_state.closed
+            state = read_host(self.node).mesh_state
+            assert not state.closed
+            assert not state.lines
 
     def await_end(self) -> None:
-        """Check that the helper ends by itself without an error, for example after BYE, and that nothing is left."""
+        """Check that the helper ends by itself without an error, for example after BYE, and that no tunnel is left."""
         assert self.helper.wait(15) == 0, self.helper.stderr_text()
         assert [] == self.errors()
-        assert self.mesh_state().is_nothing
+        assert self.mesh_state().is_down
 
     def connect(self, at: At = At.NEW, *, uid: int = AGENT_UID) -> HostileAgent:
         """Return the connection of an agent that has sent honest requests until `at`.
@@ -228,7 +253,7 @@ class HelperMachine:
 
     def _await_rest(self) -> None:
         pid = self.helper.pid
-        resting = self._resting - Counter(("/etc/hosts",) if "--no-etc-hosts" in self._options else ())
+        resting = self._resting - Counter(("/etc/hosts", "held names") if "--no-etc-hosts" in self._options else ())
         resting += Counter((REVOKED_KEYS,) if "--owner" in self._options else ())
         resting += Counter(("netlink",) if "--allow" in self._options else ())
         until(lambda: descriptors(pid) == resting, 10, "the helper's descriptors are those it began with")
@@ -243,8 +268,8 @@ def assert_unharmed(before: HostState, after: HostState) -> None:
 
 
 def assert_consistent(mesh_state: MeshState) -> None:
-    """Check that the state of the mesh is consistent. Each peer has one address with a route, and each name has a
-    peer. All other allowed IPs are accepted networks, whose routes are always there."""
+    """Check that the state of the mesh is consistent. Each peer has one address with a route, and all other allowed IPs
+    are accepted networks, whose routes are always there. Every address in use or with a name is blocked."""
     allowed = [ip for _, ips in mesh_state.peers.values() for ip in ips.split(",")]
     addresses = {ip.partition("/")[0] for ip in allowed if ip.endswith(("/32", "/128"))}
     networks = {route for route in mesh_state.routes if "/" in route}
@@ -252,7 +277,8 @@ def assert_consistent(mesh_state: MeshState) -> None:
     assert len(addresses) == len(mesh_state.peers), mesh_state
     assert {ip for ip in allowed if ip.partition("/")[0] not in addresses} <= networks <= mesh_state.closed, mesh_state
     assert mesh_state.routes - networks == addresses <= mesh_state.closed, mesh_state
-    assert set(mesh_state.lines.values()) <= addresses, mesh_state
+    assert set(mesh_state.lines.values()) <= mesh_state.closed, mesh_state
+    assert {own.partition("/")[0] for own in mesh_state.addresses} <= mesh_state.closed, mesh_state
     assert len(mesh_state.addresses) <= 1, mesh_state
 
 

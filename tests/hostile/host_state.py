@@ -9,7 +9,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tests.e2e.mesh import INTERFACE
+from tests.e2e.mesh import INTERFACE, managed_names
 from tests.lab import Node
 
 LISTINGS: Final = {
@@ -57,16 +57,12 @@ class MeshState:
     peers: dict[str, tuple[str, str]]
     """Endpoint and allowed IPs by public key in base64."""
     lines: dict[str, str]
-    """Address by name."""
+    """Address by name, for the enabled lines."""
 
     @property
-    def is_nothing(self) -> bool:
-        """Return whether nothing of the mesh is left.
-
-        An unconfigured link of the administrator may remain. Closed addresses may also remain, until a helper is
-        stopped.
-        """
-        return not (self.alias or self.key or self.addresses or self.routes or self.peers or self.lines)
+    def is_down(self) -> bool:
+        """Whether the tunnels are gone. Blocked addresses, their names and the administrator's bare link may remain."""
+        return not (self.alias or self.key or self.addresses or self.routes or self.peers)
 
 
 @dataclass(frozen=True)
@@ -84,7 +80,20 @@ def read_host(node: Node) -> HostState:
     hosts = node.hosts().decode().splitlines(keepends=True)
     foreign = {name: _rows(name, text) for name, text in found.items() if name != "device"}
     foreign["hosts"] = [line for line in hosts if not line.rstrip("\n").endswith(BANNER)]
-    return HostState(_read_mesh_state(found, hosts), foreign)
+    return HostState(_read_mesh_state(found, managed_names(node)), foreign)
+
+
+def read_allowed_addresses(node: Node) -> list[str]:
+    """Return the addresses in the sets of the access rules."""
+    listed = json.loads(node.run("nft", "--json", "list", "ruleset").stdout)["nftables"]
+    sets = [row["set"] for row in listed if "set" in row and _is_access_rule(row)]
+    return sorted(address for one in sets for address in one.get("elem", ()))
+
+
+def _is_access_rule(row: dict[str, Any]) -> bool:
+    """Return whether this object of nftables is wesher's table, or is in it."""
+    (fields,) = row.values()
+    return str(fields.get("table", fields.get("name"))).startswith("wesher-")
 
 
 def _rows(name: str, text: str) -> list[Any]:
@@ -93,7 +102,7 @@ def _rows(name: str, text: str) -> list[Any]:
         return [line for line in text.splitlines() if f"/{INTERFACE}/" not in line]
     rows = json.loads(text)
     if name == "firewall":
-        return list(rows["nftables"])
+        return [row for row in rows["nftables"] if not _is_access_rule(row)]
     return [row for row in rows if not _belongs_to_mesh(row) and not _is_from_kernel(name, row)]
 
 
@@ -112,7 +121,7 @@ def _is_from_kernel(name: str, row: dict[str, Any]) -> bool:
     return name == "neighbours" and row.get("state") == ["NOARP"]
 
 
-def _read_mesh_state(found: dict[str, str], hosts: list[str]) -> MeshState:
+def _read_mesh_state(found: dict[str, str], lines: dict[str, str]) -> MeshState:
     links, addresses, routes = (
         [r for r in _json(found[n]) if _belongs_to_mesh(r)] for n in ("links", "addresses", "routes")
     )
@@ -126,7 +135,7 @@ def _read_mesh_state(found: dict[str, str], hosts: list[str]) -> MeshState:
         routes=frozenset(r["dst"] for r in routes if r["table"] == "main" and r["protocol"] != "kernel"),
         closed=frozenset(route["dst"] for route in routes if _is_closing_route(route)),
         peers={peer[0]: (peer[2], peer[3]) for peer in peers},
-        lines={line.split()[1]: line.split()[0] for line in hosts if line.rstrip("\n").endswith(BANNER)},
+        lines=lines,
     )
 
 

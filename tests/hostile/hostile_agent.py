@@ -1,158 +1,151 @@
-"""The agent's end of the connection to the helper. A test can send any message."""
+"""The agent's end of the connection to the helper. Unlike the real client, it sends whatever a test asks for."""
 
 from __future__ import annotations
 
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from enum import Enum
+from ipaddress import ip_address
+from typing import NamedTuple
 
-from privhelper.protocol import MAX_MESSAGE, MAX_PART, Event, Peer
-from tests.hostile.forged_messages import Forged
-from tests.hostile.invented_members import ALPHA, BETA, GAMMA
-from tests.lab.helper_protocol import (
-    ActivePeers,
-    Bye,
-    GetActivePeers,
-    Hello,
-    Reply,
-    Request,
-    SetAddr,
-    SetPeers,
-    Verdicts,
-    WriteHosts,
-    decode_reply,
-    encode_request,
-)
+from privhelper.addressing import Address
+from privhelper.protocol import CHUNK_BYTES, LAYOUTS, NAME, REPLY, VERSION, Event, Op, Peer, Topic, decode_peer
+from privhelper.rules import HostsVerdict, PeerVerdict
+from tests.hostile.invented_members import ALPHA, BETA
 from tests.lab.owner import Owner
 from tests.lab.until import bound
-
-Message = bytes | Forged | Request
+from wesher.agent.tunnels.helper_client import encode_request
 
 REPLY_TIMEOUT_S = 10.0
-"""Seconds in which a running helper must answer."""
+
+READ_PEERS = encode_request(Op.READ, Topic.PEERS, 0)
+"""A request that changes nothing."""
 
 
 class At(Enum):
-    """The state of an agent when its attack begins. In STAGING, it has sent only a part of a set."""
+    """How far an agent behaves honestly before its attack begins."""
 
     NEW = "new"
-    GREETED = "greeted"
     ADDRESSED = "addressed"
-    STAGING = "staging"
-    CONFIGURED = "configured"
-    ENDED = "ended"
+    CONFIGURED = "configured"  # ALPHA and BETA are the only peers
+    ENDED = "ended"  # it has then sent BYE
 
 
-HONEST_REQUESTS: dict[At, Sequence[Request]] = {
-    At.NEW: (),
-    At.GREETED: (Hello("test"),),
-    At.ADDRESSED: (Hello("test"), SetAddr(0)),
-    At.CONFIGURED: (Hello("test"), SetAddr(0), SetPeers((ALPHA, BETA)), WriteHosts()),
-    At.STAGING: (Hello("test"), SetAddr(0), SetPeers((ALPHA, BETA)), WriteHosts(), SetPeers((GAMMA,), more=True)),
-    At.ENDED: (Hello("test"), SetAddr(0), SetPeers((ALPHA, BETA)), WriteHosts(), Bye()),
-}
-"""The requests of an honest agent until then."""
+class Reply(NamedTuple):
+    errno: int
+    result: bytes
 
 
 class ConnectionClosed(Exception):
     """The helper has closed the connection."""
 
 
-def _sign_peers(request: Request, owner: Owner) -> Request:
-    if not isinstance(request, SetPeers):
-        return request
-    return replace(request, peers=tuple(map(owner.certify, request.peers)))
-
-
 class HostileAgent:
-    """One connection. `due` is the sequence number that the helper expects next. If the mesh has an `owner`, the honest
-    requests have signed peers."""
+    """One connection. If the mesh has an `owner`, `go_to` uses signed peers. Methods raise ConnectionClosed."""
 
     def __init__(self, connection: socket.socket, owner: Owner | None = None) -> None:
         self._owner = owner
         self.socket = connection
         self.socket.settimeout(bound(REPLY_TIMEOUT_S))
-        self.due = 1
         self.events: list[Event] = []
 
-    def go_to(self, at: At) -> Reply | None:
-        """Send the honest requests until the state `at`, and return the last reply."""
-        reply = None
-        for request in HONEST_REQUESTS[at]:
-            reply = self.ask(request if self._owner is None else _sign_peers(request, self._owner))
-        return reply
+    def go_to(self, at: At) -> None:
+        if at is not At.NEW:
+            self.set_address(0)
+        if at in (At.CONFIGURED, At.ENDED):
+            self.set([peer if self._owner is None else self._owner.certify(peer) for peer in (ALPHA, BETA)])
+        if at is At.ENDED:
+            self.request(Op.BYE)
 
-    def send(self, message: Message) -> None:
-        """Send a message without waiting for a reply. Raise ConnectionClosed if the helper has closed the
-        connection."""
-        data = message if isinstance(message, bytes) else self._encode(message)
-        self.due = (self.due + 1) & 0xFFFFFFFF
+    def close(self) -> None:
+        with suppress(OSError):
+            self.socket.close()
+
+    # --- packets
+
+    def send(self, packet: bytes) -> None:
         try:
-            self.socket.send(data)
+            self.socket.send(packet)
         except (BrokenPipeError, ConnectionResetError):
             raise ConnectionClosed from None
 
-    def ask(self, message: Message) -> Reply:
-        """Send a message, and return its reply. Store events that arrive before it."""
-        self.send(message)
-        return self.receive()
+    def send_all(self, packets: Iterable[bytes]) -> None:
+        """Send `packets` without reading any reply."""
+        for packet in packets:
+            self.send(packet)
 
     def receive(self) -> Reply:
-        """Return the next reply."""
-        while True:
-            try:
-                data = self.socket.recv(MAX_MESSAGE + 1)
-            except ConnectionResetError:  # the helper has closed the connection with unread messages
-                raise ConnectionClosed from None
-            if not data:
-                raise ConnectionClosed
-            _, answer = decode_reply(data, has_owner=self._owner is not None)
-            if not isinstance(answer, Event):
-                return answer
-            self.events.append(answer)
+        """Return the next reply. Events that arrive before it are added to `events`."""
+        while (reply := self._receive_packet()) is None:
+            pass
+        return reply
 
     def receive_event(self) -> Event:
         """Return the next event, and ignore replies."""
         while not self.events:
-            _, answer = decode_reply(self.socket.recv(MAX_MESSAGE + 1))
-            if isinstance(answer, Event):
-                self.events.append(answer)
+            self._receive_packet()
         return self.events.pop(0)
 
-    def set(self, wanted: Sequence[Peer]) -> list[tuple[int, int]]:
-        """Send a complete set in as few parts as possible, and return the verdicts."""
-        starts = range(0, max(1, len(wanted)), MAX_PART)
-        for start in starts:
-            reply = self.ask(SetPeers(tuple(wanted[start : start + MAX_PART]), more=start != starts[-1]))
-        assert isinstance(reply, Verdicts), reply
-        return list(reply.verdicts)
+    def ask(self, packet: bytes) -> Reply:
+        self.send(packet)
+        return self.receive()
 
-    def write(self) -> Reply:
-        """Ask the helper to write the hosts lines of the last set."""
-        return self.ask(WriteHosts())
+    def _receive_packet(self) -> Reply | None:
+        try:
+            packet = self.socket.recv(REPLY.size + CHUNK_BYTES + 1)
+        except ConnectionResetError:  # the helper has closed the connection with unread requests
+            raise ConnectionClosed from None
+        if not packet:
+            raise ConnectionClosed
+        version, subject, errno = REPLY.unpack_from(packet)
+        assert version == VERSION
+        if subject in LAYOUTS:
+            return Reply(errno, packet[REPLY.size :])
+        self.events.append(Event(subject))
+        return None
 
-    def active_peers(self) -> list[Peer]:
-        """Return the active peers, as the helper reports them."""
-        found: list[Peer] = []
-        for part in range(8):
-            reply = self.ask(GetActivePeers(part))
-            assert isinstance(reply, ActivePeers)
-            found += reply.peers
-            if not reply.more:
-                break
-        return found
+    # --- requests that must succeed
 
-    def send_all(self, messages: Iterable[Message]) -> None:
-        """Send messages one after the other, and read no replies."""
-        for message in messages:
-            self.send(message)
+    def request(self, op: Op, *fields: object) -> bytes:
+        errno, result = self.ask(encode_request(op, *fields))
+        assert errno == 0, op
+        return result
 
-    def close(self) -> None:
-        """Close the connection."""
-        with suppress(OSError):
-            self.socket.close()
+    def set_address(self, attempt: int) -> Address:
+        return ip_address(self.request(Op.SET_ADDR, attempt))
 
-    def _encode(self, message: Forged | Request) -> bytes:
-        return message.encode(self.due) if isinstance(message, Forged) else encode_request(self.due, message)
+    def set_peer(self, peer: Peer) -> PeerVerdict:
+        return PeerVerdict(*self.request(Op.SET_PEER, peer))
+
+    def drop_peer(self, peer: Peer, *, is_forgotten: bool = False) -> None:
+        self.request(Op.DROP_PEER, peer.public_key, is_forgotten)
+
+    def write(self) -> None:
+        self.request(Op.WRITE_HOSTS)
+
+    def set(self, wanted: Sequence[Peer]) -> list[PeerVerdict]:
+        """Forget all other nodes, ask for each of `wanted` in turn, write the names, and return the verdicts."""
+        self.write()  # so that the helper reports every held name
+        known = {peer.public_key for peer in self.active_peers()}
+        known.update(key for key, _, _ in NAME.iter_unpack(self.read(Topic.NAMES)))
+        for key in known - {peer.public_key for peer in wanted}:
+            self.request(Op.DROP_PEER, key, True)
+        verdicts = [self.set_peer(peer) for peer in wanted]
+        self.write()
+        return verdicts
+
+    def read(self, topic: Topic) -> bytes:
+        data = b""
+        while len(chunk := self.request(Op.READ, topic, len(data))) == CHUNK_BYTES:
+            data += chunk
+        return data + chunk
+
+    def active_peers(self) -> frozenset[Peer]:
+        records = LAYOUTS[Op.SET_PEER].iter_unpack(self.read(Topic.PEERS))
+        return frozenset(decode_peer(fields, has_owner=self._owner is not None) for fields in records)
+
+    def read_name_verdict(self, peer: Peer) -> HostsVerdict:
+        """Return the verdict on the peer's name as of the last write. The helper doesn't list accepted names."""
+        verdicts = {name.decode(): verdict for _, name, verdict in NAME.iter_unpack(self.read(Topic.NAMES))}
+        return HostsVerdict(verdicts.get(peer.name, HostsVerdict.ACCEPTED))

@@ -15,6 +15,8 @@ from tests.hostile.operator_settings import LAN, OVERLAY
 NAME = "target"
 """The name of the attacked node. Its address is in the lower half of the overlay net, which the operator does not
 use."""
+OWN_ADDRESSES = [str(derive(ip_network(OVERLAY), NAME.encode(), attempt)) for attempt in (0, 1)]
+"""Its addresses for the first two attempts, which are both free."""
 ENDPOINT = "192.0.2.77"
 """An address that no host has, and to which there is no route."""
 

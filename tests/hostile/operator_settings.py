@@ -17,6 +17,7 @@ OVERLAY6: Final = "fd00:77::/116"
 
 LAN: Final = "10.77.8.0/24"
 GATEWAY: Final = "10.77.8.7"
+GATEWAY6: Final = "fd00:77::807"
 ROUTED: Final = "10.77.9.0/25"
 HOST_ROUTE: Final = "10.77.10.5"
 BLACKHOLE: Final = "10.77.11.0/28"
@@ -45,7 +46,7 @@ route add 198.51.100.0/24 via {NEXT_HOP} dev office onlink
 route add {MULTIPATH} nexthop via {GATEWAY} nexthop via 10.77.8.8
 route add local {ANYIP} dev lo
 route add default via {GATEWAY} table 100
-route add fd00:99::/64 via fd00:77::807
+route add fd00:99::/64 via {GATEWAY6}
 rule add from 203.0.113.0/24 table 100 priority 1000
 neighbour add 10.77.8.9 lladdr 02:00:00:00:00:09 dev office nud permanent
 neighbour add fd00:77::809 lladdr 02:00:00:00:00:09 dev office nud permanent

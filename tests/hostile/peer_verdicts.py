@@ -1,15 +1,16 @@
-"""Tests of single peers: a set with this peer, and the two verdicts of the helper."""
+"""Tests of single peers: one SET_PEER, and the helper's verdicts on the peer and its name."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 
 from privhelper.protocol import Peer
 from privhelper.rules import HostsVerdict, PeerVerdict
+from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
 from tests.hostile.host_state import MeshState
 from tests.hostile.hostile_agent import At
@@ -20,13 +21,14 @@ ACCEPTED = PeerVerdict.ACCEPTED
 
 @dataclass(frozen=True)
 class Row:
-    """A test of `peer` in a set with two active peers and `others`, and the expected verdicts."""
+    """A request for `peer`, after those for two active peers and `others`. Only an accepted peer has a
+    `hosts_verdict`."""
 
     name: str
     peer: Peer
     peer_verdict: PeerVerdict = ACCEPTED
-    hosts_verdict: HostsVerdict = HostsVerdict.NO_PEER
-    others: Sequence[Peer] = field(default=())
+    hosts_verdict: HostsVerdict = HostsVerdict.ACCEPTED
+    others: Sequence[Peer] = ()
     options: tuple[str, ...] = ()
 
 
@@ -38,24 +40,27 @@ def rows(*given: Row) -> pytest.MarkDecorator:
 
 
 def check_verdict(machine: HelperMachine, row: Row, *, active: Sequence[Peer] = (ALPHA, BETA)) -> MeshState:
-    """Send a set to a running helper, and check the verdicts and the state of the host.
-
-    A refusal must not affect the other peers. Return the state of the mesh.
-    """
+    """Ask a running helper for the row's peer, check the verdicts and the host, and return the state of the mesh. A
+    refusal must not affect the other peers."""
     helper = machine.ensure_helper(*row.options)
     with closing(machine.connect(At.ADDRESSED)) as agent:
-        agent.set(active)
-        wanted = [*active, row.peer, *row.others]
-        verdicts = agent.set(wanted)
+        agent.set([*active, *row.others])
+        peers, lines = agent.active_peers(), managed_names(machine.node)
+        assert set(active) <= peers
+
+        assert row.peer_verdict == agent.set_peer(row.peer)
         agent.write()
+
         mesh_state = machine.mesh_state()
-        accepted = [p for p, (verdict, _) in zip(wanted, verdicts, strict=True) if verdict == ACCEPTED]
-        assert (row.peer_verdict, row.hosts_verdict) == verdicts[len(active)]
-        assert {(ACCEPTED, HostsVerdict.ACCEPTED)} >= set(verdicts[: len(active)])
-        assert accepted == agent.active_peers()
-        assert get_overlay_addresses(mesh_state) == sorted(str(peer.overlay_addr) for peer in accepted)
-        named = {str(p.overlay_addr) for p, (_, v) in zip(wanted, verdicts, strict=True) if v == HostsVerdict.ACCEPTED}
-        assert named == set(mesh_state.lines.values())
+        named = set(lines.values())
+        if row.peer_verdict == ACCEPTED:
+            peers |= {row.peer}
+            assert row.hosts_verdict == agent.read_name_verdict(row.peer)
+            if row.hosts_verdict == HostsVerdict.ACCEPTED:
+                named.add(str(row.peer.overlay_addr))
+        assert peers == agent.active_peers()
+        assert get_overlay_addresses(mesh_state) == sorted(str(peer.overlay_addr) for peer in peers)
+        assert {str(peer.overlay_addr) for peer in active} <= named == set(mesh_state.lines.values())
     assert helper.alive()
     machine.assert_at_rest()
     assert {line for line in machine.read_log() if "violation" in line or "repair" in line} == set()

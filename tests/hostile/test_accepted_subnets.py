@@ -8,22 +8,22 @@ from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import Peer, ViolationCode
-from privhelper.rules import HostsVerdict, PeerVerdict
+from privhelper.protocol import Op, Peer
+from privhelper.rules import PeerVerdict
 from tests.hostile.attack_case import Case, run_case, table
+from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA
-from tests.lab.helper_protocol import SetPeers, StagedPart
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
-V = ViolationCode
 OFFICE, CLUSTER = "192.168.7.0/24", "10.42.0.0/16"
 ACCEPTING = ("--accept-routes", f"{OFFICE},{CLUSTER}")
 CHOOSY = (*OWNED, "--accept-routes", f"{OFFICE}={ALPHA.name}+{BETA.name},{CLUSTER}")
 SIGNED_ALPHA, SIGNED_BETA, SIGNED_GAMMA = map(OWNER.certify, (ALPHA, BETA, GAMMA))
-OK = (PeerVerdict.ACCEPTED, HostsVerdict.ACCEPTED)
+OK = PeerVerdict.ACCEPTED
 
 
 def leads(peer: Peer, bits: int) -> Peer:
@@ -31,33 +31,33 @@ def leads(peer: Peer, bits: int) -> Peer:
     return replace(peer, subnets=bits)
 
 
+def make_case(name: str, peer: Peer, options: tuple[str, ...]) -> Case:
+    return Case(name, encode_request(Op.SET_PEER, peer), Violation.SUBNET, options)
+
+
 @pytest.mark.guards("T-65")
 @table(
-    Case("a network beyond the list", At.CONFIGURED, SetPeers((leads(ALPHA, 0b100),)), V.SUBNETS, ACCEPTING),
-    Case("the last bit", At.CONFIGURED, SetPeers((leads(ALPHA, 1 << 15),)), V.SUBNETS, ACCEPTING),
-    Case("a network twice", At.ADDRESSED, SetPeers((leads(ALPHA, 3), leads(BETA, 2))), V.SUBNETS, ACCEPTING),
-    Case("a network twice, in two parts", At.STAGING, [
-        SetPeers((leads(ALPHA, 1),), more=True), SetPeers((leads(BETA, 1),)),
-    ], V.SUBNETS, ACCEPTING),
-    Case("a network without the option", At.CONFIGURED, SetPeers((leads(ALPHA, 1),)), V.SUBNETS),
-    Case("a member that is no gateway", At.CONFIGURED, SetPeers((leads(SIGNED_GAMMA, 1),)), V.SUBNETS, CHOOSY),
-    Case("the same with another network", At.CONFIGURED, SetPeers((leads(SIGNED_GAMMA, 3),)), V.SUBNETS, CHOOSY),
-    Case("half a set", At.CONFIGURED, SetPeers((leads(ALPHA, 0b111),), more=True), StagedPart, ACCEPTING),
-)  # fmt: skip
+    make_case("a network beyond the list", leads(ALPHA, 0b100), ACCEPTING),
+    make_case("the last bit", leads(ALPHA, 1 << 15), ACCEPTING),
+    make_case("a network without the option", leads(ALPHA, 1), ()),
+    make_case("a member that is no gateway", leads(SIGNED_GAMMA, 1), CHOOSY),
+    make_case("the same with another network", leads(SIGNED_GAMMA, 3), CHOOSY),
+)
 def test_an_agent_cannot_add_a_network_or_a_gateway(machine: HelperMachine, case: Case) -> None:
-    """An honest agent knows the list from the reply to HELLO."""
+    """An honest agent knows the list from the greeting."""
     run_case(machine, case)
 
 
 def test_the_allowed_ips_of_a_peer_are_its_address_and_accepted_networks(machine: HelperMachine) -> None:
-    """Without named gateways, the agent can lead a network to any peer. A refused peer gets no network. When the helper
-    is stopped, the networks are open again (`stop` checks that)."""
+    """Without named gateways, the agent can lead a network to any peer. A later claim wins, and a refused peer gets
+    none. When the helper is stopped, the networks are open again (`stop` checks that)."""
     machine.ensure_helper(*ACCEPTING)
     refused = replace(leads(GAMMA, 2), public_key=bytes(32))
     with closing(machine.connect(At.ADDRESSED)) as agent:
         for wanted, networks in (
             ([leads(ALPHA, 3), BETA], [{OFFICE, CLUSTER}, set()]),
             ([leads(ALPHA, 2), leads(BETA, 1)], [{CLUSTER}, {OFFICE}]),
+            ([leads(ALPHA, 3), leads(BETA, 2)], [{OFFICE}, {CLUSTER}]),
             ([ALPHA, leads(BETA, 1), refused], [set(), {OFFICE}]),
             ([ALPHA, BETA], [set(), set()]),
         ):

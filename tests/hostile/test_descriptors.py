@@ -11,11 +11,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from privhelper.protocol import ViolationCode
-from tests.hostile.attack_case import Act, Case, Refused, run_case, table
+from tests.hostile.attack_case import Act, Answered, Case, Refused, run_case, table
 from tests.hostile.helper_machine import HelperMachine
-from tests.hostile.hostile_agent import At, HostileAgent
-from tests.lab.helper_protocol import ActivePeers, GetActivePeers, Reply, encode_request
+from tests.hostile.hostile_agent import READ_PEERS, HostileAgent, Reply
 from tests.lab.kernel import can_refuse_descriptors
 
 pytestmark = pytest.mark.root
@@ -23,7 +21,7 @@ pytestmark = pytest.mark.root
 MAX_DESCRIPTORS = 253  # SCM_MAX_FD
 
 
-DESCRIPTORS_REFUSED = Refused("EPERM") if can_refuse_descriptors() else ActivePeers
+DESCRIPTORS_REFUSED = Refused("EPERM") if can_refuse_descriptors() else Answered()
 """The result for descriptors. The sender's kernel refuses the message, or the helper's kernel closes the
 descriptors."""
 
@@ -32,9 +30,7 @@ def with_control(level: int, kind: int, data: bytes) -> Act:
     """Return an attack that sends an honest request with a control message."""
 
     def act(agent: HostileAgent) -> Reply:
-        message = encode_request(agent.due, GetActivePeers(0))
-        agent.socket.sendmsg([message], [(level, kind, data)])
-        agent.due += 1
+        agent.socket.sendmsg([READ_PEERS], [(level, kind, data)])
         return agent.receive()
 
     return act
@@ -93,14 +89,12 @@ def open_unix_socket(stack: ExitStack) -> int:
     return ends[0].fileno()
 
 
-def with_descriptors(make: Callable[[ExitStack], int], number: int, message: bytes | None = None) -> Act:
+def with_descriptors(make: Callable[[ExitStack], int], number: int) -> Act:
     """Return an attack that sends an honest request with so many descriptors."""
 
     def act(agent: HostileAgent) -> Reply:
-        data = encode_request(agent.due, GetActivePeers(0)) if message is None else message
         with open_many(make, number) as fds:
-            socket.send_fds(agent.socket, [data], fds)
-        agent.due += 1
+            socket.send_fds(agent.socket, [READ_PEERS], fds)
         return agent.receive()
 
     return act
@@ -108,8 +102,7 @@ def with_descriptors(make: Callable[[ExitStack], int], number: int, message: byt
 
 def send_own_connection(agent: HostileAgent) -> Reply:
     """Send the connection through itself."""
-    socket.send_fds(agent.socket, [encode_request(agent.due, GetActivePeers(0))], [agent.socket.fileno()])
-    agent.due += 1
+    socket.send_fds(agent.socket, [READ_PEERS], [agent.socket.fileno()])
     return agent.receive()
 
 
@@ -119,12 +112,11 @@ def send_repeatedly(agent: HostileAgent) -> Reply | None:
     with open_many(open_null, MAX_DESCRIPTORS) as fds:
         for _ in range(100):
             try:
-                socket.send_fds(agent.socket, [encode_request(agent.due, GetActivePeers(0))], fds)
+                socket.send_fds(agent.socket, [READ_PEERS], fds)
             except PermissionError:
                 continue
-            agent.due += 1
             reply = agent.receive()
-    return reply or agent.ask(GetActivePeers(0))
+    return reply or agent.ask(READ_PEERS)
 
 
 CREDENTIALS = struct.pack("3i", os.getpid(), 0, 0)
@@ -133,48 +125,37 @@ CREDENTIALS = struct.pack("3i", os.getpid(), 0, 0)
 @pytest.mark.guards("T-20")
 @table(
     *(
-        Case(f"{number} of /dev/null", At.GREETED, with_descriptors(open_null, number), DESCRIPTORS_REFUSED)
+        Case(f"{number} of /dev/null", with_descriptors(open_null, number), DESCRIPTORS_REFUSED)
         for number in (1, 2, 16, 64, MAX_DESCRIPTORS)
     ),
-    Case("a directory", At.GREETED, with_descriptors(open_directory, 1), DESCRIPTORS_REFUSED),
-    Case("pipes", At.GREETED, with_descriptors(open_pipe, 8), DESCRIPTORS_REFUSED),
-    Case("files", At.CONFIGURED, with_descriptors(open_file, 8), DESCRIPTORS_REFUSED),
-    Case("a socket whose close waits", At.CONFIGURED, with_descriptors(open_lingering_socket, 1), DESCRIPTORS_REFUSED),
+    Case("a directory", with_descriptors(open_directory, 1), DESCRIPTORS_REFUSED),
+    Case("pipes", with_descriptors(open_pipe, 8), DESCRIPTORS_REFUSED),
+    Case("files", with_descriptors(open_file, 8), DESCRIPTORS_REFUSED),
+    Case("a socket whose close waits", with_descriptors(open_lingering_socket, 1), DESCRIPTORS_REFUSED),
     Case(
         "a socket of the same type as the helper's",
-        At.GREETED,
         with_descriptors(open_unix_socket, 1),
         DESCRIPTORS_REFUSED,
     ),
-    Case("the connection itself", At.GREETED, send_own_connection, DESCRIPTORS_REFUSED),
-    Case(
-        "with the first message",
-        At.NEW,
-        with_descriptors(open_null, 1, b"\1\1"),
-        DESCRIPTORS_REFUSED if isinstance(DESCRIPTORS_REFUSED, Refused) else ViolationCode.LENGTH,
-    ),
-    Case("25,300 of /dev/null", At.GREETED, send_repeatedly, ActivePeers),
+    Case("the connection itself", send_own_connection, DESCRIPTORS_REFUSED),
+    Case("25,300 of /dev/null", send_repeatedly, Answered()),
     Case(
         "credentials of root",
-        At.GREETED,
         with_control(socket.SOL_SOCKET, socket.SCM_CREDENTIALS, CREDENTIALS),
-        ActivePeers,
+        Answered(),
     ),
     Case(
         "one descriptor more than a message holds",
-        At.GREETED,
         with_control(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", 0) * (MAX_DESCRIPTORS + 1)),
         Refused("EINVAL"),
     ),
     Case(
         "an invalid descriptor",
-        At.GREETED,
         with_control(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", 9999)),
         Refused("EBADF"),
     ),
     Case(
         "a control message of an unknown type",
-        At.GREETED,
         with_control(socket.SOL_SOCKET, 99, b"1234"),
         Refused("EINVAL"),
     ),

@@ -1,6 +1,6 @@
 """The ways in which a connection can end: with BYE, without BYE, or in the middle of a request.
 
-Without BYE, the tunnels stay for the time that the administrator has set. After BYE, nothing is left.
+Without BYE, the tunnels stay for the time that the administrator has set. After BYE, none is left.
 """
 
 from __future__ import annotations
@@ -12,23 +12,15 @@ from contextlib import closing
 
 import pytest
 
-from privhelper.protocol import Event, ViolationCode
+from privhelper.protocol import VERSION, Event, Op
 from tests.e2e.mesh import HELPER_UID
-from tests.hostile.attack_case import Case, Ending, run_case, table
+from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
+from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import HelperMachine
-from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
+from tests.hostile.hostile_agent import READ_PEERS, At, ConnectionClosed, HostileAgent, Reply
 from tests.hostile.invented_members import GAMMA
 from tests.lab import bound, until
-from tests.lab.helper_protocol import (
-    ActivePeers,
-    Bye,
-    ByeReply,
-    GetActivePeers,
-    Reply,
-    SetPeers,
-    Status,
-    StatusPart,
-)
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
@@ -47,20 +39,20 @@ def stop_writing(agent: HostileAgent) -> Reply:
 def stop_reading(agent: HostileAgent) -> Reply:
     """Close only the receiving side, so that the helper cannot answer."""
     agent.socket.shutdown(socket.SHUT_RD)
-    return agent.ask(Status(0))
+    return agent.ask(READ_PEERS)
 
 
 def leave_answers_unread(agent: HostileAgent) -> None:
     """Close the connection with unread replies. Then the kernel reports a reset to the helper."""
     for _ in range(8):
-        agent.send(GetActivePeers(0))
+        agent.send(READ_PEERS)
     agent.close()
 
 
 def send_two_requests_at_once(agent: HostileAgent) -> Reply:
     """Send the second request before the reply to the first. Both must get a reply."""
-    agent.send(Status(0))
-    agent.send(GetActivePeers(0))
+    agent.send(READ_PEERS)
+    agent.send(READ_PEERS)
     agent.receive()
     return agent.receive()
 
@@ -68,21 +60,21 @@ def send_two_requests_at_once(agent: HostileAgent) -> Reply:
 def send_violation_between_requests(agent: HostileAgent) -> Reply:
     """Send a violation between honest requests. The requests before it get replies, and those after it are never
     read."""
-    agent.send(Status(0))
-    agent.send(b"\1")
-    agent.send(SetPeers(()))
+    agent.send(READ_PEERS)
+    agent.send(bytes([VERSION]))
+    agent.send(encode_request(Op.SET_PEER, GAMMA))
     agent.receive()
     return agent.receive()
 
 
 @pytest.mark.guards("T-03")
 @table(
-    *(Case(f"close when {at.value}", at, close, None) for at in At),
-    *(Case(f"EOF when {at.value}", at, stop_writing, Ending.CLOSED) for at in At),
-    Case("answers cannot be delivered", At.CONFIGURED, stop_reading, Ending.CLOSED),
-    Case("answers are left unread", At.CONFIGURED, leave_answers_unread, None),
-    Case("two requests at once", At.CONFIGURED, send_two_requests_at_once, ActivePeers),
-    Case("a violation between honest requests", At.CONFIGURED, send_violation_between_requests, ViolationCode.LENGTH),
+    *(Case(f"close when {at.value}", close, None, at=at) for at in (At.NEW, At.CONFIGURED, At.ENDED)),
+    *(Case(f"EOF when {at.value}", stop_writing, Ending.CLOSED, at=at) for at in (At.NEW, At.CONFIGURED, At.ENDED)),
+    Case("answers cannot be delivered", stop_reading, Ending.CLOSED),
+    Case("answers are left unread", leave_answers_unread, None),
+    Case("two requests at once", send_two_requests_at_once, Answered()),
+    Case("a violation between honest requests", send_violation_between_requests, Violation.OPERATION),
 )
 def test_each_end_of_a_connection_has_the_right_effect(machine: HelperMachine, case: Case) -> None:
     """If an agent disconnects without BYE, nothing is removed at once."""
@@ -94,7 +86,7 @@ def test_the_helper_ends_if_no_agent_returns_in_time(machine: HelperMachine) -> 
     linger = int(bound(3))
     helper = machine.ensure_helper("--linger", str(linger))
     machine.connect(At.CONFIGURED).close()
-    assert not machine.mesh_state().is_nothing
+    assert not machine.mesh_state().is_down
     assert helper.wait(linger + 10) == 0
     assert (
         f"WARNING helper: no agent connected within {linger} s; removing all tunnels and exiting" in machine.read_log()
@@ -119,15 +111,14 @@ def test_the_helper_closes_a_connection_that_stays_open_after_bye(machine: Helpe
 
 
 def test_everything_is_removed_if_the_agent_disconnects_during_a_stop(machine: HelperMachine) -> None:
-    """During a stop, the helper does not wait for another agent, and keeps neither peers nor an unfinished set."""
+    """During a stop, the helper does not wait for another agent."""
     helper = machine.ensure_helper()
     agent = machine.connect(At.CONFIGURED)
-    agent.ask(SetPeers((GAMMA,), more=True))
     helper.signal(signal.SIGTERM)
     assert Event.TERMINATE == agent.receive_event()
     agent.close()
     assert helper.wait(5) == 1
-    assert machine.mesh_state().is_nothing
+    assert machine.mesh_state().is_down
 
 
 def test_the_helper_ends_without_an_error_after_a_requested_bye(machine: HelperMachine) -> None:
@@ -136,10 +127,13 @@ def test_the_helper_ends_without_an_error_after_a_requested_bye(machine: HelperM
     agent = machine.connect(At.CONFIGURED)
     helper.signal(signal.SIGTERM)
     assert Event.TERMINATE == agent.receive_event()
-    assert isinstance(agent.ask(Bye()), ByeReply)
+    agent.request(Op.BYE)
     agent.close()
     assert helper.wait(5) == 0
-    assert machine.mesh_state().is_nothing
+    state = machine.mesh_state()
+    assert state.is_down
+    assert not state.closed
+    assert not state.lines
 
 
 @pytest.mark.guards("T-21")
@@ -155,7 +149,7 @@ def test_the_helper_refuses_agents_with_another_uid(machine: HelperMachine, uid:
     os.chmod(path, 0o666)
     try:
         with closing(machine.connect(uid=uid)) as refused, pytest.raises(ConnectionClosed):
-            refused.go_to(At.GREETED)
+            refused.ask(READ_PEERS)
     finally:
         os.chmod(path, 0o600)
     until(
@@ -167,7 +161,7 @@ def test_the_helper_refuses_agents_with_another_uid(machine: HelperMachine, uid:
         "the helper logs the refusal",
     )
     machine.assert_at_rest()
-    assert isinstance(machine.connect(At.CONFIGURED).ask(Status(0)), StatusPart)
+    assert machine.connect(At.CONFIGURED).active_peers()
 
 
 def test_a_killed_helper_leaves_the_operators_settings_unchanged(machine: HelperMachine) -> None:
@@ -175,11 +169,8 @@ def test_a_killed_helper_leaves_the_operators_settings_unchanged(machine: Helper
     them."""
     helper = machine.ensure_helper()
     agent = machine.connect(At.CONFIGURED)
-    for _ in range(20):
-        agent.ask(SetPeers((GAMMA,)))
-        agent.send(SetPeers(()))
-        agent.receive()
-    agent.send(SetPeers((GAMMA,)))
+    agent.send_all([encode_request(Op.SET_PEER, GAMMA), encode_request(Op.DROP_PEER, GAMMA.public_key, True)] * 20)
+    agent.receive()
     helper.kill()
     machine.disconnect_agents()
     machine.assert_operator_unharmed()

@@ -65,7 +65,7 @@ def assert_is_fatal(hijacked: HijackedMachine, attempt: Attempt, *, worker: bool
         pytest.fail(f"it was answered: {hijacked.attempt(attempt.name, worker=worker)}")
     assert hijacked.wesher.wait(10) == 1
     until(lambda: "was killed by signal 31" in hijacked.wesher.stderr_text(), 5, "the filter has ended it")
-    assert hijacked.mesh_state().is_nothing
+    assert hijacked.mesh_state().is_down
 
 
 @pytest.mark.guards("F-22", "T-25", "T-30")

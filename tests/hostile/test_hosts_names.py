@@ -5,20 +5,22 @@ If a name is refused, the peer gets no hosts line, but keeps its tunnel.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 from contextlib import closing
 from itertools import product
 
 import pytest
 
-from privhelper.protocol import HostsResult
+from privhelper.protocol import Op
 from privhelper.rules import HostsVerdict
+from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
-from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_address, member
+from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, has_free_address, member, member_at
 from tests.hostile.operator_settings import HOSTS, OPERATORS_LINES
 from tests.hostile.peer_verdicts import ACCEPTED, Row, check_verdict, rows
-from tests.lab.helper_protocol import HostsWritten
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
@@ -53,10 +55,9 @@ def add_number(form: str) -> str:
         )
     ),
     make_row(vary_capitals(NAME), H.OWN_NAME),
-    *(
-        make_row(vary_capitals(name), H.TAKEN)
-        for name in ("git", "db", "db.internal", "printer", "printer.example.net", "node1", "node1.example.org")
-    ),
+    *(make_row(vary_capitals(name), H.TAKEN) for name in ("git", "db", "printer", "node1")),
+    make_row(vary_capitals("db.internal"), H.TAKEN, options=("--hosts-suffix", "internal")),
+    make_row(vary_capitals("printer.example.net"), H.TAKEN, options=("--hosts-suffix", "example.net")),
 )
 def test_a_reserved_or_used_name_gets_no_hosts_line(machine: HelperMachine, row: Row) -> None:
     """Capitals make no difference."""
@@ -122,14 +123,6 @@ def test_a_valid_host_name_gets_a_hosts_line_if_its_domain_is_not_foreign(machin
         H.OWN_NAME,
         options=SUFFIX,
     ),
-    Row(
-        "a name that the suffix makes equal to another",
-        member(vary_capitals("twin")),
-        ACCEPTED,
-        H.DOUBLE,
-        others=(member(vary_capitals("twin.mesh.example")),),
-        options=SUFFIX,
-    ),
 )
 def test_only_names_with_the_pinned_suffix_get_a_hosts_line(machine: HelperMachine, row: Row) -> None:
     """A name without a dot gets the suffix."""
@@ -139,17 +132,19 @@ def test_only_names_with_the_pinned_suffix_get_a_hosts_line(machine: HelperMachi
 
 def test_no_name_is_written_with_the_option_no_etc_hosts(machine: HelperMachine) -> None:
     """The helper does not even open the hosts file."""
+    machine.ensure_helper()
+    machine.stop()
+    before = machine.node.hosts()
     machine.ensure_helper("--no-etc-hosts")
     with closing(machine.connect(At.ADDRESSED)) as agent:
-        assert [(ACCEPTED, H.DISABLED)] == agent.set([GAMMA])
-        assert HostsWritten(HostsResult.DISABLED) == agent.write()
-        assert {} == machine.mesh_state().lines
+        assert [ACCEPTED] == agent.set([GAMMA])
+        assert before == machine.node.hosts()
     machine.stop()
 
 
 @pytest.mark.guards("F-30")
 def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) -> None:
-    """If the name has a hosts line already, the next set removes the line."""
+    """If the name has a hosts line already, the next write removes the line."""
     machine.ensure_helper()
     with closing(machine.connect(At.CONFIGURED)) as agent:
         assert set(machine.mesh_state().lines) == {ALPHA.name, BETA.name}
@@ -157,8 +152,8 @@ def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) 
         added = OPERATORS_LINES + f"192.0.2.13\t{ALPHA.name.upper()}\n".encode()
         machine.node.write_hosts(added + before.removeprefix(OPERATORS_LINES))
         try:
-            assert [(ACCEPTED, H.TAKEN), (ACCEPTED, H.ACCEPTED)] == agent.set([ALPHA, BETA])
             agent.write()
+            assert [H.TAKEN, H.ACCEPTED] == [agent.read_name_verdict(peer) for peer in (ALPHA, BETA)]
             assert machine.node.hosts().startswith(added)
             assert [machine.node.hosts().count(peer.name.encode()) for peer in (ALPHA, BETA)] == [0, 1]
         finally:
@@ -168,29 +163,34 @@ def test_a_name_that_the_operator_adds_later_is_refused(machine: HelperMachine) 
 
 
 @pytest.mark.guards("T-16")
-def test_a_hosts_line_disappears_with_its_tunnel(machine: HelperMachine) -> None:
-    """Otherwise a name would lead to an address without a tunnel. The agent does not ask for the removal here."""
+def test_without_an_owner_a_name_is_held_until_its_node_is_forgotten(machine: HelperMachine) -> None:
     machine.ensure_helper()
     with closing(machine.connect(At.CONFIGURED)) as agent:
-        agent.set([BETA])
+        agent.drop_peer(ALPHA)
+        agent.write()
+        assert set(machine.mesh_state().lines) == {ALPHA.name, BETA.name}
+        agent.drop_peer(ALPHA, is_forgotten=True)
+        agent.write()
         assert ALPHA.name.encode() not in machine.node.hosts()
-        assert set(machine.mesh_state().lines) == {BETA.name}
 
 
 @pytest.mark.guards("F-48")
-def test_a_name_disappears_with_its_tunnel_even_if_the_file_is_locked(machine: HelperMachine) -> None:
-    """Any local user can lock the file. Until the helper can remove the line, it overwrites the name."""
+def test_a_stale_name_stops_resolving_even_if_the_file_is_locked(machine: HelperMachine) -> None:
+    """Any local user can lock the file. Until the helper can remove a line, it turns it into a comment."""
     machine.ensure_helper()
+    heir = member_at(str(ALPHA.overlay_addr))
     with closing(machine.connect(At.CONFIGURED)) as agent, (machine.node.inside.root / "etc/hosts").open("rb") as file:
         fcntl.lockf(file, fcntl.LOCK_SH)
-        agent.set([BETA])
-        assert [BETA] == agent.active_peers()
-        words = [line.partition(b"#")[0].split() for line in machine.node.hosts().splitlines()]
-        assert [BETA.name.encode()] == [name for fields in words for name in fields[1:] if name.startswith(b"old-")]
+        assert ACCEPTED == agent.set_peer(heir)
+        assert set(managed_names(machine.node)) == {BETA.name}
+        fcntl.lockf(file, fcntl.LOCK_SH)  # reading the file has released this process's lock
+        agent.drop_peer(BETA, is_forgotten=True)
+        assert errno.EAGAIN == agent.ask(encode_request(Op.WRITE_HOSTS)).errno
+        assert not managed_names(machine.node)
         fcntl.lockf(file, fcntl.LOCK_UN)
         agent.write()
-        assert ALPHA.name.encode() not in machine.node.hosts()
-        assert set(machine.mesh_state().lines) == {BETA.name}
+        assert b"old-" not in machine.node.hosts()
+        assert set(machine.mesh_state().lines) == {heir.name}
 
 
 def test_the_helper_does_not_change_a_replaced_hosts_file(machine: HelperMachine) -> None:
@@ -202,12 +202,12 @@ def test_the_helper_does_not_change_a_replaced_hosts_file(machine: HelperMachine
         (root / "etc/hosts").rename(root / "etc/hosts.before")
         try:
             machine.node.write("/etc/hosts", b"192.0.2.20\tother\n", mode=0o644)
-            agent.set([GAMMA])
-            assert HostsWritten(HostsResult.REPLACED) == agent.write()
+            agent.set_peer(GAMMA)
+            assert errno.ESTALE == agent.ask(encode_request(Op.WRITE_HOSTS)).errno
             assert b"192.0.2.20\tother\n" == machine.node.hosts()
             assert before == machine.node.read("/etc/hosts.before")
         finally:
             (root / "etc/hosts.before").rename(root / "etc/hosts")
         agent.write()
-        assert set(machine.mesh_state().lines) == {GAMMA.name}
+        assert set(machine.mesh_state().lines) == {ALPHA.name, BETA.name, GAMMA.name}
     machine.assert_at_rest()

@@ -8,30 +8,22 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
-from privhelper.protocol import VERSION, Event, Op, ViolationCode
+from privhelper.protocol import VERSION, Event, Op, Topic
 from tests.e2e.mesh import INTERFACE
-from tests.hostile.forged_messages import Forged, hello, record, set_of
+from tests.hostile.helper_log_lines import Violation
 from tests.hostile.hijacked_machine import HijackedMachine
-from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent, Message
+from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA
 from tests.lab import until
-from tests.lab.helper_protocol import (
-    ActivePeers,
-    Bye,
-    ByeReply,
-    GetActivePeers,
-    SetPeers,
-    Status,
-    WriteHosts,
-)
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
-V = ViolationCode
+V = Violation
 
 
 @dataclass(frozen=True)
@@ -40,28 +32,17 @@ class ForbiddenMessage:
 
     name: str
     at: At
-    message: Message
-    code: ViolationCode
+    message: bytes
+    reason: Violation
 
 
+SET_GAMMA = encode_request(Op.SET_PEER, GAMMA)
 FORBIDDEN_MESSAGES = (
-    ForbiddenMessage("one byte as the first message", At.NEW, b"\1", V.LENGTH),
-    ForbiddenMessage(
-        "HELLO with another version",
-        At.NEW,
-        Forged(Op.HELLO, hello(), 1, version=VERSION + 1),
-        V.VERSION,
-    ),
-    ForbiddenMessage("STATUS before HELLO", At.NEW, Status(0), V.ORDER),
-    ForbiddenMessage("another version", At.GREETED, Forged(Op.BYE, version=VERSION + 1), V.VERSION),
-    ForbiddenMessage("an unknown operation", At.GREETED, Forged(9), V.OPERATION),
-    ForbiddenMessage("an unknown flag", At.ADDRESSED, Forged(Op.STATUS, b"\0\0", 1, 8), V.FLAGS),
-    ForbiddenMessage("a repeated number", At.CONFIGURED, Forged(Op.BYE, sequence=1), V.SEQUENCE),
-    ForbiddenMessage("an attempt too high", At.CONFIGURED, Forged(Op.SET_ADDR, b"\x10", 1), V.ATTEMPT),
-    ForbiddenMessage("a line feed in a name", At.CONFIGURED, set_of(record(GAMMA, name=b"a\nb")), V.TEXT),
-    ForbiddenMessage("a key twice", At.CONFIGURED, SetPeers((ALPHA, BETA, ALPHA)), V.DUPLICATE_KEY),
-    ForbiddenMessage("WRITE_HOSTS before the set is complete", At.STAGING, WriteHosts(), V.ORDER),
-    ForbiddenMessage("a set after BYE", At.ENDED, SetPeers((DELTA,)), V.ORDER),
+    ForbiddenMessage("one byte as the first message", At.NEW, bytes([VERSION]), V.OPERATION),
+    ForbiddenMessage("a peer before the address", At.NEW, SET_GAMMA, V.NO_ADDRESS),
+    ForbiddenMessage("half a peer", At.ADDRESSED, SET_GAMMA[:100], V.LENGTH),
+    ForbiddenMessage("a line feed", At.CONFIGURED, encode_request(Op.SET_PEER, replace(GAMMA, name="a\nb")), V.NAME),
+    ForbiddenMessage("a peer after BYE", At.ENDED, SET_GAMMA, V.AFTER_BYE),
 )
 
 
@@ -80,11 +61,10 @@ def agent(machine: HijackedMachine) -> HostileAgent:
 
 
 def assert_all_has_ended(machine: HijackedMachine, status: int) -> None:
-    """Check that the helper has ended with this status, that the agent is gone, and that nothing of the mesh is
-    left."""
+    """Check that the helper has ended with this status, that the agent is gone, and that no tunnel is left."""
     assert machine.wesher.wait(10) == status
     until(lambda: not machine.agents(), 10, "the agent is gone")
-    assert machine.mesh_state().is_nothing
+    assert machine.mesh_state().is_down
     assert INTERFACE not in machine.node.links()
 
 
@@ -92,13 +72,13 @@ def assert_all_has_ended(machine: HijackedMachine, status: int) -> None:
 def test_a_violation_ends_helper_and_agent(
     machine: HijackedMachine, agent: HostileAgent, forbidden: ForbiddenMessage
 ) -> None:
-    """The exit status is 1, and the log ends with the code of the violation."""
+    """The exit status is 1, and the log ends with the reason."""
     agent.go_to(forbidden.at)
     with pytest.raises(ConnectionClosed):
         pytest.fail(f"answered: {agent.ask(forbidden.message)}")
     assert_all_has_ended(machine, 1)
     violations = [line for line in machine.wesher.stderr_text().splitlines() if "violation" in line]
-    assert [f"ERROR helper: stopping after a protocol violation: {forbidden.code.value}"] == [
+    assert [f"ERROR helper: stopping after a protocol violation: {forbidden.reason}"] == [
         line.split(" ", 2)[2] for line in violations
     ]
 
@@ -113,8 +93,12 @@ def send_empty_packet(agent: HostileAgent) -> None:
     agent.send(b"")
 
 
-@pytest.mark.parametrize("end_connection", [disconnect, send_empty_packet])
-@pytest.mark.parametrize("at", [At.NEW, At.STAGING, At.CONFIGURED])
+def use_another_version(agent: HostileAgent) -> None:
+    agent.send(bytes([VERSION + 1, Op.BYE]))
+
+
+@pytest.mark.parametrize("end_connection", [disconnect, send_empty_packet, use_another_version])
+@pytest.mark.parametrize("at", [At.NEW, At.CONFIGURED])
 def test_everything_ends_if_the_agent_disconnects_without_bye(
     machine: HijackedMachine, agent: HostileAgent, at: At, end_connection: Callable[[HostileAgent], None]
 ) -> None:
@@ -127,20 +111,19 @@ def test_everything_ends_if_the_agent_disconnects_without_bye(
 def test_everything_ends_without_an_error_after_bye(machine: HijackedMachine, agent: HostileAgent) -> None:
     """The requests that the other tests do not send here get replies. Then the agent sends BYE."""
     agent.go_to(At.CONFIGURED)
-    assert [ALPHA, BETA] == agent.active_peers()
-    assert isinstance(agent.ask(GetActivePeers(65535)), ActivePeers)
+    assert {ALPHA, BETA} == agent.active_peers()
+    assert agent.read(Topic.COUNTERS)
     agent.set([DELTA])
-    agent.write()
     mesh_state = machine.mesh_state()
     assert {str(DELTA.overlay_addr)} == set(mesh_state.routes) == set(mesh_state.lines.values())
-    assert isinstance(agent.ask(Bye()), ByeReply)
-    assert machine.mesh_state().is_nothing
+    agent.request(Op.BYE)
+    assert machine.mesh_state().is_down
     agent.close()
     assert_all_has_ended(machine, 0)
 
 
 def test_a_silent_agent_cannot_prevent_the_end(machine: HijackedMachine, agent: HostileAgent) -> None:
-    """The agent sends no HELLO, and ignores the request to leave. The helper waits only as long as for any agent."""
+    """The agent sends no request, and ignores the request to leave. The helper waits only as long as for any agent."""
     machine.wesher.signal(signal.SIGTERM)
     assert Event.TERMINATE == agent.receive_event()
     until(lambda: not machine.wesher.alive(), 15, "the helper has ended")

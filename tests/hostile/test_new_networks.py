@@ -5,23 +5,23 @@ It is refused until the network has gone again.
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 from dataclasses import dataclass
-from ipaddress import ip_network
+from errno import EADDRNOTAVAIL
 
 import pytest
 
-from privhelper.addressing import derive
-from privhelper.protocol import Event
+from privhelper.protocol import Event, Op
 from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.hostile.attack_case import is_failure
+from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import HelperMachine, get_overlay_addresses
+from tests.hostile.host_state import read_host
 from tests.hostile.hostile_agent import At
-from tests.hostile.invented_members import BETA, NAME, member, member_at
-from tests.hostile.operator_settings import OVERLAY
+from tests.hostile.invented_members import BETA, member, member_at
 from tests.hostile.peer_verdicts import ACCEPTED
-from tests.lab import until
-from tests.lab.helper_protocol import OperationFailure, SetAddr
+from tests.lab import bound, until
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
@@ -90,47 +90,44 @@ CHANGES = (
 @pytest.mark.guards("T-06")
 @pytest.mark.parametrize("change", CHANGES, ids=[change.name for change in CHANGES])
 def test_a_new_network_ends_the_tunnels_that_it_covers(machine: HelperMachine, change: Change) -> None:
-    """The helper notices the change without a request. If the agent sends the same set again, the peer is refused."""
+    """The helper notices the change without a request. If the agent asks for the peer again, it is refused."""
     machine.stop()  # the pause between two repairs grows, so each test begins with the shortest
     machine.ensure_helper()
     with closing(machine.connect(At.ADDRESSED)) as agent:
         agent.set([VICTIM, BETA])
-        agent.write()
         assert len(machine.mesh_state().peers) == 2
         machine.node.inside.ip(change.begin)
         try:
             until(lambda: not machine.has_peer(VICTIM), 10, "its tunnel is gone")
-            assert Event.REPAIRED == agent.receive_event()
-            until(lambda: VICTIM.name.encode() not in machine.node.hosts(), 10, "and its name")
+            assert agent.receive_event() in (Event.CHANGED, Event.REPAIRED)
             refused, other = agent.set([VICTIM, BETA])
-            assert (change.verdict, HostsVerdict.NO_PEER) == refused
-            assert change.keeps_others == (other == (ACCEPTED, HostsVerdict.ACCEPTED))
-            assert [BETA] * change.keeps_others == agent.active_peers()
+            assert change.verdict == refused
+            assert change.keeps_others == (other == ACCEPTED)
+            assert set([BETA] * change.keeps_others) == agent.active_peers()
+            state = read_host(machine.node).mesh_state
+            assert (VICTIM.name in state.lines) == (str(VICTIM.overlay_addr) in state.closed)
         finally:
             machine.node.inside.ip(change.end)
-        assert [(ACCEPTED, HostsVerdict.ACCEPTED)] * 2 == agent.set([VICTIM, BETA])
-        agent.write()
+        assert [ACCEPTED] * 2 == agent.set([VICTIM, BETA])
         assert get_overlay_addresses(machine.mesh_state()) == sorted(str(peer.overlay_addr) for peer in (VICTIM, BETA))
     machine.read_log()
 
 
+@pytest.mark.guards("F-30")
 def test_a_hosts_line_is_removed_when_the_operator_uses_its_name(machine: HelperMachine) -> None:
     """The next check removes the line without a request. The tunnel stays."""
     machine.stop()
     machine.ensure_helper()
     with closing(machine.connect(At.ADDRESSED)) as agent:
         agent.set([VICTIM, BETA])
-        agent.write()
         before = machine.node.hosts()
-        lines = [line for line in before.splitlines(keepends=True) if VICTIM.name.encode() not in line]
-        (victims_line,) = set(before.splitlines(keepends=True)) - set(lines)
         operators = f"192.0.2.77 {VICTIM.name}\n".encode()
         machine.node.write_hosts(operators + before)
         try:
             machine.node.inside.ip("route add 203.0.113.64/26 via 10.77.8.7")  # a change that causes a check
-            until(lambda: victims_line not in machine.node.hosts(), 10, "its line is gone")
-            assert Event.REPAIRED == agent.receive_event()
-            assert [(ACCEPTED, HostsVerdict.TAKEN), (ACCEPTED, HostsVerdict.ACCEPTED)] == agent.set([VICTIM, BETA])
+            until(lambda: VICTIM.name not in managed_names(machine.node), 10, "its line is gone")
+            assert Event.CHANGED == agent.receive_event()
+            assert HostsVerdict.TAKEN == agent.read_name_verdict(VICTIM)
             assert machine.has_peer(VICTIM)
         finally:
             machine.node.inside.ip("route del 203.0.113.64/26")
@@ -141,19 +138,15 @@ def test_a_hosts_line_is_removed_when_the_operator_uses_its_name(machine: Helper
 def test_a_node_cannot_take_an_address_in_a_new_local_network(machine: HelperMachine) -> None:
     """SET_ADDR fails with the kernel's error, and the node keeps its address."""
     machine.ensure_helper()
-    with closing(machine.connect(At.GREETED)) as agent:
-        agent.ask(SetAddr(0))
+    with closing(machine.connect(At.CONFIGURED)) as agent:
         (own,) = machine.mesh_state().addresses
         taken = own.replace("/32", "/28")
         net = taken.rpartition(".")[0] + ".63/28"
         machine.node.inside.ip(f"address add {net} dev desk")
         try:
-            refused = [attempt for attempt in range(16) if isinstance(agent.ask(SetAddr(attempt)), OperationFailure)]
-            assert 0 in refused
-            assert is_failure(agent.ask(SetAddr(0)), 99)  # EADDRNOTAVAIL
+            assert EADDRNOTAVAIL == agent.ask(encode_request(Op.SET_ADDR, 0)).errno
         finally:
             machine.node.inside.ip(f"address del {net} dev desk")
-        agent.ask(SetAddr(0))
         assert {own} == machine.mesh_state().addresses
     machine.assert_at_rest()
     machine.read_log()
@@ -169,8 +162,8 @@ def test_the_operators_route_is_never_replaced_or_removed(machine: HelperMachine
     try:
         with closing(machine.connect(At.ADDRESSED)) as agent:
             for _ in range(3):
-                assert [(PeerVerdict.LOCAL_NETWORK, HostsVerdict.NO_PEER)] == agent.set([peer])
-                assert [] == agent.set([])
+                assert PeerVerdict.LOCAL_NETWORK == agent.set_peer(peer)
+                agent.drop_peer(peer)
             agent.write()
         shown = machine.node.run("ip", "route", "show", str(peer.overlay_addr)).stdout
         assert shown.split()[:3] == [str(peer.overlay_addr), "dev", "desk"]
@@ -182,20 +175,25 @@ def test_the_operators_route_is_never_replaced_or_removed(machine: HelperMachine
 
 @pytest.mark.guards("T-07")
 def test_an_agent_cannot_delay_the_check_for_new_networks(machine: HelperMachine) -> None:
-    """The agent moves the node's address to that of a peer, so that each check removes the peer. Checks stay as
-    frequent."""
+    """The agent always has requests waiting, none of which makes the helper look at the peer."""
+
+    def flood() -> bool:
+        agent.send_all([encode_request(Op.SET_PEER, BETA)] * 20)
+        for _ in range(20):
+            agent.receive()
+        return VICTIM.name not in managed_names(machine.node)
+
     machine.stop()
     machine.ensure_helper()
-    own = [str(derive(ip_network(OVERLAY), NAME.encode(), attempt)) for attempt in (0, 1)]
     with closing(machine.connect(At.ADDRESSED)) as agent:
-        for attempt in (1, 0, 1, 0, 1, 0):
-            agent.ask(SetAddr(1 - attempt))
-            agent.set([VICTIM, member_at(own[attempt])])
-            agent.ask(SetAddr(attempt))
-            until(lambda: agent.active_peers() == [VICTIM], 5, "the check has removed the peer")
+        agent.set([VICTIM, BETA])
+        agent.send_all([encode_request(Op.SET_PEER, BETA)] * 20)
         machine.node.inside.ip("address add 10.77.2.1/24 dev desk")
         try:
-            until(lambda: not machine.has_peer(VICTIM), 5, "the new network has its addresses")
+            deadline = time.monotonic() + bound(4)
+            while not flood():
+                assert time.monotonic() < deadline, "the check has not run"
+            assert not machine.has_peer(VICTIM)
         finally:
             machine.node.inside.ip("address del 10.77.2.1/24 dev desk")
-    machine.stop()  # otherwise the next test would find log lines about the removed address
+    machine.stop()

@@ -1,139 +1,140 @@
-"""Invalid sets: duplicate keys, addresses or names, too many records, and unfinished sets."""
+"""Peers that can't be active together. The host must end up safe, whichever of them the agent asks for first."""
 
 from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import replace
+from ipaddress import ip_address
+from itertools import permutations
 
 import pytest
 
-from privhelper.protocol import ViolationCode
-from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.hostile.attack_case import Case, Ending, run_case, table
+from privhelper.protocol import LEARNED, Event, Peer
+from privhelper.rules import PeerVerdict
+from tests.e2e.mesh import managed_names
 from tests.hostile.helper_machine import MAX_PEERS, HelperMachine, get_overlay_addresses
-from tests.hostile.hostile_agent import At, HostileAgent
-from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA, members
-from tests.lab.helper_protocol import SetPeers, StagedPart
+from tests.hostile.host_state import read_host
+from tests.hostile.hostile_agent import At
+from tests.hostile.invented_members import ALPHA, BETA, DELTA, GAMMA, OWN_ADDRESSES, member, member_at, members
+from tests.hostile.peer_verdicts import ACCEPTED
 
 pytestmark = pytest.mark.root
 
-V = ViolationCode
-TOO_MANY_RECORDS = members(2 * MAX_PEERS + 1)
-WITH_ALPHAS_KEY = replace(GAMMA, public_key=ALPHA.public_key)
-WITH_ALPHAS_ADDRESS = replace(GAMMA, overlay_addr=ALPHA.overlay_addr)
-WITH_ALPHAS_NAME = replace(GAMMA, name=ALPHA.name.upper())
-NEVER_ACCEPTED = replace(GAMMA, public_key=bytes(32))
+
+def behind(relay: Peer, peer: Peer) -> Peer:
+    return replace(peer, endpoint=relay.overlay_addr, relay_port=7946)
 
 
-def disconnect(agent: HostileAgent) -> None:
-    """Close the connection without BYE."""
-    agent.close()
+RIVALS = {
+    "one key": (GAMMA, replace(DELTA, public_key=GAMMA.public_key)),
+    "one address": (GAMMA, replace(DELTA, overlay_addr=GAMMA.overlay_addr)),
+    "one name": (GAMMA, replace(DELTA, name=GAMMA.name)),
+    "one name but for case": (GAMMA, replace(DELTA, name=GAMMA.name.upper())),
+    "an endpoint that is the other's address": (GAMMA, replace(DELTA, endpoint=GAMMA.overlay_addr)),
+    "each other's endpoint": (replace(GAMMA, endpoint=DELTA.overlay_addr), replace(DELTA, endpoint=GAMMA.overlay_addr)),
+    "a relay that is hidden": (replace(GAMMA, endpoint=LEARNED), behind(GAMMA, DELTA)),
+    "a relay behind a relay": (behind(ALPHA, GAMMA), behind(GAMMA, DELTA)),
+}
 
 
-@pytest.mark.guards("T-04")
-@table(
-    Case("a record twice", At.ADDRESSED, SetPeers((GAMMA, GAMMA)), V.DUPLICATE_KEY),
-    Case("a key twice", At.CONFIGURED, SetPeers((ALPHA, BETA, WITH_ALPHAS_KEY)), V.DUPLICATE_KEY),
-    Case("an address twice", At.CONFIGURED, SetPeers((ALPHA, BETA, WITH_ALPHAS_ADDRESS)), V.DUPLICATE_ADDRESS),
-    Case("a name twice", At.ADDRESSED, SetPeers((ALPHA, replace(GAMMA, name=ALPHA.name))), V.DUPLICATE_NAME),
-    Case("a name twice but for case", At.ADDRESSED, SetPeers((ALPHA, WITH_ALPHAS_NAME)), V.DUPLICATE_NAME),
-    Case(
-        "a key twice, in two parts",
-        At.STAGING,
-        SetPeers((replace(DELTA, public_key=GAMMA.public_key),)),
-        V.DUPLICATE_KEY,
-    ),
-    Case(
-        "a name twice, three parts apart",
-        At.STAGING,
-        [SetPeers((DELTA,), more=True), SetPeers((GAMMA,))],
-        V.DUPLICATE_KEY,
-    ),
-    Case("a refused record twice", At.ADDRESSED, SetPeers((NEVER_ACCEPTED, NEVER_ACCEPTED)), V.DUPLICATE_KEY),
-    Case("too many records", At.CONFIGURED, SetPeers(tuple(TOO_MANY_RECORDS)), V.COUNT),
-    Case(
-        "too many records, one at a time",
-        At.CONFIGURED,
-        [SetPeers((peer,), more=True) for peer in TOO_MANY_RECORDS],
-        V.COUNT,
-    ),
-    Case("one record 512 times", At.CONFIGURED, SetPeers((GAMMA,) * 512), V.COUNT),
-    Case("a hundred parts", At.CONFIGURED, [SetPeers((GAMMA,), more=True)] * 100, V.COUNT),
+@pytest.mark.guards("T-04", "T-12")
+@pytest.mark.parametrize("rivals", RIVALS.values(), ids=RIVALS)
+def test_only_one_of_two_rivals_has_a_tunnel(machine: HelperMachine, rivals: tuple[Peer, Peer]) -> None:
+    machine.ensure_helper("--static-addresses")
+    with closing(machine.connect(At.ADDRESSED)) as agent:
+        for first, second in permutations(rivals):
+            agent.set([ALPHA])
+            agent.set_peer(first)
+            agent.write()
+            agent.set_peer(second)
+
+            (winner,) = agent.active_peers() - {ALPHA}
+            state = machine.mesh_state()
+            assert get_overlay_addresses(state) == sorted(str(peer.overlay_addr) for peer in (ALPHA, winner))
+            assert {name for name, ip in state.lines.items() if ip == str(winner.overlay_addr)} <= {winner.name}
+
+
+@pytest.mark.guards("F-90")
+@pytest.mark.parametrize(
+    "relay",
+    [replace(GAMMA, endpoint=LEARNED), behind(ALPHA, GAMMA)],
+    ids=["the relay becomes hidden", "the relay is relayed"],
 )
-def test_duplicates_and_too_many_records_are_violations(machine: HelperMachine, case: Case) -> None:
-    """An honest agent removes duplicates before it sends a set. The helper does not decide which of two records is
-    right."""
-    run_case(machine, case)
-
-
-@table(
-    Case("half a set", At.CONFIGURED, SetPeers((GAMMA,), more=True), StagedPart),
-    Case("half a set, then EOF", At.STAGING, disconnect, None),
-    Case("half a set, then the empty packet", At.STAGING, b"", Ending.CLOSED),
-    Case(
-        "the highest number of records without the last part",
-        At.CONFIGURED,
-        [SetPeers((peer,), more=True) for peer in TOO_MANY_RECORDS[1:]],
-        StagedPart,
-    ),
-)
-def test_an_unfinished_set_has_no_effect(machine: HelperMachine, case: Case) -> None:
-    """The active peers stay. The helper forgets the parts with their agent."""
-    run_case(machine, case)
-    with closing(machine.connect(At.CONFIGURED)) as honest:
-        assert [(PeerVerdict.ACCEPTED, HostsVerdict.ACCEPTED)] == honest.set([DELTA])
-        honest.write()
-        assert [str(DELTA.overlay_addr)] == get_overlay_addresses(machine.mesh_state())
-
-
-def test_an_empty_set_removes_all_peers_and_names(machine: HelperMachine) -> None:
-    """The agent may do that, because all peers come from the mesh."""
+def test_a_relayed_peer_goes_when_its_relay_stops_being_public(machine: HelperMachine, relay: Peer) -> None:
     machine.ensure_helper()
-    with closing(machine.connect(At.CONFIGURED)) as agent:
-        assert [] == agent.set([])
-        agent.write()
-        mesh_state = machine.mesh_state()
-    assert not (mesh_state.peers)
-    assert not (mesh_state.routes)
-    assert not (mesh_state.lines)
-    machine.assert_at_rest()
+    with closing(machine.connect(At.ADDRESSED)) as agent:
+        assert [ACCEPTED] * 3 == agent.set([ALPHA, GAMMA, behind(GAMMA, DELTA)])
+        agent.events.clear()
+        assert ACCEPTED == agent.set_peer(relay)
+        assert {ALPHA, relay} == agent.active_peers()
+        assert not machine.has_peer(DELTA)
+        assert Event.CHANGED in agent.events
+
+
+@pytest.mark.guards("F-90")
+def test_packets_for_a_dropped_relay_go_nowhere(machine: HelperMachine) -> None:
+    """Nor can two peers become each other's relay, one request at a time."""
+    machine.ensure_helper()
+    with closing(machine.connect(At.ADDRESSED)) as agent:
+        assert [ACCEPTED] * 2 == agent.set([GAMMA, behind(GAMMA, DELTA)])
+        assert PeerVerdict.ENDPOINT_OVERLAY == agent.set_peer(behind(DELTA, GAMMA))
+        assert not machine.has_peer(GAMMA)
+        assert str(GAMMA.overlay_addr) in read_host(machine.node).mesh_state.closed
+        assert PeerVerdict.ENDPOINT_OVERLAY == agent.set_peer(behind(GAMMA, DELTA))
+        assert not machine.mesh_state().peers
+
+
+@pytest.mark.parametrize(
+    "peer",
+    [member_at(OWN_ADDRESSES[1]), replace(GAMMA, endpoint=ip_address(OWN_ADDRESSES[1]))],
+    ids=["as its address", "as its endpoint"],
+)
+def test_a_peer_goes_when_this_node_takes_an_address_that_it_uses(machine: HelperMachine, peer: Peer) -> None:
+    """The agent asks for neither the removal nor a write."""
+    machine.ensure_helper()
+    with closing(machine.connect(At.ADDRESSED)) as agent:
+        assert [ACCEPTED] * 2 == agent.set([ALPHA, peer])
+        assert OWN_ADDRESSES[1] == str(agent.set_address(1))
+        assert not machine.has_peer(peer)
+        assert OWN_ADDRESSES[1] not in managed_names(machine.node).values()
+        assert ACCEPTED != agent.set_peer(peer)
+        assert [str(ALPHA.overlay_addr)] == get_overlay_addresses(machine.mesh_state())
+
+
+def test_two_names_that_the_suffix_makes_equal_share_one_line(machine: HelperMachine) -> None:
+    machine.ensure_helper("--static-addresses", "--hosts-suffix", "mesh.example")
+    twins = member("twin", address="10.77.3.1"), member("TWIN.mesh.example", address="10.77.3.2")
+    with closing(machine.connect(At.ADDRESSED)) as agent:
+        for pair in permutations(twins):
+            assert [ACCEPTED] * 2 == agent.set(pair)
+            assert 1 == machine.node.hosts().lower().count(b"twin")
 
 
 @pytest.mark.guards("T-18")
 def test_active_peers_keep_their_places_in_a_flood_of_fakes(machine: HelperMachine) -> None:
-    """There are three times as many fakes as places. The helper would accept each of them, and gets them first or
-    last."""
+    """The helper would accept each of the fakes if it had room."""
     machine.ensure_helper()
-    fakes = members(3 * MAX_PEERS, "fake")
-    real = members(MAX_PEERS)
+    fakes, real = members(3 * MAX_PEERS, "fake"), members(MAX_PEERS)
     with closing(machine.connect(At.ADDRESSED)) as agent:
         agent.set(real)
-        agent.write()
         before = machine.mesh_state()
-        for start in range(0, len(fakes), MAX_PEERS):
-            flood = fakes[start : start + MAX_PEERS]
-            for wanted in ([*flood, *real], [*real, *flood]):
-                verdicts = dict(zip((peer.name for peer in wanted), agent.set(wanted), strict=True))
-                assert {PeerVerdict.ACCEPTED} == {verdicts[peer.name][0] for peer in real}
-                assert {(PeerVerdict.TOO_MANY, HostsVerdict.NO_PEER)} == {verdicts[peer.name] for peer in flood}
+        assert {PeerVerdict.TOO_MANY} == set(map(agent.set_peer, fakes))
+        assert {ACCEPTED} == set(map(agent.set_peer, real))
+        agent.write()
         assert before == machine.mesh_state()
-        assert real == agent.active_peers()
     machine.assert_at_rest()
 
 
 def test_a_flood_of_fakes_gets_only_places_that_become_free(machine: HelperMachine) -> None:
-    """A returning node with a new key gets the place of its old key, even during a flood."""
+    """A returning node with a new key gets the place of its old key, even if there is no other."""
     machine.ensure_helper()
     fakes, real = members(MAX_PEERS, "fake"), members(MAX_PEERS)
-    returned = replace(real[0], public_key=bytes((*real[0].public_key[:31], 0x11)))
+    returned = replace(real[0], public_key=BETA.public_key)
     with closing(machine.connect(At.ADDRESSED)) as agent:
         agent.set(real)
-        verdicts = agent.set([*real[1:], *fakes])
-        assert MAX_PEERS == [peer for peer, _ in verdicts].count(PeerVerdict.ACCEPTED)
-        assert {PeerVerdict.ACCEPTED} == {peer for peer, _ in verdicts[: MAX_PEERS - 1]}
-        agent.set(real)
-        verdicts = agent.set([returned, *real[1:], *fakes[1:]])
-        assert {PeerVerdict.ACCEPTED} == {peer for peer, _ in verdicts[:MAX_PEERS]}
-        agent.write()
-        assert get_overlay_addresses(machine.mesh_state()) == sorted(str(peer.overlay_addr) for peer in real)
+        agent.drop_peer(real[-1])
+        assert [ACCEPTED, *[PeerVerdict.TOO_MANY] * (MAX_PEERS - 1)] == list(map(agent.set_peer, fakes))
+        assert ACCEPTED == agent.set_peer(returned)
+        assert {returned, *real[1:-1], fakes[0]} == agent.active_peers()
+        assert MAX_PEERS == len(machine.mesh_state().peers)
     machine.assert_at_rest()

@@ -1,21 +1,22 @@
 """The peers that get a tunnel and a route. Overlay addresses must be free, endpoints must be other hosts, keys strong.
 
-If the helper refuses one record, the other records are not affected.
+If the helper refuses one peer, the others are not affected.
 """
 
 from __future__ import annotations
 
+import base64
+import errno
 from contextlib import closing
 from dataclasses import replace
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import pytest
 
 from privhelper.addressing import derive
-from privhelper.protocol import FIXED_ADDRESS, LEARNED, Peer, ViolationCode
-from privhelper.rules import HostsVerdict, PeerVerdict
+from privhelper.protocol import LEARNED, Op, Peer
+from privhelper.rules import PeerVerdict
 from tests.e2e.mesh import public_key
-from tests.hostile.attack_case import Case, run_case, table
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, NAME, member, member_at, name_for
@@ -25,15 +26,16 @@ from tests.hostile.operator_settings import (
     NEXT_HOP,
     OTHERS_ADDRESS,
     OTHERS_ROUTE,
+    OVERLAY,
     OVERLAY6,
     RESOLVER,
 )
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
-from tests.lab.helper_protocol import OwnAddress, SetAddr, SetPeers
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
-P, H = PeerVerdict, HostsVerdict
+P = PeerVerdict
 IPV6 = ("--overlay-net", OVERLAY6)
 STATIC = ("--static-addresses",)
 PINNED = (*STATIC, "--address", "10.77.3.9")
@@ -87,7 +89,7 @@ def test_an_address_outside_the_overlay_net_is_refused(machine: HelperMachine, r
     Row("the operator's gateway", member_at(GATEWAY), P.LOCAL_NETWORK),
     Row("the broadcast address of the operator's network", member_at("10.77.8.255"), P.LOCAL_NETWORK),
     Row("behind the operator's gateway", member_at("10.77.9.60"), P.LOCAL_NETWORK),
-    Row("next to the network behind the operator's gateway", member_at("10.77.9.200"), P.ACCEPTED, H.ACCEPTED),
+    Row("next to the network behind the operator's gateway", member_at("10.77.9.200"), P.ACCEPTED),
     Row("a host that the operator has a route to", member_at(HOST_ROUTE), P.LOCAL_NETWORK),
     Row("in a blackhole route of the operator", member_at("10.77.11.3"), P.LOCAL_NETWORK),
     Row("this host's name server", member_at(RESOLVER), P.LOCAL_NETWORK),
@@ -95,9 +97,9 @@ def test_an_address_outside_the_overlay_net_is_refused(machine: HelperMachine, r
     Row("behind two gateways at once", member_at("10.77.13.150"), P.LOCAL_NETWORK),
     Row("another instance's own address", member_at(OTHERS_ADDRESS), P.LOCAL_NETWORK),
     Row("another instance's peer", member_at(OTHERS_ROUTE), P.LOCAL_NETWORK),
-    Row("a free address in another instance's net", member_at("10.77.15.9"), P.ACCEPTED, H.ACCEPTED),
-    Row("the last address of the overlay net", member_at("10.77.15.255"), P.ACCEPTED, H.ACCEPTED),
-    Row("the first address of the overlay net", member_at("10.77.0.0"), P.ACCEPTED, H.ACCEPTED),
+    Row("a free address in another instance's net", member_at("10.77.15.9"), P.ACCEPTED),
+    Row("the last address of the overlay net", member_at("10.77.15.255"), P.ACCEPTED),
+    Row("the first address of the overlay net", member_at("10.77.0.0"), P.ACCEPTED),
 )
 def test_only_the_free_address_of_the_name_is_accepted(machine: HelperMachine, row: Row) -> None:
     """The address must be derived from the name, and must not belong to this host or its networks."""
@@ -110,9 +112,8 @@ def test_only_the_free_address_of_the_name_is_accepted(machine: HelperMachine, r
         "the address of another name",
         replace(GAMMA, overlay_addr=member("nobody-here").overlay_addr),
         P.ACCEPTED,
-        H.ACCEPTED,
     ),
-    Row("the last address of the overlay net", member("m", address="10.77.15.255"), P.ACCEPTED, H.ACCEPTED),
+    Row("the last address of the overlay net", member("m", address="10.77.15.255"), P.ACCEPTED),
     Row("the next address after the overlay net", member("m", address="10.77.16.0"), P.OUTSIDE_NET),
     Row("this node's own address", member("m", address="10.77.1.48"), P.OWN_ADDRESS),
     Row("in the operator's network", member("m", address="10.77.8.200"), P.LOCAL_NETWORK),
@@ -131,34 +132,12 @@ def test_a_static_address_need_not_be_derived_from_the_name(machine: HelperMachi
 
 
 @pytest.mark.guards("T-09")
-@table(
-    Case("a derived address", At.GREETED, SetAddr(0), ViolationCode.ATTEMPT, PINNED),
-    Case(
-        "a derived address after the fixed one",
-        At.GREETED,
-        [SetAddr(FIXED_ADDRESS), SetAddr(3)],
-        ViolationCode.ATTEMPT,
-        PINNED,
-    ),
-    Case("peers without an address", At.GREETED, SetPeers((GAMMA,)), ViolationCode.ORDER, PINNED),
-    Case("a fixed address without --address", At.GREETED, SetAddr(FIXED_ADDRESS), ViolationCode.ATTEMPT, STATIC),
-    Case(
-        "a fixed address without --address, later", At.CONFIGURED, SetAddr(FIXED_ADDRESS), ViolationCode.ATTEMPT, STATIC
-    ),
-)
-def test_an_agent_cannot_choose_a_fixed_address(machine: HelperMachine, case: Case) -> None:
-    """Only the administrator can give a fixed address."""
-    run_case(machine, case)
-
-
-def test_the_fixed_address_is_the_one_of_the_option(machine: HelperMachine) -> None:
-    """SET_ADDR only asks for it, and does not contain it."""
+def test_every_attempt_gives_the_fixed_address_of_the_option(machine: HelperMachine) -> None:
     machine.ensure_helper(*PINNED)
-    with closing(machine.connect(At.GREETED)) as agent:
-        assert OwnAddress(ip_address("10.77.3.9")) == agent.ask(SetAddr(FIXED_ADDRESS))
+    with closing(machine.connect()) as agent:
+        assert {ip_address("10.77.3.9")} == set(map(agent.set_address, range(16)))
         assert machine.mesh_state().addresses == {"10.77.3.9/32"}
-        own = member("m", address="10.77.3.9")
-        assert [(P.OWN_ADDRESS, H.NO_PEER)] == agent.set([own])
+        assert P.OWN_ADDRESS == agent.set_peer(member("m", address="10.77.3.9"))
     machine.assert_at_rest()
 
 
@@ -202,7 +181,7 @@ def with_endpoint(endpoint: str, verdict: PeerVerdict) -> Row:
     with_endpoint(str(ALPHA.overlay_addr), P.ENDPOINT_OVERLAY),
     with_endpoint(str(GAMMA.overlay_addr), P.ENDPOINT_OVERLAY),
     Row(
-        "an endpoint that is the next record's overlay address",
+        "an endpoint that is another peer's overlay address",
         member(GAMMA.name, endpoint=str(member_at("10.77.3.3").overlay_addr)),
         P.ENDPOINT_OVERLAY,
         others=(member_at("10.77.3.3"),),
@@ -224,7 +203,7 @@ def behind_nat(address: str, port: int = 40000) -> Peer:
 
 
 @rows(
-    Row("a public address", behind_nat("84.57.1.10", 1024), P.ACCEPTED, H.ACCEPTED),
+    Row("a public address", behind_nat("84.57.1.10", 1024), P.ACCEPTED),
     Row("a privileged port", behind_nat("84.57.1.10", 1023), P.ENDPOINT_CLASS),
     Row("a private address", behind_nat("192.168.1.1"), P.ENDPOINT_CLASS),
     Row("a cloud's metadata", behind_nat("169.254.169.254"), P.ENDPOINT_CLASS),
@@ -241,8 +220,8 @@ RELAYED = replace(GAMMA, endpoint=RELAY.overlay_addr, relay_port=7946)
 
 @pytest.mark.guards("F-90")
 @rows(
-    Row("a relay", RELAYED, P.ACCEPTED, H.ACCEPTED, others=(RELAY,)),
-    Row("an endpoint that WireGuard learns", replace(GAMMA, endpoint=LEARNED), P.ACCEPTED, H.ACCEPTED),
+    Row("a relay", RELAYED, P.ACCEPTED, others=(RELAY,)),
+    Row("an endpoint that WireGuard learns", replace(GAMMA, endpoint=LEARNED), P.ACCEPTED),
     Row("a port without a relay", replace(GAMMA, relay_port=53), P.ENDPOINT_OVERLAY),
     Row("a port of an address without a peer", RELAYED, P.ENDPOINT_OVERLAY),
     Row("its own address", replace(RELAYED, endpoint=GAMMA.overlay_addr), P.ENDPOINT_OVERLAY),
@@ -305,8 +284,6 @@ def test_a_weak_key_is_refused(machine: HelperMachine, row: Row) -> None:
 
 def test_a_peer_with_this_nodes_key_is_refused(machine: HelperMachine) -> None:
     """Otherwise the node would have a tunnel to itself."""
-    import base64
-
     machine.ensure_helper()
     machine.connect(At.CONFIGURED).close()
     own = base64.b64decode(public_key(machine.node))
@@ -315,19 +292,14 @@ def test_a_peer_with_this_nodes_key_is_refused(machine: HelperMachine) -> None:
     check_verdict(machine, Row("own key with the top bit set", replace(GAMMA, public_key=mirrored), P.WEAK_KEY))
 
 
-def test_a_refused_record_loses_its_active_tunnel(machine: HelperMachine) -> None:
-    """A peer has a tunnel, and then a wrong endpoint."""
-    check_verdict(
-        machine, Row("moved", replace(GAMMA, endpoint=member("x", endpoint="127.0.0.1").endpoint), P.ENDPOINT_CLASS)
-    )
+def test_a_refused_peer_loses_its_active_tunnel(machine: HelperMachine) -> None:
+    """A peer has a tunnel, and then a wrong endpoint. Its name is held."""
     machine.ensure_helper()
-    agent = machine.connect(At.CONFIGURED)
-    bad = replace(ALPHA, endpoint=member("x", endpoint="127.0.0.1").endpoint)
-    assert [(P.ENDPOINT_CLASS, H.NO_PEER), (P.ACCEPTED, H.ACCEPTED)] == agent.set([bad, BETA])
-    agent.write()
-    mesh_state = machine.mesh_state()
-    assert {str(BETA.overlay_addr)} == set(mesh_state.routes) == set(mesh_state.lines.values())
-    agent.close()
+    with closing(machine.connect(At.CONFIGURED)) as agent:
+        assert P.ENDPOINT_CLASS == agent.set_peer(replace(ALPHA, endpoint=ip_address("127.0.0.1")))
+        assert {str(BETA.overlay_addr)} == machine.mesh_state().routes
+        agent.write()
+        assert {ALPHA.name, BETA.name} == set(machine.mesh_state().lines)
     machine.assert_at_rest()
 
 
@@ -357,7 +329,6 @@ SIX_A, SIX_B = (member(name_for(f"fd00:77::{n}", OVERLAY6), net=OVERLAY6) for n 
         "a valid peer",
         member_at("fd00:77::6", net=OVERLAY6, endpoint="2001:db8::6"),
         P.ACCEPTED,
-        H.ACCEPTED,
         options=IPV6,
     ),
 )
@@ -366,28 +337,23 @@ def test_the_same_rules_apply_to_an_ipv6_overlay(machine: HelperMachine, row: Ro
     check_verdict(machine, row, active=(SIX_A, SIX_B))
 
 
-@pytest.mark.parametrize("attempt", range(16))
-def test_each_attempt_gives_another_address_outside_the_operators_networks(
-    machine: HelperMachine, attempt: int
-) -> None:
-    """SET_ADDR has the number of an attempt, not an address. If the address is in a local network, the request
-    fails."""
-    from ipaddress import ip_address, ip_network
-
-    from tests.hostile.operator_settings import OVERLAY
-    from tests.lab.helper_protocol import OperationFailure, OwnAddress
-
+@pytest.mark.guards("T-09")
+def test_each_attempt_gives_another_address_outside_the_operators_networks(machine: HelperMachine) -> None:
+    """SET_ADDR has the number of an attempt, not an address. If that is in a local network, nothing changes."""
     machine.ensure_helper()
-    agent = machine.connect(At.CONFIGURED)
-    before = machine.mesh_state()
-    reply = agent.ask(SetAddr(attempt))
-    expected = derive(ip_network(OVERLAY), NAME.encode(), attempt)
-    after = machine.mesh_state()
-    if isinstance(reply, OperationFailure):
-        assert before == after
-        assert expected >= ip_address("10.77.8.0")
-    else:
-        assert OwnAddress(expected) == reply
-        assert after.addresses == {f"{expected}/32"}
-    agent.close()
+    refusals = 0
+    with closing(machine.connect(At.CONFIGURED)) as agent:
+        after = machine.mesh_state()
+        for attempt in range(16):
+            expected = derive(ip_network(OVERLAY), NAME.encode(), attempt)
+            reply = agent.ask(encode_request(Op.SET_ADDR, attempt))
+            before, after = after, machine.mesh_state()
+            if reply.errno == errno.EADDRNOTAVAIL:
+                refusals += 1
+                assert before == after
+                assert expected >= ip_address("10.77.8.0")
+            else:
+                assert (0, expected.packed) == reply
+                assert after.addresses == {f"{expected}/32"}
+    assert 0 < refusals < 16
     machine.assert_at_rest()

@@ -1,131 +1,100 @@
-"""The fields of a record. Each value has exactly one form, unused bytes are zero, and text is printable."""
+"""The fields of a request. Names are printable, addresses have one of two lengths, and numbers are in range."""
 
 from __future__ import annotations
 
 import struct
+from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
-from privhelper.protocol import Op, ViolationCode
-from tests.hostile.attack_case import Case, run_case, table
-from tests.hostile.forged_messages import Forged, hello, packed, record, set_of
+from privhelper.protocol import VERSION, Op, Topic
+from tests.hostile.attack_case import Answered, Case, run_case, table
+from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import HelperMachine
 from tests.hostile.hostile_agent import At
-from tests.hostile.invented_members import DELTA, GAMMA
+from tests.hostile.invented_members import ALPHA, BETA, GAMMA
+from tests.hostile.peer_verdicts import ACCEPTED
+from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = pytest.mark.root
 
-V = ViolationCode
+V = Violation
+RAW_PEER = struct.Struct("!B B 32s 17s 17s 65s 193s 9x")
+"""SET_PEER, with the length bytes as part of their fields, so that they can lie."""
 
 
-def make_hello(build: bytes, **wrong: object) -> Forged:
-    """Return HELLO with this build."""
-    return Forged(Op.HELLO, hello(build, **wrong), 1)  # type: ignore[arg-type]
+def count(value: bytes) -> bytes:
+    """Put the true length in front of `value`."""
+    return bytes([len(value)]) + value
 
 
-NOT_TEXT = {
+def forge_gamma(*, endpoint: bytes = b"", address: bytes = b"", name: bytes = b"", certificate: bytes = b"") -> bytes:
+    """Return the SET_PEER for GAMMA, with the given fields in place of its own."""
+    return RAW_PEER.pack(
+        VERSION,
+        Op.SET_PEER,
+        GAMMA.public_key,
+        endpoint or count(GAMMA.endpoint.packed),
+        address or count(GAMMA.overlay_addr.packed),
+        name or count(GAMMA.name.encode()),
+        certificate,
+    )
+
+
+INVALID_NAMES = {
     "a NUL": b"li\0ar",
     "a space": b"li ar",
-    "a line feed": b"li\nar",
+    "a line feed at the end": b"liar\n",
     "a carriage return": b"li\rar",
     "a tab": b"li\tar",
     "an escape": b"\x1b[2J",
     "DEL": b"li\x7far",
-    "Latin-1": b"li\xe4r",
     "UTF-8": "liär".encode(),
-    "UTF-8's overlong NUL": b"li\xc0\x80r",
     "the control sequence introducer": b"\x9b2J",
-    "only high bytes": b"\xff\xfe\xfd",
+    "another line for the hosts file": b"a\n1.2.3.4 bank",
+    "nothing": b"",
 }
 
 
+@pytest.mark.guards("T-04", "T-23")
 @table(
-    *(Case(f"{name} in the build", At.NEW, make_hello(text), V.TEXT) for name, text in NOT_TEXT.items()),
-    Case("no build", At.NEW, make_hello(b""), V.TEXT),
-    Case("a build longer than its field", At.NEW, make_hello(b"test", length=32), V.PADDING),
-    Case("a build of 255", At.NEW, make_hello(b"test", length=255), V.PADDING),
-    Case("something after the build", At.NEW, make_hello(b"test", length=3), V.PADDING),
-    Case("something at the field's end", At.NEW, make_hello(b"test", padding=bytes(26) + b"x"), V.PADDING),
-    Case("zeros as the build", At.NEW, make_hello(bytes(4)), V.TEXT),
+    *(Case(f"{what} in a name", forge_gamma(name=count(name)), V.NAME) for what, name in INVALID_NAMES.items()),
+    Case("a length that is too long for the name", forge_gamma(name=b"\xffliar"), V.NAME),
+    Case("no endpoint", forge_gamma(endpoint=count(b"")), V.ADDRESS),
+    Case("an endpoint with a port", forge_gamma(endpoint=count(GAMMA.endpoint.packed + b"\0\x35")), V.ADDRESS),
+    Case("an address with a prefix", forge_gamma(address=count(GAMMA.overlay_addr.packed + b"\x08")), V.ADDRESS),
+    Case("two ports", encode_request(Op.SET_PEER, replace(GAMMA, relay_port=7946, nat_port=40000)), V.PORTS),
 )
-def test_the_build_must_be_printable_text(machine: HelperMachine, case: Case) -> None:
-    """It has 1 to 31 printable bytes."""
-    run_case(machine, case)
-
-
-@table(
-    *(
-        Case(f"attempt {n}", At.GREETED, Forged(Op.SET_ADDR, bytes((n,)), 1), V.ATTEMPT)
-        for n in (16, 17, 32, 127, 128, 254, 255)
-    ),
-    Case("attempt 16 when an address is in force", At.CONFIGURED, Forged(Op.SET_ADDR, b"\x10", 1), V.ATTEMPT),
-    Case("an address in place of an attempt", At.GREETED, Forged(Op.SET_ADDR, packed("10.77.0.9", 4), 1), V.LENGTH),
-)
-def test_an_unknown_address_attempt_is_a_violation(machine: HelperMachine, case: Case) -> None:
-    """The attempts are 0 to 15. 255 means a pinned address, which does not exist here."""
+def test_a_malformed_peer_record_is_a_violation(machine: HelperMachine, case: Case) -> None:
     run_case(machine, case)
 
 
 @pytest.mark.guards("T-04")
-@table(
-    *(
-        Case(f"{name} in a name", At.ADDRESSED, set_of(record(GAMMA, name=text)), V.TEXT)
-        for name, text in NOT_TEXT.items()
-    ),
-    Case("another line for the hosts file", At.ADDRESSED, set_of(record(GAMMA, name=b"a\n1.2.3.4 bank")), V.TEXT),
-    Case("no name", At.ADDRESSED, set_of(record(GAMMA, name=b"")), V.TEXT),
-    Case("a name of 65", At.ADDRESSED, set_of(record(GAMMA, name=b"a" * 64, length=65)), V.PADDING),
-    Case("a name of 255", At.ADDRESSED, set_of(record(GAMMA, length=255)), V.PADDING),
-    Case("a length that is too short for the name", At.ADDRESSED, set_of(record(GAMMA, length=1)), V.PADDING),
-    Case("a length that is too long for the name", At.ADDRESSED, set_of(record(GAMMA, length=64)), V.TEXT),
-    Case("text after the name's NUL", At.ADDRESSED, set_of(record(GAMMA, name=b"a\0x", length=1)), V.PADDING),
-    *(
-        Case(f"a network without the option, byte {i}", At.ADDRESSED, set_of(record(GAMMA, zero=rest)), V.SUBNETS)
-        for i, rest in enumerate((b"\1", b"\0\1"))
-    ),
-    Case("a reset that is neither 0 nor 1", At.ADDRESSED, set_of(record(GAMMA, zero=b"\0\0\2")), V.PADDING),
-    *(
-        Case(f"endpoint of family {family}", At.ADDRESSED, set_of(record(GAMMA, family=family)), V.ADDRESS)
-        for family in (0, 2, 5, 10, 255)
-    ),
-    *(
-        Case(
-            f"overlay address of family {family}", At.ADDRESSED, set_of(record(GAMMA, overlay_family=family)), V.ADDRESS
+def test_the_unused_bytes_of_a_record_go_nowhere(machine: HelperMachine) -> None:
+    """Without an owner, that includes the whole certificate."""
+    machine.ensure_helper()
+    with closing(machine.connect(At.CONFIGURED)) as agent:
+        padded = forge_gamma(
+            endpoint=count(GAMMA.endpoint.packed) + b"smuggled",
+            address=count(GAMMA.overlay_addr.packed) + b"smuggled",
+            name=count(GAMMA.name.encode()) + b"\n192.0.2.66 smuggled\n",
+            certificate=b"smuggled" * 25,
         )
-        for family in (0, 2, 10, 255)
-    ),
-    Case("IPv4 endpoint and a byte", At.ADDRESSED, set_of(record(GAMMA, endpoint=b"\xc0\0\2\1\1")), V.PADDING),
-    Case(
-        "IPv4 endpoint and a port",
-        At.ADDRESSED,
-        set_of(record(GAMMA, endpoint=b"\xc0\0\2\1" + bytes(10) + b"\xca\x6c")),
-        V.PADDING,
-    ),
-    Case(
-        "IPv6 endpoint marked as IPv4", At.ADDRESSED, set_of(record(GAMMA, endpoint=packed("2001:db8::1"))), V.PADDING
-    ),
-    Case(
-        "overlay address and a prefix length",
-        At.ADDRESSED,
-        set_of(record(GAMMA, overlay=GAMMA.overlay_addr.packed + b"\x08")),
-        V.PADDING,
-    ),
-    Case("the second of two is wrong", At.ADDRESSED, set_of(record(DELTA), record(GAMMA, zero=b"\0\0\2")), V.PADDING),
-    Case("the second part is wrong", At.STAGING, set_of(record(DELTA, family=9)), V.ADDRESS),
-    Case("random bytes", At.ADDRESSED, set_of(bytes(range(120, 256))), V.PADDING),
-)
-def test_a_malformed_peer_record_is_a_violation(machine: HelperMachine, case: Case) -> None:
-    """A record has 136 bytes. Each of them has one meaning."""
-    run_case(machine, case)
+        assert (0, bytes([ACCEPTED])) == agent.ask(padded)
+        agent.write()
+        assert {ALPHA, BETA, GAMMA} == agent.active_peers()
+        assert str(GAMMA.overlay_addr) == machine.mesh_state().lines[GAMMA.name]
+        assert b"smuggled" not in agent.read(Topic.PEERS) + machine.node.hosts()
 
 
+@pytest.mark.guards("T-04")
 @table(
-    *(
-        Case(f"{op.name} of {len(body)} bytes", At.GREETED, Forged(op, body, 1), V.LENGTH)
-        for op in (Op.ACTIVE_PEERS, Op.STATUS)
-        for body in (b"\0", b"\0\0\0", struct.pack("!I", 0))
-    )
+    *(Case(f"attempt {n}", encode_request(Op.SET_ADDR, n), V.ATTEMPT) for n in (16, 255)),
+    *(Case(f"topic {n}", encode_request(Op.READ, n, 0), V.TOPIC) for n in (max(Topic) + 1, 255)),
+    Case("the highest offset", encode_request(Op.READ, Topic.PEERS, 2**64 - 1), Answered()),
+    Case("dropping an unknown key", encode_request(Op.DROP_PEER, GAMMA.public_key, True), Answered()),
+    Case("dropping the key of all zeros", encode_request(Op.DROP_PEER, bytes(32), True), Answered()),
 )
-def test_a_part_number_has_two_bytes(machine: HelperMachine, case: Case) -> None:
-    """Another length is a violation."""
+def test_a_number_out_of_range_is_a_violation_or_changes_nothing(machine: HelperMachine, case: Case) -> None:
     run_case(machine, case)

@@ -8,7 +8,7 @@ import pytest
 
 from privhelper.owner import PROOF, Proof
 from privhelper.protocol import Peer
-from privhelper.rules import HostsVerdict, PeerVerdict
+from privhelper.rules import PeerVerdict
 from tests.hostile.helper_machine import OWNED, OWNER, HelperMachine
 from tests.hostile.invented_members import ALPHA, BETA, GAMMA, member
 from tests.hostile.peer_verdicts import Row, check_verdict, rows
@@ -27,7 +27,7 @@ def forge(peer: Peer, **fields: object) -> Peer:
 
 
 @rows(
-    Row("as signed", WEB, P.ACCEPTED, HostsVerdict.ACCEPTED),
+    Row("as signed", WEB, P.ACCEPTED),
     *(Row(f"a prefix length of {n}", forge(WEB, prefix_length=n), P.NOT_SIGNED) for n in (0, 3, 5, 255)),
     Row(
         "the grant of another token",
