@@ -35,7 +35,8 @@ def take_inheritance(routing: Netlink, generic: Netlink | None, pinned: Pinned, 
         key: next((ip for ip, length in status.allowed_ips if length == ip.max_prefixlen and ip in net), None)
         for key, status in statuses.items()
     }
-    in_use = {address for address in (*found.routed, *peers.values()) if address is not None and address in net}
+    on_link = (*found.addresses, *found.routed, *peers.values())
+    in_use = {address for address in on_link if address is not None and address in net}
     for address in found.routed - in_use:
         routes.remove_tunnel(address)
     for address in in_use - found.blocked:
