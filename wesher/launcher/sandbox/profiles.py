@@ -99,9 +99,8 @@ HELPER_PROFILE: Final[Profile] = (
     *_FLAGS,
     *_NO_SOCKET,
     *_NO_PATH,  # not fatal, because Python looks for source lines when it prints a traceback
-    # For the agent, netlink and the UAPI.
-    *_make_rules("recvfrom sendto recvmsg sendmsg accept accept4 shutdown getsockname getpeername"),
-    *_make_rules("poll ppoll epoll_wait epoll_pwait epoll_ctl"),
+    # For the agent, netlink and the UAPI. Without recvmsg, the helper can't receive a file descriptor.
+    *_make_rules("recvfrom sendto sendmsg accept accept4 shutdown getsockname getpeername poll ppoll"),
     *_make_rules("getsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", socket.SO_PEERCRED)),
     *_make_rules("setsockopt", (1, "==", socket.SOL_SOCKET), (2, "==", SO_PASSRIGHTS)),
     *_make_rules("stat lstat newfstatat statx"),  # whether the hosts file was replaced

@@ -78,7 +78,7 @@ ARCHITECTURES_32_BIT = {"i386": pyseccomp.Arch.X86, "armhf": pyseccomp.Arch.ARM}
 
 CALLS_ON_32_BIT = {
     "HELPER": (
-        "clock_gettime64 epoll_wait fcntl64 fsync ftruncate64 getpid getrandom ioctl mmap2 mremap munmap poll pread64 "
+        "clock_gettime64 fcntl64 fsync ftruncate64 getpid getrandom ioctl mmap2 mremap munmap poll pread64 "
         "pwrite64 recv recvfrom send setsockopt statx"
     ),
     "AGENT": (
