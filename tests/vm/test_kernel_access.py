@@ -51,5 +51,6 @@ def test_systemd_keeps_the_rules_through_restarts_crashes_and_flushes() -> None:
             assert tally.arrived == {5432: tally.sent}
         finally:
             run("systemctl", "stop", AGENT, HELPER, SOCKET)
+            services.wesher("leave")
             run("sh", "-c", "rm -rf /var/lib/wesher/* /var/lib/wesher-priv/*")
     assert "wesher" not in run("nft", "list", "tables")

@@ -98,5 +98,6 @@ def test_sidecars_make_a_mesh_on_the_kernels_wireguard() -> None:
         assert before == (public_key(node), peer_keys(node), node.hosts())
 
         machine.podman("stop", "--time=120", "agent", "helper", timeout=30)
-        until(lambda: not managed_names(other), 5, "the other has dropped it")
+        until(lambda: not peer_keys(other), 5, "the other has dropped its tunnel")
+        assert set(managed_names(other)) == {node.name}
         assert has_nothing_left(node)

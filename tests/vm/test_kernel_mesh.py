@@ -12,7 +12,7 @@ from ipaddress import ip_network
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import INTERFACE, await_mesh, has_nothing_left, managed_names, public_key, start, status
+from tests.e2e.mesh import INTERFACE, await_mesh, has_nothing_left, managed_names, peer_keys, public_key, start, status
 from tests.e2e.split import PREPARE, start_agent, start_helper
 from tests.lab import Kind, Lab, Node, Pinging, Router, make_public, until
 from tests.lab.backends import AUTO
@@ -66,7 +66,8 @@ def test_a_mesh_on_the_kernels_wireguard_survives_a_lost_link_and_leaves_nothing
     leaver.signal(signal.SIGTERM)
     assert leaver.wait(60) == 0
     assert has_nothing_left(second)
-    until(lambda: not managed_names(first), 5, "the other has dropped its name")
+    until(lambda: not peer_keys(first), 5, "the other has dropped its tunnel")
+    assert set(managed_names(first)) == {second.name}
 
 
 @pytest.mark.nightly

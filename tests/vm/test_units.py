@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from security.privileges.asked import cannot_ask, stopped
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, peer_keys, start
 from tests.e2e.processes import descriptors, proc_status
 from tests.lab import Lab, Node, Pinging, until
 from tests.lab.owner import Owner
@@ -41,6 +41,7 @@ def other_machine() -> Iterator[Node]:
         services.configure(join=node.address, bind_addr=services.ADDRESS)
         yield node
         run("systemctl", "stop", AGENT, HELPER, SOCKET)
+        services.wesher("leave")
     assert before == Path("/etc/hosts").read_bytes()
 
 
@@ -227,6 +228,7 @@ def test_the_running_units_have_only_the_documented_privileges(peer: Node) -> No
             "/etc/hosts": 1,
             "settings file": 1,
             "blocked addresses": 1,
+            "held names": 1,
             "unix": 4,
             "netlink": 3,
         }
@@ -242,13 +244,16 @@ def test_systemd_rates_the_exposure_of_the_units_as_low(peer: Node) -> None:
         assert float(level[1]) <= most, output
 
 
-def test_stopping_the_helper_leaves_the_mesh_and_removes_everything(peer: Node) -> None:
-    """The agent ends too, and the other machine removes the name. After a start, the mesh is complete again."""
+def test_stopping_the_helper_removes_the_tunnels_while_both_machines_hold_the_names(peer: Node) -> None:
+    """The agent ends too. After a start, the mesh is complete again."""
+    here, there = managed_names_here(), managed_names(peer)
     run("systemctl", "stop", HELPER)
     until(lambda: get_property(AGENT, "ActiveState") == "inactive", 10, "both have ended")
-    until(lambda: "guest" not in managed_names(peer), 10, "the other has dropped the name")
+    until(lambda: not peer_keys(peer), 10, "the other has dropped the tunnel")
     assert "wgoverlay" not in run("ip", "-brief", "link")
-    assert b"managed automatically" not in Path("/etc/hosts").read_bytes()
+    assert (here, there) == (managed_names_here(), managed_names(peer))
+    blocked = run("ip", "route", "show", "type", "unreachable").split()
+    assert {here[peer.name], there["guest"]} <= set(blocked)
     for unit in (AGENT, HELPER):
         assert get_property(unit, "Result") == "success"
     run("systemctl", "start", AGENT)
@@ -272,6 +277,7 @@ def test_only_a_leave_unblocks_addresses(peer: Node) -> None:
     assert "Deleted unreachable" not in monitor.stdout_text()
     services.wesher("leave")
     until(lambda: f"Deleted unreachable {address}" in monitor.stdout_text(), 10, "the address is open")
+    assert managed_names_here() == {}
     monitor.kill()
 
 
@@ -369,7 +375,7 @@ def test_take_over_removes_the_link_of_a_crashed_go_wesher(other_machine: Node) 
 
 
 def stop_and_start() -> None:
-    """Switch to another hosts file as documented. Only a stop removes the names from the old one."""
+    """Switch to another hosts file as documented."""
     run("systemctl", "stop", HELPER)
     run("systemctl", "start", AGENT)
 
