@@ -89,6 +89,7 @@ class MixedCluster:
     go_peers: GoPeers
     running: dict[str, Member] = field(default_factory=dict)
     shape: str = "master"
+    _former: set[str] = field(default_factory=set)  # the names of the nodes whose program has ended at some time
 
     def node(self, name: str) -> Node:
         """Return the machine with this name."""
@@ -183,13 +184,14 @@ class MixedCluster:
         down = "(connection refused|connection reset by peer|EOF|broken pipe)"
         self.go_peers.allow(rf"(Push/Pull with {node.name} failed|Failed fallback ping): .*{down}")
         self.go_peers.allow(rf"[Ff]ailed to .*{down} from={re.escape(node.address)}:")
+        self._former.add(node.name)
         return self.running.pop(node.name)
 
     # --- all machines
 
     def assert_whole(self) -> None:
         """Raise AssertionError unless every node knows exactly the running ones, with their names, addresses and
-        keys."""
+        keys, and wesher still holds the names of those that have stopped."""
         devices = {node.name: device(node) for node in self.python}
         keys = {name: found.public_key for name, found in devices.items()}
         keys |= {peer.name: self._announced(peer).public_key for peer in self.go}
@@ -198,7 +200,8 @@ class MixedCluster:
             others = [self.node(name) for name in keys if name != node.name]
             wanted = {Peer(keys[o.name], f"{o.address}:51820", f"{overlay(o.name)}/32") for o in others}
             assert devices[node.name].peers == wanted, f"{node.name}: peers {devices[node.name].peers ^ wanted} differ"
-            assert managed_names(node) == {o.name: overlay(o.name) for o in others}, f"{node.name}: names"
+            names = (keys.keys() | self._former) - {node.name}
+            assert managed_names(node) == {name: overlay(name) for name in names}, f"{node.name}: names"
         for peer in self.go:
             self._assert_go_reads(peer, keys)
 
