@@ -2,7 +2,7 @@
 
 1. It heals. Within 30 s of the last fault, any two machines that have a path can talk, and nobody has to log in.
 2. It fails closed. From power-on to power-off, a packet for a node or an accepted subnet goes through a tunnel or
-   nowhere, and no packet arrives that an access rule forbids.
+   nowhere, a node's name keeps its overlay address, and no packet arrives that an access rule forbids.
 3. It tells the truth. If two nodes can't talk, `status --check` says so on at least one of them. If all can, it says
    nothing.
 4. It finds direct paths. Two nodes behind ordinary routers stop using the relay again, within the same 30 s.
@@ -33,6 +33,7 @@ class Checks:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._revoked: set[str] = set()
         self.violations: list[str] = []
         self.heal_s = 0.0
         self.has_healed = True
@@ -43,10 +44,22 @@ class Checks:
         not pretend that all is well."""
         self._check_flows(self._world.list_possible_flows(absent), f"without {', '.join(absent)}")
         self._check_that_outages_are_reported()
+        self.check_held_names()
+
+    def check_held_names(self) -> None:
+        """Check that every computer still has the others' names, whichever of them are off. Only revoked ones go."""
+        members = {
+            name: address for name, address in self._world.overlay_addresses.items() if name not in self._revoked
+        }
+        for name in members:
+            lines = [line.split()[:2] for line in self._world.computers[name].read_hosts_file().splitlines()]
+            if lost := [other for other, address in members.items() if other != name and [address, other] not in lines]:
+                self.violations.append(f"leaves names to the DNS: {name} has lost {', '.join(lost)}")
 
     def check_eviction(self, *revoked: str) -> None:
         """Check that the running nodes drop the `revoked` ones and carry on, and that those know what has happened."""
         world = self._world
+        self._revoked.update(revoked)
         off = [name for name, computer in world.computers.items() if not computer.is_on]
         members = [computer for name, computer in world.computers.items() if name not in (*revoked, *off)]
         flows = [flow for flow in world.traffic.flows if flow.source in revoked or flow.target in revoked]

@@ -121,6 +121,10 @@ class Computer:
         self.machine.kill()
         self._machine = None
 
+    def read_hosts_file(self) -> str:
+        """Return its /etc/hosts, even if it is off."""
+        return next(path for layer in self._layers if (path := layer / "etc/hosts").exists()).read_text()
+
     def wipe(self) -> None:
         """Give it the disk that it had before its first boot. It must be off."""
         self._layers = self._fresh_layers

@@ -28,6 +28,7 @@ Event = Callable[[World, Computer, Checks], float]
 
 def reboot(world: World, computer: Computer, checks: Checks) -> float:
     computer.shut_down()
+    checks.check_held_names()
     computer.boot()
     return computer.linked_at
 
@@ -42,6 +43,7 @@ def cut_power(world: World, computer: Computer, checks: Checks) -> float:
 
 def boot_with_late_link(world: World, computer: Computer, checks: Checks) -> float:
     computer.shut_down()
+    checks.check_held_names()
     computer.boot(LINK_DELAY_S)
     return computer.linked_at
 

@@ -67,7 +67,7 @@ class Traffic:
     def __init__(self) -> None:
         self.flows: list[Flow] = []
         self.escapes: list[Flow] = []
-        """Probes that must not leave through an exit node. Only the capture looks out for them."""
+        """Probes that must not leave their own machine, or an exit node. Only the capture looks out for them."""
         self.forbidden: list[Flow] = []
         """These are sent too, but no probe of theirs may arrive."""
         self._intrusions = Counter[Flow]()

@@ -98,10 +98,12 @@ class World:
 
     def expect_mesh(self, only_ports: Mapping[tuple[str, str], int] | None = None) -> None:
         """From now on, every computer must reach every other one, and only through a tunnel. For a source and a target
-        in `only_ports`, no probe may arrive at any other port."""
+        in `only_ports`, no probe may arrive at any other port. Probes for a computer's own address stay on it."""
         for name, computer in self.computers.items():
             status = json.loads(computer.machine.run_ok("wesher", "status", "--json"))
-            self.overlay_addresses[name] = status["node"]["overlay_addr"]
+            address = self.overlay_addresses[name] = status["node"]["overlay_addr"]
+            self.capture.protect(name, computer.port, address)
+            self.traffic.escapes.append(Flow(name, name, address))
         for source, target in permutations(self.computers, 2):
             self._await_name(self.computers[source], target)
             flow = Flow(source, target, self.overlay_addresses[target])
