@@ -4,7 +4,7 @@ The events of events.py hit a mesh in the lab: restarts, kills, cuts, key rotati
 the machines use each layout. When the time is over, the machines are left alone. Then four things must be true:
 
     mesh_check.py   The WireGuard peers, routes and hosts lines of each node are correct, within the time of
-                    recovery_limit.py
+                    recovery_limit.py. Nodes that were never stopped have held the names of absent ones throughout
     log_check.py    The logs have no unexpected line
     growth.py       Processes that were never stopped have not grown
 

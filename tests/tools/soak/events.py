@@ -122,6 +122,7 @@ def _collide(soak: Soak, machine: Machine) -> str:
     rival = soak.rng.choice([m for m in soak.machines if m.is_up and m is not machine])
     (address,) = overlay_addresses(rival.node)
     name = find_name(soak, address)
+    soak.releasable.add(address)
     return soak.take_away(machine, machine.leave, f"leaves, to be {name}, whose address is {rival.name}'s", name=name)
 
 

@@ -98,6 +98,7 @@ class Machine:
         """Whether the machine should run. It is False from the beginning of an event until the machine has started
         again."""
         self.operators_own = node.hosts()
+        self.former_names: list[str] = []
         self._contacts = contacts
         self._options = ("--overlay-net", str(net), "--log-level", "info", "--log-format", "json", *options)
         self._runs: dict[str, ProgramRun] = {}
@@ -216,6 +217,7 @@ class Machine:
 
     def rename(self, name: str) -> None:
         """Change the host name. The machine must not run."""
+        self.former_names.append(self.name)
         rename(self.node, name)
 
     def remove_key(self) -> None:

@@ -4,21 +4,24 @@ The real state is a machine's own device (key and overlay address) and its netwo
 For each other machine, there must be exactly one WireGuard peer, one route and one hosts line. The operator's part of
 the hosts file must not have changed by a single byte. The endpoint of a peer behind NAT isn't compared, because it may
 be a router, a neighbour or a relay; the final pings show that it works.
+
+Any further hosts line must be a held name: one that a machine had earlier, for a blocked address that nobody has now.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from privhelper.addressing import MAX_ATTEMPT, derive
-from tests.e2e.mesh import INTERFACE
+from tests.e2e.mesh import INTERFACE, managed_names, overlay_addresses, overlay_routes
 from tests.tools.soak.machine import Machine
 
 BANNER = f"# ! managed automatically by wesher interface {INTERFACE}"
 READ_SCRIPT = (
-    f"wg show {INTERFACE} dump; echo; ip -json address show dev {INTERFACE}; ip -json route show dev {INTERFACE}"
+    f"wg show {INTERFACE} dump; echo; ip -json address show dev {INTERFACE}; ip -json route show dev {INTERFACE}; "
+    "ip -json route show type unreachable"
 )
 PING_EACH = "for name; do ping -n -c1 -W2 $name >/dev/null || ping -n -c1 -W5 $name >/dev/null || echo $name; done"
 NONE = "(none)"
@@ -34,6 +37,7 @@ class State:
     addresses: frozenset[str]
     peers: dict[str, tuple[str, str]]
     routes: frozenset[str]
+    blocked: frozenset[str]
     lines: tuple[str, ...]
     operators_own: bytes
 
@@ -43,7 +47,7 @@ def read_state(machine: Machine) -> State:
     shown = machine.node.run("sh", "-euc", READ_SCRIPT, check=False)
     dump, _, rest = shown.stdout.partition("\n\n")
     own, *others = [line.split("\t") for line in dump.splitlines()] or [[NONE] * 4]
-    links, routes = [json.loads(line) for line in _documents(rest)]
+    links, routes, blocked = [json.loads(line) for line in _documents(rest)]
     lines = machine.node.hosts().splitlines(keepends=True)
     managed = [line for line in lines if line.rstrip().endswith(BANNER.encode())]
     on = [line for line in managed if not line.startswith(b"#")]
@@ -53,15 +57,16 @@ def read_state(machine: Machine) -> State:
         addresses=frozenset(f"{a['local']}/{a['prefixlen']}" for link in links for a in link.get("addr_info", ())),
         peers={fields[0]: (fields[2], fields[3]) for fields in others},
         routes=frozenset(route["dst"] for route in routes),
+        blocked=frozenset(route["dst"] for route in blocked),
         lines=tuple(sorted(line.decode().rstrip().removesuffix(BANNER).rstrip() for line in on)),
         operators_own=b"".join(line for line in lines if line not in managed),
     )
 
 
 def _documents(text: str) -> list[str]:
-    """Return both answers of `ip -json`, which have one line each."""
+    """Return the three answers of `ip -json`, which have one line each."""
     documents = [line for line in text.splitlines() if line.strip()]
-    if len(documents) != 2:
+    if len(documents) != 3:
         raise ValueError(f"no link, or no answer: {text!r}")
     return documents
 
@@ -114,11 +119,25 @@ def _compare(machine: Machine, machines: Sequence[Machine], found: dict[str, Sta
             yield f"peer {names.get(key, key)}: {there}, should be {want}"
     if has.routes != frozenset(own.values()):
         yield f"routes: {sorted(has.routes ^ frozenset(own.values()))} too many or missing"
-    lines = tuple(sorted(f"{own[name]}\t{name}" for name in others))
+    in_use = {address.partition("/")[0] for state in found.values() for address in state.addresses}
+    if unblocked := in_use - has.blocked:
+        yield f"not blocked: {sorted(unblocked)}"
+    former_names = {name for one in machines for name in one.former_names}
+    entries = (line.split("\t") for line in has.lines)
+    held = {name: address for address, name in entries if name in former_names and address in has.blocked - in_use}
+    lines = tuple(sorted(f"{address}\t{name}" for name, address in (own | held).items()))
     if has.lines != lines:
         yield f"hosts lines: has {set(has.lines) - set(lines)}, lacks {set(lines) - set(has.lines)}, or one twice"
     if has.operators_own != machine.operators_own:
         yield f"the operator's part of the hosts file has changed: {has.operators_own!r}"
+
+
+def find_lost_names(machine: Machine, before: Mapping[str, str], releasable: Collection[str]) -> dict[str, str]:
+    """Return those of the names `before` that a running machine has lost, with their addresses. A name may go if its
+    address is `releasable`, or if another node has taken that."""
+    names = managed_names(machine.node)
+    taken = {*names.values(), *overlay_routes(machine.node), *overlay_addresses(machine.node), *releasable}
+    return {name: address for name, address in before.items() if name not in names and address not in taken}
 
 
 def find_status_problem(machine: Machine, size: int) -> str:

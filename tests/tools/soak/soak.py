@@ -24,6 +24,7 @@ from threading import Event as Flag
 from typing import Final
 
 from privhelper.addressing import Network
+from tests.e2e.mesh import managed_names, overlay_addresses
 from tests.lab import Kind, Lab, Node, Router, bound, make_public, until, wesher_command
 from tests.tools.soak import growth, log_check, mesh_check, recovery_limit
 from tests.tools.soak.events import EVENTS, draw
@@ -98,6 +99,7 @@ class Soak:
         self.lab = lab
         self.numbers = count(1)
         self.cut_off: set[Machine] = set()
+        self.releasable: set[str] = set()  # the overlay addresses of revoked nodes, and those that two nodes wanted
         # With an owner, the cluster key can't be rotated, and certificates fix the overlay addresses.
         self.lacks = {"key rotate", "free choice of addresses"} if has_owner else {"an owner"}
         self.lacks |= set() if has_nat else {"NAT"}
@@ -119,6 +121,7 @@ class Soak:
         self._log = (directory / "story.txt").open("w", buffering=1)
         self._growths: list[Growth] = []
         self._names_gone: list[float] = []
+        self._names_seen: dict[Machine, dict[str, str]] = {}  # by each witness, at the last measurement
         self._event_times: list[float] = []
         self._at_rest: dict[int, int] = {}
         address = "45.33.{}.10" if has_nat else "192.168.77.{}"
@@ -218,6 +221,7 @@ class Soak:
     def revoke(self, machine: Machine, through: Machine) -> None:
         """Revoke a running machine, then stop it and remove its key. The owner approves the next one when it starts."""
         assert self._owner
+        self.releasable |= overlay_addresses(machine.node)
         self._owner.revoke(machine.node, through.node)
         self._names_gone.append(self._now)  # agents remember a revoked key, as they do a name
         machine.leave()
@@ -325,6 +329,14 @@ class Soak:
             with suppress(OSError):  # the process has ended, which is reported elsewhere
                 process.measure(self._now)
         self._restart_missing()
+        self._check_held_names()
+
+    def _check_held_names(self) -> None:
+        """The witnesses are never stopped, so they must hold the names of all machines that go away."""
+        for witness in (machine for machine in self.machines if machine.witness and machine.is_up):
+            if lost := mesh_check.find_lost_names(witness, self._names_seen.get(witness, {}), self.releasable):
+                witness.complaints.append(f"{witness.name}: has not held the names {lost}")
+            self._names_seen[witness] = managed_names(witness.node)
 
     def _restart_missing(self) -> None:
         for machine in self.machines:
@@ -376,6 +388,7 @@ class Soak:
         problems += self._check_last_key()
         problems += mesh_check.find_problems(self.machines)
         problems += self._descriptors()
+        self._check_held_names()
         after = min(SETTLING_S, self._seconds / 4)
         if self._seconds >= 2 * SETTLING_S:
             for process in self._growths:
