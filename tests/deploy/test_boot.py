@@ -12,7 +12,7 @@ from tests.deploy.lan import ADDRESS, BRIDGE, await_mesh, plug_in
 from tests.deploy.machine import Machine, MachineFactory
 from tests.deploy.mesh import AGENT, HELPER, public_key, status
 from tests.deploy.releases import RUN, Layers, on_each_debian
-from tests.e2e.mesh import CLUSTER_KEY_TEXT, start, states
+from tests.e2e.mesh import CLUSTER_KEY_TEXT, managed_names, start, states
 from tests.lab import Lab, Node, until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
@@ -168,7 +168,7 @@ def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered
 ) -> None:
     units = {"late-link": LATE_LINK, "witness": WITNESS, "client": CLIENT.format(name=member.name)}
     with factory.machine(releases, layers(RUN)) as machine:
-        address = join(machine, lan, member)
+        address, own = join(machine, lan, member), status(machine)["node"]["overlay_addr"]
         for name, text in units.items():
             machine.write(f"/etc/systemd/system/{name}.service", text)
         machine.run_ok("systemctl", "enable", *units)
@@ -182,10 +182,8 @@ def test_the_mesh_is_blocked_while_the_network_is_up_and_works_for_units_ordered
 
     notes = machine.written_files / "var/log"
     for moment in ("boot", "shutdown"):
-        assert {line.split()[1] for line in (notes / f"blocked-at-{moment}").read_text().splitlines()} == {
-            address,
-            SUBNET,
-        }
+        blocked = (notes / f"blocked-at-{moment}").read_text()
+        assert {line.split()[1] for line in blocked.splitlines()} == {address, own, SUBNET}
         assert (notes / f"reached-at-{moment}").exists()
     until(lambda: states(member)["node1"] == "left", 10, "the shutdown was announced")
 
@@ -194,14 +192,14 @@ def test_a_reboot_with_mistakes_in_the_settings_blocks_the_rest_and_a_new_interf
     factory: MachineFactory, releases: Path, layers: Callable[..., Layers], lan: Lab, member: Node
 ) -> None:
     with factory.machine(releases, layers(RUN)) as machine:
-        address = join(machine, lan, member)
+        address, own = join(machine, lan, member), status(machine)["node"]["overlay_addr"]
         machine.run_ok("rm", "/etc/credstore/wesher.cluster-key")
         mistakes = f"WESHER_OVERLAY_NET=10.0.0/8\nWESHER_ACCEPT_ROUTES={SUBNET}=gw1,172.20.8.1/24\n"
         machine.write("/etc/default/wesher", f"WESHER_INTERFACE=mesh0\n{mistakes}")
         machine.shut_down()
     with boot(factory, releases, (machine.written_files, *machine.layers), lan, "port101") as machine:
         blocked = machine.run_ok("ip", "route", "show", "type", "unreachable")
-        assert {line.split()[1] for line in blocked.splitlines()} == {address, SUBNET}
+        assert {line.split()[1] for line in blocked.splitlines()} == {address, own, SUBNET}
         machine.run_ok("sh", "-ec", f"ip address add {ADDRESS}/24 dev host0; ip link set host0 up")
         machine.write("/etc/default/wesher", "WESHER_INTERFACE=mesh0\n")
         machine.run_ok("systemctl", "restart", "wesher-wireguard-go", "wesher")
@@ -215,7 +213,9 @@ def test_a_leave_outlasts_the_next_boot(
         join(machine, lan, member)
         assert "sudo systemctl enable --now wesher" in machine.run_ok("wesher", "leave")
         assert machine.run_ok("ip", "route", "show", "type", "unreachable") == ""
-        assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked") == ""
+        assert machine.run_ok("find", "/var/lib/wesher-priv", "-name", "*.blocked", "-o", "-name", "*.names") == ""
+        assert "managed automatically" not in machine.run_ok("cat", "/etc/hosts")
+        until(lambda: not managed_names(member), 10, "the other node has forgotten it")
         disk = machine.layer()
 
     with factory.machine(releases, disk) as machine:

@@ -64,6 +64,8 @@ def test_a_running_container_follows_the_names(
         machine.run_ok(engine, "exec", following, "/usr/bin/ping", "-c1", "-W5", member.name)
 
         machine.run_ok("systemctl", "stop", "wesher-privhelper", "wesher")
+        assert look_up(following) == overlay_addresses(member)
+        machine.run_ok("wesher", "release", member.name)
         assert look_up(following) == set()
         machine.run_ok("systemctl", "start", "wesher")
         until(lambda: look_up(following), 30, "the name is back")

@@ -52,9 +52,8 @@ TMPFS = [
 # Each line does what `ip` or `wg` would do, and prints "yes" if the kernel allows it.
 TRY_CHANGES = """
 import os, sys
-from privhelper.host_networks import ADDRESS, IFA_LOCAL, IFLA_MTU, LINK
 from privhelper.netlink import CREATE, attribute, u32
-from privhelper.routes import ROUTE, RTA_DST, RTA_OIF
+from privhelper.rtnetlink import ADDRESS, IFA_LOCAL, IFLA_MTU, LINK, ROUTE, RTA_DST, RTA_OIF
 from wesher.launcher.wireguard import link as wireguard_link
 def tried(act):
     try:
@@ -300,7 +299,8 @@ def test_the_node_leaves_the_mesh_if_both_containers_stop(pair: tuple[Machine, M
 
     until(lambda: states(second) == {first.node.name: "left"}, 5, "the other knows that it has left")
     assert (("exited 0",) * 2) == (first.state("agent"), first.state("helper"))
-    assert closed_addresses(first.node) == 1
+    assert has_names(second, [first])
+    assert closed_addresses(first.node) == 2  # the other node's, and its own
     assert has_only_a_bare_link(first.node)
     assert operators == first.node.hosts()
 
@@ -315,7 +315,6 @@ def test_the_helper_writes_the_names_again_after_the_engine_has_overwritten_the_
     assert {} == managed_names(first.node)
     until(lambda: set(managed_names(first.node)) == {second.node.name}, 35, "the helper has noticed")
     assert first.node.hosts().startswith(operators)
-    assert "repaired: names" in first.get_output("helper")
 
 
 def test_the_helper_refuses_another_uid_from_another_container(machines: Callable[[int], list[Machine]]) -> None:
@@ -388,12 +387,15 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
 
     stop, remove = split_commands(pages.CONTAINERS.find("sudo podman stop"))
     run(first, stop)
-    until(lambda: not managed_names(second.node), 5, "the other node has removed its name")
+    until(lambda: not peer_keys(second.node), 5, "the other node has removed its tunnel")
+    assert has_names(second, [first])
+    run(second, pages.CONTAINERS.find("sudo podman exec wesher-agent wesher forget").replace("web1", first.node.name))
+    until(lambda: not managed_names(second.node), 5, "the other node has released its name")
     assert {} == managed_names(first.node)
     assert first.get_output("wesher-helper") == ""
     run(first, remove)
     assert first.podman("ps", "--all", "--format={{.Names}}").stdout.split() == ["wesher-wireguard-go"]
-    assert closed_addresses(first.node) == 1
+    assert closed_addresses(first.node) == 2
     assert "addresses are unblocked" in run(first, pages.CONTAINERS.find("sudo podman run --rm"))
     assert closed_addresses(first.node) == 0
 

@@ -134,18 +134,22 @@ def test_restarting_the_helper_brings_back_an_agent_that_had_failed(machine: Mac
     until(lambda: is_active(machine, AGENT), 20, "the agent runs")
 
 
-def test_a_stop_ends_both_units_and_only_uninstalling_unblocks_the_addresses(machine: Machine) -> None:
+def test_a_stop_ends_both_units_and_only_uninstalling_releases_addresses_and_names(machine: Machine) -> None:
+    def look_up() -> list[str]:
+        return machine.run("getent", "hosts", "peer").out.split()[:1]
+
     start_peer(machine)
-    address = overlay_address_of_peer(machine)
-    until(lambda: is_blocked(machine, address), 10, "the peer has its routes")
+    address, own = overlay_address_of_peer(machine), status(machine)["node"]["overlay_addr"]
+    until(lambda: look_up() == [address], 10, "the peer has its name")
 
     machine.run_ok("systemctl", "stop", "wesher")
     assert machine.run_ok("wg", "show", "wgoverlay", "peers") == ""
     until(lambda: main_pid(machine, HELPER) == 0, 10, "the helper has exited")
     machine.run_ok("systemctl", "start", "wesher")
     machine.run_ok("systemctl", "stop", HELPER)
-    assert (is_active(machine, AGENT), is_blocked(machine, address)) == (False, True)
+    assert not is_active(machine, AGENT)
+    assert (is_blocked(machine, address), is_blocked(machine, own), look_up()) == (True, True, [address])
 
     assert RUN.uninstall(machine).status == 0
-    assert not is_blocked(machine, address)
-    assert machine.run_ok("find", "/var/lib", "-name", "*.blocked") == ""
+    assert (is_blocked(machine, address), is_blocked(machine, own), look_up()) == (False, False, [])
+    assert machine.run_ok("find", "/var/lib", "-name", "*.blocked", "-o", "-name", "*.names") == ""
