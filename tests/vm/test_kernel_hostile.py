@@ -46,7 +46,7 @@ CASES = (
     *rows(test_descriptors.test_the_helper_keeps_no_descriptor_that_comes_with_a_message, "253 of /dev/null"),
     *nightly(test_message_header.test_a_message_must_have_its_exact_length, "the longest packet of a socket"),
     *nightly(test_message_header.test_a_message_must_have_its_exact_length, "the empty packet ends the connection"),
-    *nightly(test_peer_sets.test_duplicates_and_too_many_records_are_violations, "too many records"),
+    *nightly(test_message_header.test_a_message_must_have_its_exact_length, "two peers"),
     *nightly(
         test_disconnects.test_each_end_of_a_connection_has_the_right_effect,
         "close when configured",
@@ -131,6 +131,13 @@ def test_a_peer_gets_the_right_verdicts(machine: HelperMachine, row: Row) -> Non
 def test_a_new_network_has_the_right_effect(machine: HelperMachine, change: test_new_networks.Change) -> None:
     """It is the same as with wireguard-go."""
     test_new_networks.test_a_new_network_ends_the_tunnels_that_it_covers(machine, change)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("kind", ["one key", "one address", "each other's endpoint"])
+def test_only_one_of_two_rivals_has_a_tunnel(machine: HelperMachine, kind: str) -> None:
+    """It is the same as with wireguard-go."""
+    test_peer_sets.test_only_one_of_two_rivals_has_a_tunnel(machine, test_peer_sets.RIVALS[kind])
 
 
 def test_active_peers_keep_their_places_in_a_flood(machine: HelperMachine) -> None:
