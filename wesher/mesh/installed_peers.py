@@ -53,13 +53,20 @@ class InstalledPeers:
         return sorted((self.active.keys() | self._unconfirmed) - {peer.public_key for peer in wanted})
 
     def list_changed(self, wanted: Sequence[Peer]) -> list[Peer]:
-        """Return the peers to set. A relay has to be there before its clients, and should outlast them."""
+        """Return the peers to set. Those that change their overlay address come first, or the next holder of the old
+        one would cost them their session. A relay has to be there before its clients, and should outlast them."""
         changed = [
             peer
             for peer in wanted
             if peer.is_reset or peer.public_key in self._in_doubt or self.active.get(peer.public_key) != peer
         ]
-        return sorted(changed, key=lambda peer: (not can_relay(peer), not peer.relay_port))
+        held = {peer.overlay_addr for peer in self.active.values()} if len(changed) > 1 else set()
+
+        def makes_way(peer: Peer) -> bool:
+            is_renumbered = self.active.get(peer.public_key, peer).overlay_addr != peer.overlay_addr
+            return is_renumbered and peer.overlay_addr not in held and (not peer.relay_port or peer.endpoint in held)
+
+        return sorted(changed, key=lambda peer: (not makes_way(peer), not can_relay(peer), not peer.relay_port))
 
     def needs_statuses(self, wanted: Sequence[Peer]) -> bool:
         """Return whether the requests for `wanted` depend on the endpoints that WireGuard has now."""
