@@ -238,7 +238,7 @@ add_wesher() {
   done
   install -Dm 644 -t "$usr/lib/systemd/system" "$checkout"/dist/systemd/*.{service,socket}
   install -Dm 644 "$checkout/dist/systemd/preset" "$usr/lib/systemd/system-preset/90-wesher.preset"
-  install -Dm 644 -t "$usr/lib/wesher" "$checkout/dist/systemd/await-mounts"
+  install -Dm 644 -t "$usr/lib/wesher" "$checkout"/dist/systemd/{await-mounts,guard-rules}
   install -Dm 644 -t "$usr/share/doc/wesher/examples" "$checkout"/dist/systemd/drop-ins/*
   install -m 644 "$checkout/dist/release/copyright" "$usr/share/doc/wesher"
   install -m 755 "$checkout/dist/wesher-owner" "$tree/bin"

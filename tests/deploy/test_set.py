@@ -50,6 +50,20 @@ nft add rule ip host in ip daddr {CLOSED_ADDRESS} tcp dport 7946 drop
 """
 SSH: Final = ("ssh", "-o", "BatchMode=yes", "-o", "StrictHostKeyChecking=no", "-o", "LogLevel=error")
 
+DROP_INS: Final = f"/run/systemd/system/{HELPER}.d"
+HELPER_FUNCTIONS: Final = f"""
+override() {{ mkdir -p {DROP_INS}; printf '[Service]\\n%b\\n' "$1" >{DROP_INS}/test.conf; systemctl daemon-reload; }}
+await() {{ until [ "$(systemctl show --value --property=SubState {HELPER})" = "$1" ]; do sleep 0.05; done; }}
+crash() {{ systemctl kill --signal=KILL {HELPER}; }}
+stop() {{ systemctl stop {HELPER}; }}
+"""
+UNEXPECTED_ENDS: Final = {
+    "at-once": "crash; stop",
+    "before-the-restart": "override RestartSec=600; crash; await auto-restart; sleep 1; stop",
+    "during-the-next-start": "override 'ExecStart=\\nExecStart=sleep 600'; crash; await start; stop",
+}
+"""When the helper's unit is stopped after a crash."""
+
 
 class Mesh(NamedTuple):
     laptop: Machine
@@ -226,6 +240,32 @@ def test_access_rules_pass_and_drop_every_packet_through_restarts_crashes_and_an
     server.run_ok("sh", "-ec", "systemctl is-active reload; systemctl stop reload")
     assert tally.arrived == {5432: tally.sent}
     assert server.run_ok("wesher", "set", "allow=").endswith(DONE)
+
+
+@pytest.mark.guards("F-161")
+@pytest.mark.parametrize("way", UNEXPECTED_ENDS)
+def test_a_closed_port_stays_closed_through_a_crash_a_stop_and_a_flush(mesh: Mesh, way: str) -> None:
+    """The flushes go on all the while, so a table without an owner vanishes as it does before Linux 6.9."""
+    server = mesh.server
+    assert server.run_ok("wesher", "set", "allow=laptop:5432").endswith(DONE)
+    address = status(server)["node"]["overlay_addr"]
+    server.run_ok("sh", "-c", "nft list table ip host >/run/host.nft")
+    server.run_ok("systemd-run", "--unit=flush", "sh", "-ec", "while sleep 0.05; do nft flush ruleset; done")
+    with stream_datagrams(mesh.laptop.pid, server.pid, address, (5432, 5433)) as tally:
+        until(lambda: tally.arrived[5432], 10, "the open port is reached")
+        server.run_ok("sh", "-ec", HELPER_FUNCTIONS + UNEXPECTED_ENDS[way])
+        until(lambda: not server.run_ok("nft", "list", "tables"), 10, "the rules are gone")
+        sent = tally.sent
+        until(lambda: tally.sent > sent + 100, 10, "more datagrams are sent")
+    addresses = server.run_ok("ip", "address")
+    server.run_ok(
+        "sh", "-ec", f"systemctl stop flush; nft -f /run/host.nft; rm -rf {DROP_INS}; systemctl daemon-reload"
+    )
+    server.run_ok("systemctl", "start", "wesher")
+    until(partial(is_healthy, server), 30, "the node is back")
+    assert server.run_ok("wesher", "set", "allow=").endswith(DONE)
+    assert tally.arrived[5433] == 0
+    assert address not in addresses
 
 
 def test_an_mtu_that_the_network_cannot_carry_is_taken_back(mesh: Mesh) -> None:

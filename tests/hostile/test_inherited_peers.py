@@ -24,7 +24,7 @@ from tests.lab.backends import KERNEL
 from tests.lab.keys import public_key_of
 from tests.lab.owner import Owner
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-100", "F-161")]
+pytestmark = [pytest.mark.root, pytest.mark.guards("F-100", "F-165")]
 
 NEW_OWNER = Owner(b"n" * 32, OWNER.net)
 PRIVATE_KEY = b"p" * 32

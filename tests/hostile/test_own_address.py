@@ -15,7 +15,7 @@ from tests.hostile.helper_machine import RECORDS, HelperMachine
 from tests.hostile.operator_settings import GATEWAY, GATEWAY6, OVERLAY, OVERLAY6
 from wesher.agent.tunnels.helper_client import encode_request
 
-pytestmark = [pytest.mark.root, pytest.mark.guards("F-160")]
+pytestmark = [pytest.mark.root, pytest.mark.guards("F-164")]
 
 
 @pytest.fixture(scope="module", params=[OVERLAY, OVERLAY6], ids=["IPv4", "IPv6"])

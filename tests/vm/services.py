@@ -50,11 +50,11 @@ def warnings(unit: str) -> list[str]:
 
 def install() -> None:
     """Install the units and the users."""
-    script = Path("/run/await-mounts")
-    script.write_text((SHIPPED / script.name).read_text())
+    for script in ("await-mounts", "guard-rules"):
+        Path("/run", script).write_text((SHIPPED / script).read_text().replace("/usr/bin/wesher", f"{BIN}/wesher"))
     for unit in sorted([*SHIPPED.glob("*.service"), *SHIPPED.glob("*.socket")]):
         text = unit.read_text().replace("/usr/bin/wesher", f"{BIN}/wesher")
-        text = text.replace("/usr/lib/wesher/await-mounts", str(script))
+        text = text.replace("/usr/lib/wesher/", "/run/")
         text = text.replace("TimeoutStartSec=90\n", "")
         text = text.replace("[Service]\n", f"[Service]\nTimeoutStartSec={START_LIMIT_S:g}\n")
         (UNITS / unit.name).write_text(text)

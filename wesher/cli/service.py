@@ -17,7 +17,7 @@ from wesher.host.signals import ignore_signals
 from wesher.messages import UserError
 from wesher.settings.file import SettingsFile
 from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
-from wesher.settings.units import block_known_addresses, refresh_helper
+from wesher.settings.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels
 
 
 @click.group(hidden=True)
@@ -37,6 +37,13 @@ def refresh(unit: str) -> None:
     """Restart UNIT's helper if it has failed or is out of date."""
     undo_abandoned_trial_at_start(unit, click.echo)
     refresh_helper(unit, click.echo)
+
+
+@service.command()
+@click.argument("unit")
+def disconnect(unit: str) -> None:
+    """Remove the tunnels that the helper of UNIT has left behind."""
+    remove_abandoned_tunnels(unit, click.echo)
 
 
 @service.command()

@@ -19,7 +19,7 @@ import os
 import re
 import stat
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from glob import glob
@@ -91,12 +91,21 @@ def find_helper_service(interface: str) -> str:
 
 def find_helper_of_service(service: str) -> RunningHelper | None:
     """Return the helper that a systemd service such as wesher-privhelper@lab runs, whatever its interface is."""
+    running = (RunningHelper(pid, settings) for settings, pid in _read_files_of(service) if pid is not None)
+    return next(running, None)
+
+
+def list_former_interfaces(service: str) -> list[str]:
+    """Return the interfaces whose last helper was run by this service, and has exited."""
+    return [settings.get("interface", "") for settings, pid in _read_files_of(service) if pid is None]
+
+
+def _read_files_of(service: str) -> Iterator[tuple[dict[str, str], int | None]]:
     _, at, instance = service.partition("@")
     for path in glob(f"{SETTINGS_DIRECTORY}{at}{instance}/{_get_namespace_prefix()}*.json"):
         content, pid = _read_with_pid(path)
-        if pid is not None and ("service", service) in content.settings:
-            return RunningHelper(pid, dict(content.settings))
-    return None
+        if ("service", service) in content.settings:
+            yield dict(content.settings), pid
 
 
 def list_hosts_files(interface: str) -> Sequence[str]:

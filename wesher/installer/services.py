@@ -24,6 +24,7 @@ _OTHERS: Final = (
     "wesher-wireguard-go*",
     "wesher-block*",
     "wesher-mounts*",
+    "wesher-rules*",
     "wesher-gateway*",
     "wesher-names*",
     "wg-quick@wesher-guests.*",

@@ -1,6 +1,6 @@
-"""What the systemd units do before the daemon starts: block the mesh's addresses, and apply changed settings.
+"""What the systemd units do around the daemon: block the mesh's addresses, apply changed settings, and clean up.
 
-Both run at every boot, so this module must stay cheap to import.
+The first two run at every boot, so this module must stay cheap to import.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from privhelper.hosts import make_banner
 from privhelper.options import Pinned
 from wesher import messages
 from wesher.host.instance import Settings
-from wesher.host.running_helper import find_helper, find_helper_of_service, list_hosts_files
+from wesher.host.running_helper import find_helper, find_helper_of_service, list_hosts_files, list_former_interfaces
 from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments
@@ -122,6 +122,21 @@ def _remove_abandoned_names(pinned: Pinned) -> None:
                 remove_names(path, make_banner(pinned.interface))
             except OSError as error:
                 messages.warn(f"cannot remove the nodes' names from {path}: {error.strerror}; delete those lines")
+
+
+def remove_abandoned_tunnels(helper_unit: str, report: Callable[[str], None]) -> None:
+    """Remove the tunnels that a helper has left for a successor that won't come. Raises UserError."""
+    from wesher.launcher.wireguard.link_setup import disconnect_link  # noqa: PLC0415 - slow
+
+    for interface in list_former_interfaces(helper_unit.removesuffix(".service")):
+        try:
+            if disconnect_link(interface):
+                report(f"removed the tunnels of {interface}, because their access rules end with {helper_unit}")
+        except OSError as error:
+            raise messages.UserError(
+                f"the tunnels of {interface} stay up without access rules: {error.strerror}; "
+                f"run: sudo ip link del dev {interface}"
+            ) from None
 
 
 def _update_recorded_name(settings: Settings) -> None:

@@ -98,6 +98,23 @@ def empty_link(routing: IPRoute, index: int) -> None:
         routing.flush_routes(family=family, table=MAIN_TABLE, oif=index)
 
 
+def disconnect_link(interface: str) -> bool:
+    """End the tunnels of a link that has no helper, and return whether there was one. wireguard-go would exit without
+    its link, so that one is only emptied and brought down. It loses its alias, which makes the next launcher reset it.
+    Raises OSError."""
+    with _convert_errors_and_mute_log(interface), IPRoute() as routing:
+        for link in routing.get_links():
+            if (link.get_attr("IFLA_IFNAME"), link.get_attr("IFLA_IFALIAS")) != (interface, ALIAS):
+                continue
+            if link.get_nested("IFLA_LINKINFO", "IFLA_INFO_KIND") == WIREGUARD:
+                routing.link("del", index=link["index"])
+            else:
+                routing.link("set", index=link["index"], state="down", ifalias="")
+                empty_link(routing, link["index"])
+            return True
+    return False
+
+
 def _make_key_pair(node_key: bytes | None) -> tuple[bytes, bytes]:
     """Return `node_key` or a new private key, and its public key. A new key is stored nowhere but in WireGuard."""
     private = PrivateKey.generate() if node_key is None else PrivateKey(node_key)
