@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import struct
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from itertools import count
 import pytest
 
 from privhelper.access import AccessSets
+from privhelper.addressing import MAX_ATTEMPT, derive
 from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.rules import matches_name
@@ -20,11 +22,12 @@ from privhelper.service_manager import ServiceManager
 from tests.contract.test_loop_filter import checksum
 from tests.lab import Lab, Node, until
 from tests.lab.namespaces import inside
+from wesher.gateway.guests import GUESTS_INTERFACE
 from wesher.host.access_names import name_set, name_table
 from wesher.launcher.wireguard import access_table
 from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER, open_access_table
 from wesher.options import MAX_ACCEPTED_ROUTES, MAX_ACCESS_RULES, MAX_PORT_RANGES, parse_access_rules
-from wesher.settings.clients import list_tracked_clients
+from wesher.settings.clients import Client, is_outsider, list_tracked_clients
 
 pytestmark = pytest.mark.root
 
@@ -109,6 +112,29 @@ class Bench:
         accepted = self.stack.enter_context(server.accept()[0])
         accepted.settimeout(SILENCE_S)
         return accepted
+
+    def attach_stranger(self, interface: str) -> str:
+        """Rename the link to `container`, whose user now has no key and a route to db1. Return their address."""
+        (old,) = re.findall(r"^\d+: (?!wg9)(\S+)@\S+ .*NOARP", self.host.run("ip", "link").stdout, re.MULTILINE)
+        self.host.run("sysctl", "-q", "net.ipv6.conf.all.keep_addr_on_down=1")
+        self.host.inside.ip(f"link set {old} down", f"link set {old} name {interface}", f"link set {interface} up")
+        stranger = "172.17.0.2" if self.pinned.overlay_net.version == 4 else "fd17::2"
+        until(lambda: self.host.ping(stranger), 10, "the link is up")
+        return stranger
+
+    def arrives_from_outside(self, address: str, source: str = "", listener: Node | None = None) -> bool:
+        """Return whether a datagram from `container` to `address` arrives at db1, or at `listener`."""
+        with (
+            self.open(listener or self.host, socket.SOCK_DGRAM, port=5432) as receiver,
+            self.open(self.container, socket.SOCK_DGRAM, source) as sender,
+            suppress(TimeoutError),
+        ):
+            sender.sendto(b"x", (address, 5432))
+            return receiver.recv(1) == b"x"
+        return False
+
+    def add_address(self, node: Node, address: object, interface: str) -> None:
+        node.inside.ip(f"address add {address} dev {interface}{' nodad' * (self.pinned.overlay_net.version == 6)}")
 
     def forget_connections(self) -> None:
         with inside(self.host.inside), closing(Netlink(connect(NETLINK_NETFILTER))) as netfilter:
@@ -283,6 +309,73 @@ def test_a_published_port_counts_by_its_number_on_the_host_and_forwarding_is_fil
     tries = [("web1", 5432), ("web1", 6000), ("admin1", 5432)]
     assert [bench.arrives(*one, listener=(bench.container, 22)) for one in tries] == [True, False, False]
     assert not bench.others.ping(inner.strip("[]"))
+
+
+@pytest.mark.guards("F-160")
+def test_only_guests_and_containers_reach_the_overlay_address_without_a_tunnel(bench: Bench) -> None:
+    """The interfaces get their names after the rules are written, except for the one that looks like Docker's."""
+    bench.attach_stranger("br-eth0")
+    assert bench.arrives_from_outside(bench.locate("db1"))
+    bench.start_with(RULES)
+    outside = dict.fromkeys(("br-eth0", "eth1", "wlan0", "br-lan", "vmbr0", "tailscale0", "flannel.1"), False)
+    own = dict.fromkeys((GUESTS_INTERFACE, "docker0", "br-3fa90c17be02", "podman1", "cni0", "cali12ab"), True)
+    for interface, is_let_in in (outside | own).items():
+        stranger = bench.attach_stranger(interface)
+        assert bench.arrives_from_outside(bench.locate("db1")) == is_let_in, interface
+        with inside(bench.host.inside):
+            assert is_outsider(Client(ip_address(stranger), bench.pinned.overlay_net[1], 5432)) != is_let_in, interface
+    assert bench.host.ping(bench.locate("db1"))
+
+    bench.attach_stranger("eth1")
+    bench.host.inside.ip("link set eth1 group 7946")
+    assert bench.arrives_from_outside(bench.locate("db1"))
+
+
+@pytest.mark.guards("F-160")
+def test_every_address_that_the_node_can_move_to_is_closed_unless_it_is_used_otherwise(bench: Bench) -> None:
+    bench.attach_stranger("eth1")
+    bench.start_with(RULES)
+    moved, of_lan, of_peer = (str(derive(bench.pinned.overlay_net, b"db1", MAX_ATTEMPT - back)) for back in range(3))
+    bench.add_address(bench.host, moved, "wg9")
+    bench.add_address(bench.host, of_lan, "eth1")
+    bench.add_address(bench.others, of_peer, "cable")
+    assert [bench.arrives_from_outside(address) for address in (moved, of_lan)] == [False, True]
+    assert bench.arrives_from_outside(of_peer, listener=bench.others)
+
+
+@pytest.mark.guards("F-160")
+def test_a_port_that_is_published_on_the_overlay_address_is_closed_even_without_that_address(bench: Bench) -> None:
+    net, own = bench.pinned.overlay_net, bench.locate("db1")
+    family = "ip" if net.version == 4 else "ip6"
+    bench.attach_stranger("eth1")
+    chain = f"chain published {{ type nat hook prerouting priority dstnat; {family} daddr {own} redirect"
+    bench.nft(f"nft 'table {family} docker {{ {chain}; }}; }}'")
+    assert bench.arrives_from_outside(own)
+    bench.start_with(RULES)
+    assert not bench.arrives_from_outside(own)
+    bench.host.inside.ip(f"address delete {own}/{net.prefixlen} dev wg9")
+    assert not bench.arrives_from_outside(own)
+
+
+@pytest.mark.guards("F-160")
+@pytest.mark.parametrize("interface", ["eth1", "docker0"])
+def test_nobody_outside_the_tunnels_can_use_the_address_of_a_peer(bench: Bench, interface: str) -> None:
+    lan_address = str(ip_address(bench.attach_stranger(interface)) - 1)
+    bench.host.run("sysctl", "-q", "net.ipv4.conf.all.rp_filter=0", f"net.ipv4.conf.{interface}.rp_filter=0")
+    bench.add_address(bench.container, bench.locate("web1"), "lo")
+    targets = (lan_address, bench.locate("db1"))
+    assert all(bench.arrives_from_outside(target, bench.locate("web1")) for target in targets)
+    bench.start_with(RULES, "web1")
+    assert not any(bench.arrives_from_outside(target, bench.locate("web1")) for target in targets)
+    assert bench.arrives_from_outside(lan_address)
+
+
+def test_a_subnet_answers_the_nodes_and_the_overlay_address_of_its_gateway(bench: Bench) -> None:
+    printer = bench.attach_stranger("eth1")
+    bench.start_with(RULES, "backup1")
+    for node, name in ((bench.others, "backup1"), (bench.host, "db1")):
+        client = bench.open(node, socket.SOCK_STREAM, bench.locate(name))
+        assert carries(bench.connect(client, bench.open(bench.container, socket.SOCK_STREAM, printer)), client)
 
 
 def test_set_learns_only_forwarded_connections_from_connection_tracking(bench: Bench) -> None:

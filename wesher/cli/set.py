@@ -37,7 +37,7 @@ from wesher.settings.changes import (
     list_settings,
     parse_changes,
 )
-from wesher.settings.clients import list_clients, list_tracked_clients
+from wesher.settings.clients import is_outsider, list_clients, list_tracked_clients
 from wesher.settings.file import SettingsFile
 from wesher.settings.journal import read_messages
 from wesher.settings.service import GATEWAY_UNIT, list_units, restart, undo_abandoned_trial
@@ -162,13 +162,14 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: b
         ) from None
     for rule in find_unmatched_rules(rules, members):
         warn(f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names")
+    clients = [client for client in (*list_clients(), *list_tracked_clients()) if client.address != overlay_addr]
     through_tunnels = [
         client
-        for client in (*list_clients(), *list_tracked_clients())
-        if str(client.port) != old.get_text("cluster-port") and client.address != overlay_addr
-        if find_source_address(client.address) == overlay_addr
+        for client in clients
+        if str(client.port) != old.get_text("cluster-port") and find_source_address(client.address) == overlay_addr
     ]
-    forbidden = ", ".join(describe_forbidden(rules, members, through_tunnels))
+    around_tunnels = [client for client in clients if client.local == overlay_addr and is_outsider(client)]
+    forbidden = ", ".join(describe_forbidden(rules, members, [*through_tunnels, *around_tunnels]))
     if forbidden and not force:
         raise CommandError(f"these rules would cut off open connections: {forbidden}; allow them, or add --force")
     if forbidden:

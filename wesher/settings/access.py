@@ -21,12 +21,12 @@ def find_unmatched_rules(rules: Iterable[AccessRule], members: Sequence[ListedMe
 def describe_forbidden(
     rules: Sequence[AccessRule], members: Sequence[ListedMember], clients: Iterable[Client]
 ) -> list[str]:
-    """Describe each of the `clients` that `rules` would cut off. All of them must come through the tunnels."""
+    """Describe each of the `clients` that `rules` would cut off. The rules must apply to all of them."""
     by_address = {member.overlay_addr: member for member in members if member.state not in ("left", "revoked")}
     found = []
     for client in clients:
         member = by_address.get(client.address)
-        if member is None:  # a host in a subnet, which no rule can name
+        if member is None:  # a host in a subnet or on the LAN, which no rule can name
             found.append(f"{client.address} to port {client.port}")
         elif not any(_is_named(rule, member) and rule.covers(client.port) for rule in rules):
             found.append(f"{member.name} to port {client.port}")

@@ -17,6 +17,8 @@ from privhelper.netlink import Netlink, attributes, connect
 from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.host.files import read_text
 from wesher.launcher.wireguard.access_table import NETLINK_NETFILTER
+from wesher.launcher.wireguard.link import find_route_interface
+from wesher.launcher.wireguard.trusted_links import is_trusted
 
 _ESTABLISHED: Final = "01"
 _LISTEN: Final = "0A"
@@ -86,6 +88,11 @@ def _parse_address(text: str) -> Address:
     """The kernel prints an address as 32-bit words in the host's byte order."""
     address = ip_address(b"".join(struct.pack("=I", int(text[i : i + 8], 16)) for i in range(0, len(text), 8)))
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
+
+
+def is_outsider(client: Client) -> bool:
+    """Return whether a client of the overlay address is neither behind a tunnel, nor a guest or container."""
+    return find_source_address(client.address) != client.local and not is_trusted(find_route_interface(client.address))
 
 
 def find_route(client: Client) -> Address | None:

@@ -17,7 +17,7 @@ from privhelper.hosts import make_banner
 from privhelper.options import Pinned
 from wesher import messages
 from wesher.host.instance import Settings
-from wesher.host.running_helper import find_helper, find_helper_of_service, list_hosts_files, list_former_interfaces
+from wesher.host.running_helper import find_helper, find_helper_of_service, list_former_interfaces, list_hosts_files
 from wesher.host.systemd import NoUnit, Service, describe_misplaced_settings, read_command, read_service, systemctl
 from wesher.launcher.directories import remove_names
 from wesher.launcher.helper_arguments import HelperArguments, parse_arguments

@@ -245,6 +245,14 @@ def _is_go_wesher_running(proc_directory: str) -> bool:
     return any(process.read_program().startswith(_GO_PROGRAM) for process in processes)
 
 
+def find_route_interface(address: Address) -> str:
+    """Return the interface through which packets for `address` leave, or "" if there is no route. Raises OSError."""
+    header = ROUTE.pack(FAMILY[address.version], address.max_prefixlen, *bytes(6), 0)
+    with closing(open_rtnetlink()) as routing:
+        (route,) = routing.ask(GET_ROUTE, [header + attribute(RTA_DST, address.packed)])
+    return "" if route is None else socket.if_indextoname(unpack_int(attributes(route, ROUTE.size)[RTA_OIF]))
+
+
 def find_rules_in_front(interface: str, overlay_addrs: Sequence[Address]) -> list[int]:
     """Return the priorities of other programs' rules that divert packets for `overlay_addrs` from `interface`.
 
