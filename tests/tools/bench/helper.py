@@ -57,8 +57,8 @@ def measure_helper(program: Program, size: int, changes: int) -> Iterator[Result
 
 
 def pick_undisturbed(samples: Sequence[float]) -> float:
-    """Return the median of the cheaper two thirds. About a third of the joins coincide with the helper's periodic
-    check, which comes every 30 s and can cost more than they do."""
+    """Return the median of the cheaper two thirds. About a third of the changes may coincide with the helper's
+    periodic check, which comes every 30 s and can cost more than they do."""
     return sorted(samples)[len(samples) // 3]
 
 
