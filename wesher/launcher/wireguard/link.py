@@ -249,7 +249,7 @@ def find_route_interface(address: Address) -> str:
     """Return the interface through which packets for `address` leave, or "" if there is no route. Raises OSError."""
     header = ROUTE.pack(FAMILY[address.version], address.max_prefixlen, *bytes(6), 0)
     with closing(open_rtnetlink()) as routing:
-        (route,) = routing.ask(GET_ROUTE, [header + attribute(RTA_DST, address.packed)])
+        route = routing.ask(GET_ROUTE, header + attribute(RTA_DST, address.packed))
     return "" if route is None else socket.if_indextoname(unpack_int(attributes(route, ROUTE.size)[RTA_OIF]))
 
 
