@@ -18,7 +18,14 @@ from typing import Any
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from privhelper.addressing import Address, derive
 from privhelper.protocol import LEARNED, Op, Peer
@@ -28,7 +35,6 @@ from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import DAY_S, LINGER_S, NET, OWNER, PINNED, TOKEN, Helper, line
 from wesher.options import parse_access_rules
 
-LIMIT = 3
 NAMES = ["web-1", "web-2", "admin", "db", "WEB-1", "localhost"]
 KEYS = [bytes([number]) * 32 for number in range(1, 7)]
 OWN_ADDRESSES = [derive(NET, b"self", attempt) for attempt in (0, 1)]
@@ -36,8 +42,8 @@ ADDRESSES = [*(derive(NET, name.encode(), 0) for name in NAMES[:4]), *OWN_ADDRES
 PUBLIC = [ip_address("192.0.2.1"), ip_address("192.0.2.2")]
 OWNERS = [OWNER, Owner(b"\7" * 32)]
 
-OPEN = replace(PINNED, max_peers=LIMIT, static_addresses=True)
-OWNED = replace(OPEN, owners=(OWNER.public_key,), allow=parse_access_rules("web*:80,admin*:22"))
+OPEN = replace(PINNED, max_peers=2, static_addresses=True)
+OWNED = replace(OPEN, max_peers=3, owners=(OWNER.public_key,), allow=parse_access_rules("web*:80,admin*:22"))
 
 
 @dataclass(frozen=True)
@@ -58,22 +64,25 @@ def make_certificate(plain: Peer, signer: Owner | None, has_token: bool) -> byte
     return b"" if signer is None else signer.certify(plain, TOKEN if has_token else None, "web-").certificate
 
 
-@st.composite
-def claims(draw: st.DrawFn) -> Claim:
-    """Draw one of four honest nodes, of which up to three fields are changed."""
-    number = draw(st.integers(0, 3))
-    fields: dict[str, Any] = {"signer": OWNER, "has_token": number == 1, "endpoint": PUBLIC[0]}
+changes = st.one_of(
+    st.fixed_dictionaries({"public_key": st.sampled_from(KEYS)}),
+    st.fixed_dictionaries({"overlay_addr": st.sampled_from(ADDRESSES)}),
+    st.fixed_dictionaries({"name": st.sampled_from(NAMES)}),
+    st.fixed_dictionaries({"endpoint": st.sampled_from([*ADDRESSES, PUBLIC[1], LEARNED])}),
+    st.fixed_dictionaries({"endpoint": st.sampled_from([*ADDRESSES[:4], PUBLIC[0]]), "relay_port": st.just(7946)}),
+    st.sampled_from([{flag: True} for flag in ("has_token", "is_name_deferred", "is_reset", "keeps_endpoint")]),
+    st.sampled_from([{"signer": signer} for signer in (None, *OWNERS)]),
+)
+recipes = st.lists(st.tuples(st.integers(0, 3), st.lists(changes, max_size=2)), min_size=1, max_size=5)
+Recipe = tuple[int, list[dict[str, Any]]]
+
+
+def make_claim(recipe: Recipe, owner: Owner) -> Claim:
+    """Return one of four honest nodes, with some of its fields changed."""
+    number, changed = recipe
+    fields: dict[str, Any] = {"signer": owner, "has_token": number == 1, "endpoint": PUBLIC[0]}
     fields |= {"public_key": KEYS[number], "overlay_addr": ADDRESSES[number], "name": NAMES[number]}
-    changes = [
-        *({"public_key": key} for key in KEYS),
-        *({"overlay_addr": address} for address in ADDRESSES),
-        *({"name": name} for name in NAMES),
-        *({"endpoint": endpoint} for endpoint in (*ADDRESSES, PUBLIC[1], LEARNED)),
-        *({"endpoint": relay, "relay_port": 7946} for relay in ADDRESSES[:4] * 2 + PUBLIC[:1]),
-        *({"signer": signer} for signer in (None, OWNERS[1])),
-        *({flag: True} for flag in ("has_token", "is_name_deferred", "is_reset", "keeps_endpoint") * 2),
-    ]
-    for change in draw(st.lists(st.sampled_from(changes), max_size=3)):
+    for change in changed:
         fields |= change
     signer, has_token = fields.pop("signer"), fields.pop("has_token")
     peer = Peer(**fields)
@@ -138,14 +147,16 @@ class Promises(RuleBasedStateMachine):
         self.blocked: dict[Address, float] = {}  # the addresses that must be blocked, and when each was last in use
         self.named: dict[tuple[Address, str], Claim] = {}  # the lines that must be in the hosts file
         self.last_live: dict[tuple[Address, str], float] = {}
+        self.owner = OWNER
+        self.revoked_lines: set[tuple[Address, str]] = set()
         self.started_at = 0.0
         self.are_blocks_flushed = False
         self.kernel.watch = self._check_step
 
-    @initialize(wanted=st.lists(claims(), max_size=4))
-    def configure(self, wanted: list[Claim]) -> None:
+    @initialize(wanted=recipes)
+    def configure(self, wanted: list[Recipe]) -> None:
         self.set_address(0)
-        self.set_peers(wanted, writes_hosts=True)
+        self.set_peers([(0, []), (1, []), *wanted], writes_hosts=True)
 
     @property
     def peers(self) -> list[Peer]:
@@ -188,7 +199,7 @@ class Promises(RuleBasedStateMachine):
 
     @invariant()
     def peers_are_distinct_and_within_the_limit(self) -> None:
-        assert len(self.peers) <= LIMIT
+        assert len(self.peers) <= self.pinned.max_peers
         assert len(self.peers) == len({p.name.lower() for p in self.peers}) == len({p.overlay_addr for p in self.peers})
 
     @invariant()
@@ -240,7 +251,7 @@ class Promises(RuleBasedStateMachine):
             same = other.public_key == peer.public_key, other.overlay_addr == peer.overlay_addr
             return any(same) or other.name.lower() == peer.name.lower() or bool(is_captured)
 
-        return sum(not is_replaced(other) for other in self.peers) < LIMIT
+        return sum(not is_replaced(other) for other in self.peers) < self.pinned.max_peers
 
     def _excuse_names(self, is_excused: Callable[[Claim], object]) -> None:
         self.named = {one: claim for one, claim in self.named.items() if not is_excused(claim)}
@@ -258,7 +269,7 @@ class Promises(RuleBasedStateMachine):
         except Killed:
             self._start()
         live = set(mesh.peers.by_address)
-        if len({*entries, *mesh.names.entries} - live) > LIMIT:
+        if len({*entries, *mesh.names.entries} - live) > self.pinned.max_peers:
             self._excuse_names(lambda claim: claim.peer.overlay_addr not in live)
         self._excuse_names(lambda claim: self._is_covered(claim.peer.overlay_addr))
         self._excuse_names(lambda claim: now - self.last_live[line(claim.peer)] > self._get_hold_s(claim))
@@ -274,18 +285,19 @@ class Promises(RuleBasedStateMachine):
     def _get_hold_s(self, claim: Claim) -> float:
         return 600.0 if claim.has_token and self.pinned.owners else 3 * DAY_S
 
-    def _start(self, owner: Owner | None = None) -> None:
-        pinned = self.helper.pinned
+    def _start(self) -> None:
+        self.link.blocked |= self.device.allowed.keys()  # as the launcher does
         if self.are_blocks_flushed:  # what hasn't reached the record is lost
             self.blocked.clear()
-        if len(self.helper.machine.names_record) > LIMIT:
+        if len(self.helper.machine.names_record) > self.pinned.max_peers:
             self.named.clear()
-        self.helper.start(replace(pinned, owners=(owner.public_key,)) if owner and pinned.owners else pinned)
+        self.helper.start(replace(self.pinned, owners=(self.owner.public_key,)) if self.pinned.owners else self.pinned)
         self.started_at = self.helper.now
 
     def _check_written_names(self) -> None:
         live = set(map(line, self.peers))
-        assert len(self.helper.lines - live) <= LIMIT
+        assert not self.revoked_lines & (self.helper.lines - live)  # if a removal has failed, the check repeats it
+        assert len(self.helper.lines - live) <= self.pinned.max_peers
         assert len(self.helper.lines) == len({name.lower() for _, name in self.helper.lines})
         assert not {name.lower() for _, name in self.helper.lines} & self.helper.hosts.taken
         assert not any(self._is_covered(address) for address, _ in self.helper.lines - live)
@@ -303,11 +315,11 @@ class Promises(RuleBasedStateMachine):
             assert self.helper.send(Op.SET_ADDR, attempt) == OWN_ADDRESSES[attempt].packed == self.link.address.packed
 
     @precondition(lambda self: self.helper.mesh.address is not None)
-    @rule(wanted=st.lists(claims(), min_size=1, max_size=4), writes_hosts=st.booleans())
-    def set_peers(self, wanted: list[Claim], writes_hosts: bool) -> None:
-        for claim in wanted:
+    @rule(wanted=recipes, writes_hosts=st.booleans())
+    def set_peers(self, wanted: list[Recipe], writes_hosts: bool) -> None:
+        for recipe in wanted:
             if self.helper.mesh.address is not None:
-                self._set_peer(claim)
+                self._set_peer(make_claim(recipe, self.owner))
                 self.relays_form_no_loop()
         if writes_hosts:
             self.write_hosts()
@@ -319,6 +331,7 @@ class Promises(RuleBasedStateMachine):
         is_acceptable = self._may_stay(claim) and self._has_room(peer)
         if is_acceptable:
             self.claim_of[peer] = claim
+            self.revoked_lines.discard(line(peer))
             self._excuse_names(
                 lambda other: (
                     (other.peer.overlay_addr == peer.overlay_addr or other.peer.name.lower() == peer.name.lower())
@@ -331,6 +344,12 @@ class Promises(RuleBasedStateMachine):
             if is_acceptable:
                 assert self.device.allowed[peer.overlay_addr] == peer.public_key
                 assert peer.overlay_addr in self.link.routes
+
+    @rule()
+    def drop_all_peers(self) -> None:
+        for peer in self.peers:
+            self.drop_peer(peer.public_key, is_forgotten=False)
+        self.write_hosts()
 
     @rule(key=st.sampled_from(KEYS), is_forgotten=st.booleans())
     def drop_peer(self, key: bytes, is_forgotten: bool) -> None:
@@ -352,6 +371,7 @@ class Promises(RuleBasedStateMachine):
         is_new = signer.public_key in self.helper.pinned.owners and key not in self.revoked
         if is_new:
             self.revoked.add(key)
+            self.revoked_lines |= {one for one, claim in self.named.items() if key in claim.keys}
             self._excuse_names(lambda claim: key in claim.keys)
         with self._act():
             self.helper.send(Op.REVOKE, key, signer.revoke(key).signature)
@@ -365,7 +385,7 @@ class Promises(RuleBasedStateMachine):
         self.helper.now += seconds
         with self._act():
             self.helper.check()
-            self.are_blocks_flushed &= not all(address in self.link.blocked for address, _ in self.helper.lines)
+            self.are_blocks_flushed = False
             assert all(self._may_stay(self.claim_of[peer]) for peer in self.peers)
             assert self.link.routes >= {peer.overlay_addr for peer in self.peers}
             if self.helper.now >= self.started_at + LINGER_S + 30:
@@ -389,14 +409,15 @@ class Promises(RuleBasedStateMachine):
                 self.helper.stop(is_service=False)
             elif how == "service's stop":
                 self.helper.stop(is_service=True)
-                assert len(self.helper.lines) <= 2 * LIMIT
+                assert len(self.helper.lines) <= 2 * self.pinned.max_peers
         if how == "stop by hand":
             self.blocked.clear()
         if how == "power cut":
             self.link.lose()
             self.link.blocked.clear()
             self.blocked.clear()
-        self._start(owner)
+        self.owner = owner
+        self._start()
         self.check(0.0)
         self.set_address(0)
 
@@ -445,8 +466,7 @@ class PromisesWithAnOwner(Promises):
     pinned = OWNED
 
 
-Promises.TestCase.settings = PromisesWithAnOwner.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None
-)
-TestWithoutAnOwner = Promises.TestCase
-TestWithAnOwner = pytest.mark.guards("T-66")(PromisesWithAnOwner.TestCase)
+@pytest.mark.parametrize("machine", [Promises, PromisesWithAnOwner])
+@pytest.mark.parametrize("count", [50, pytest.param(1000, marks=pytest.mark.nightly)])
+def test_the_promises_hold_in_random_histories(machine: type[Promises], count: int) -> None:
+    run_state_machine_as_test(machine, settings=settings(max_examples=count, stateful_step_count=40, deadline=None))
