@@ -60,8 +60,9 @@ def test_a_forgotten_node_loses_its_name_even_where_the_command_was_missed(clust
 
 def test_a_node_that_is_forgotten_while_the_helper_is_busy_loses_its_name(cluster: Cluster) -> None:
     witness, gone = start_services(cluster, 2)
-    assert witness.helper is not None
     witness.helper.pause(cluster.underlay.now + 10)
+    witness.agent.tunnels.peer_sync.request_sync(resend=True)  # these peers still include the node
+    witness.life.loop.wake()
     stop(cluster, gone)
     witness.forget(gone.name)
     cluster.until(lambda: not has_name(witness, gone), within=10 + SYNC, what="the name is released")
