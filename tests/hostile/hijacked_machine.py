@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from privhelper.protocol import Op, Topic, encode_reply
+from privhelper.protocol import Topic
 from tests.e2e.mesh import AGENT_UID, CLUSTER_KEY_TEXT, KEY_FILE, USERS
 from tests.e2e.processes import descriptors
 from tests.hostile.attempted_actions import RUNTIME, STATE, TCP_NOT_GRANTED
@@ -28,7 +28,6 @@ from tests.hostile.operator_settings import OVERLAY, set_up_operator
 from tests.lab import Daemon, Lab, bound, until
 from tests.lab.backends import USERSPACE
 from tests.lab.installation import find_python, patch_package
-from wesher.agent.tunnels.helper_client import encode_request
 
 HERE: Final = Path(__file__).parent
 OPTIONS: Final = ("--overlay-net", OVERLAY, "--max-peers", str(MAX_PEERS))
@@ -124,8 +123,7 @@ class HijackedMachine:
         assert self.give_order({"attempt": "read /etc/hostname"}) == "done", self.wesher.stderr_text()
         self.agent_pid = next(pid for pid, argv in self.wesher.children().items() if MODULE in argv)
         # Until the helper has answered, its process may still be the launcher, with other descriptors.
-        self.give_order({"send": encode_request(Op.READ, Topic.LANS, 0).hex()})
-        assert bytes.fromhex(self.give_order({"receive": bound(ORDER_TIMEOUT_S)})).startswith(encode_reply(Op.READ))
+        self.agent().read(Topic.LANS)
         self.at_rest = self.mesh_state(), descriptors(self.wesher.pid)
         return self.wesher
 

@@ -81,11 +81,10 @@ class HostileAgent:
             pass
         return reply
 
-    def receive_event(self) -> Event:
-        """Return the next event, and ignore replies."""
-        while not self.events:
+    def await_event(self, *expected: Event) -> None:
+        """Wait until one of the `expected` events has arrived, and ignore everything else."""
+        while not any(event in self.events for event in expected):
             self._receive_packet()
-        return self.events.pop(0)
 
     def ask(self, packet: bytes) -> Reply:
         self.send(packet)

@@ -115,7 +115,7 @@ def test_everything_is_removed_if_the_agent_disconnects_during_a_stop(machine: H
     helper = machine.ensure_helper()
     agent = machine.connect(At.CONFIGURED)
     helper.signal(signal.SIGTERM)
-    assert Event.TERMINATE == agent.receive_event()
+    agent.await_event(Event.TERMINATE)
     agent.close()
     assert helper.wait(5) == 1
     assert machine.mesh_state().is_down
@@ -126,7 +126,7 @@ def test_the_helper_ends_without_an_error_after_a_requested_bye(machine: HelperM
     helper = machine.ensure_helper()
     agent = machine.connect(At.CONFIGURED)
     helper.signal(signal.SIGTERM)
-    assert Event.TERMINATE == agent.receive_event()
+    agent.await_event(Event.TERMINATE)
     agent.request(Op.BYE)
     agent.close()
     assert helper.wait(5) == 0

@@ -125,6 +125,6 @@ def test_everything_ends_without_an_error_after_bye(machine: HijackedMachine, ag
 def test_a_silent_agent_cannot_prevent_the_end(machine: HijackedMachine, agent: HostileAgent) -> None:
     """The agent sends no request, and ignores the request to leave. The helper waits only as long as for any agent."""
     machine.wesher.signal(signal.SIGTERM)
-    assert Event.TERMINATE == agent.receive_event()
+    agent.await_event(Event.TERMINATE)
     until(lambda: not machine.wesher.alive(), 15, "the helper has ended")
     assert_all_has_ended(machine, 1)

@@ -99,7 +99,7 @@ def test_a_new_network_ends_the_tunnels_that_it_covers(machine: HelperMachine, c
         machine.node.inside.ip(change.begin)
         try:
             until(lambda: not machine.has_peer(VICTIM), 10, "its tunnel is gone")
-            assert agent.receive_event() in (Event.CHANGED, Event.REPAIRED)
+            agent.await_event(Event.CHANGED, Event.REPAIRED)
             refused, other = agent.set([VICTIM, BETA])
             assert change.verdict == refused
             assert change.keeps_others == (other == ACCEPTED)
@@ -126,7 +126,7 @@ def test_a_hosts_line_is_removed_when_the_operator_uses_its_name(machine: Helper
         try:
             machine.node.inside.ip("route add 203.0.113.64/26 via 10.77.8.7")  # a change that causes a check
             until(lambda: VICTIM.name not in managed_names(machine.node), 10, "its line is gone")
-            assert Event.CHANGED == agent.receive_event()
+            agent.await_event(Event.CHANGED)
             assert HostsVerdict.TAKEN == agent.read_name_verdict(VICTIM)
             assert machine.has_peer(VICTIM)
         finally:
