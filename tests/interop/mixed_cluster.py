@@ -170,6 +170,11 @@ class MixedCluster:
             code = member.wait(15)
             assert code == 0, f"{node.name} exited with status {code}:\n{member.stderr_text()}"
 
+    def forget(self, node: Node) -> None:
+        """Have the mesh forget a node that has stopped, which releases its name."""
+        self.other(node).wesher("forget", node.name)
+        self._former.remove(node.name)
+
     def allow_unreachable(self, node: Node) -> None:
         """Allow the log lines that Go nodes write if they cannot reach `node`. Call this before a cut of the
         network."""

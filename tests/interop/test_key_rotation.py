@@ -40,7 +40,7 @@ def test_the_cluster_key_cannot_be_changed_while_a_go_node_is_alive_or_remembere
     assert second.wesher("key", "rotate", check=False).stderr == refusal
     assert first.wesher("key", "show").stdout == before
 
-    first.wesher("forget", third.name)
+    cluster.forget(third)
     until(
         lambda: second.wesher("key", "rotate", check=False).returncode == 0, 10, "it is forgotten, and the key changed"
     )

@@ -72,8 +72,8 @@ def test_a_node_stops_at_once_while_it_suspects_hundreds_of_members(make_lab: Ca
     others.append(announce(large, others))
     before = ours.hosts()
     daemon = start(ours, "--join", large.address)
+    until(lambda: device(ours).peers == {other.peer for other in others}, 20, "all are WireGuard peers")
     until(lambda: "suspect" in states(ours).values(), 20, "a member is suspected")
-    assert device(ours).peers == {other.peer for other in others}
 
     assert_quick_stop(ours, daemon, before)
 
