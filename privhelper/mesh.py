@@ -10,7 +10,7 @@ tunnel or nowhere (routes.py). No request unblocks it. Only time and the adminis
 import errno
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -260,11 +260,14 @@ class Mesh:
         key = peer.public_key
         has_endpoint = peer.keeps_endpoint and self._is_on_device(key) and not peer.is_reset
         sets_endpoint = peer.endpoint != LEARNED and not has_endpoint
+        # To set a silent peer, wireguard-go sends it a handshake, which can block for seconds. A name needn't wait.
+        was_deferred = not peer.is_name_deferred and self.peers.by_key.get(key) == replace(peer, is_name_deferred=True)
         former_address = self._forget(key)
         self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer
         if peer.is_reset:
             self.device.remove_peer(key)  # the only way to drop a session
-        self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
+        if not (was_deferred and has_endpoint):
+            self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
         del self.unconfirmed[key]
         self.peers.add(peer)
         if sets_endpoint:

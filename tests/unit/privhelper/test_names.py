@@ -6,7 +6,8 @@ import errno
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
+from typing import Any
 
 import pytest
 
@@ -100,6 +101,17 @@ def test_a_new_name_can_be_deferred() -> None:
     assert helper.has(A)
     assert helper.lines == set()
     assert helper.configured(A).lines == lines_of(A)
+
+
+@pytest.mark.parametrize(
+    ("change", "sets"), [({}, 0), ({"keeps_endpoint": False}, 1), ({"is_reset": True}, 1), ({"nat_port": 4000}, 1)]
+)
+def test_the_end_of_a_deferral_reaches_wireguard_only_along_with_another_change(change: Any, sets: int) -> None:
+    node = replace(A, endpoint=ip_address("45.33.9.9"))
+    helper = Helper().configured(replace(node, is_name_deferred=True))
+    helper.set(replace(node, **{"keeps_endpoint": True} | change))
+    helper.send(Op.WRITE_HOSTS)
+    assert (helper.lines, [verb for verb, _ in helper.kernel.done].count("set")) == (lines_of(A), sets)
 
 
 def test_without_a_hosts_file_no_name_is_written_or_recorded() -> None:
