@@ -204,7 +204,7 @@ def _fork(late_imports: Sequence[str]) -> int | None:
 
 def _is_installation_public() -> bool:
     """Return whether every user can import wesher and the standard library."""
-    for path in map(os.path.realpath, (__file__, os.__file__)):
+    for path in map(os.path.realpath, (__file__, threading.__file__)):  # os is frozen, and in a release it has no file
         if not os.stat(path).st_mode & S_IROTH:
             return False
         directory = path
