@@ -108,8 +108,9 @@ class HostsFile:
     def disable(self, address: Address, *, except_for: str = "") -> None:
         """Disable our lines for `address`, except the one with the name `except_for`."""
         content, start = self._read(), f"{address}\t".encode("ascii")
-        for found in re.finditer(re.escape(start), content):
-            line = self._enabled_line.match(content, found.start())
+        at = -1
+        while (at := content.find(start, at + 1)) >= 0:
+            line = self._enabled_line.match(content, at)
             if line is not None and line.group() != self._encode_line(address, except_for):
                 self._pwrite(b"#", line.start())
 
