@@ -101,6 +101,7 @@ class PeerSync:
         self._names_written.set()
         self._retained_peers: tuple[Peer, ...] = ()
         self._last_applied: tuple[Peer, ...] | None = None
+        self._named: Collection[object] | None = None  # what the hosts file was last written for
         self._resend_count = 0
         self._keys_with_handshake: frozenset[bytes] = frozenset()
         self._handshakes_read_at = -inf
@@ -145,7 +146,7 @@ class PeerSync:
     def request_sync(self, *, resend: bool = False) -> None:
         """Wake the task to choose the peers again. With `resend`, it installs them even if the choice is the same."""
         if resend:
-            self._last_applied = None
+            self._last_applied = self._named = None
             self._resend_count += 1
         self._changed.set()
 
@@ -313,13 +314,20 @@ class PeerSync:
             verdicts = await self._installer.install(peers)
         except HelperRefused as refusal:
             failures.append(refusal)
+        # A change of path or a deferred newcomer leaves the names alone, and with many peers they are costly to write.
+        judged = zip(peers, verdicts or (), strict=False)
+        named = {(p.name, p.public_key, p.overlay_addr, p.certificate, v) for p, v in judged if not p.is_name_deferred}
+        was_named, self._named = self._named, named
         try:
-            await self._write_hosts()
+            if failures or named != was_named:
+                await self._write_hosts()
             if await self._release_held_names(forgotten_names):
                 await self._write_hosts()
         except HelperRefused as refusal:
             failures.append(refusal)
         self.failures = tuple(failures)
+        if failures:
+            self._named = None
         for failure in failures:
             log.error("the kernel refused %s: %s", failure.op.name.lower(), failure)
         if verdicts is not None:  # only now, so that `active_peers` never runs ahead of the hosts file

@@ -119,13 +119,14 @@ async def sync(peers: PeerSync) -> None:
 @pytest.mark.parametrize("etc_hosts", [True, False])
 @in_virtual_time
 async def test_the_helper_hears_of_each_change_and_of_nothing_else(etc_hosts: bool) -> None:
-    """Even an empty first round ends with WRITE_HOSTS, which drops inherited peers and reports readiness."""
+    """Even an empty first round ends with WRITE_HOSTS, which drops inherited peers and reports readiness. A newcomer
+    whose name is deferred needs none."""
     helper, members = make_helper(etc_hosts=etc_hosts), [member("me")]
     async with syncing(helper, members) as peers:
         for new in ([], [member("a")], [], [member("b")], []):
             members.extend(new)
             await sync(peers)
-        assert count_syncs(helper) == 3
+        assert count_syncs(helper) == (1 if etc_hosts else 3)
         assert helper.pop_changes() == [(Op.SET_PEER, key("a")), (Op.SET_PEER, key("b"))]
         await asyncio.sleep(NAMES_WRITTEN_S)
         helper.requests.clear()
