@@ -86,7 +86,9 @@ class HostsFile:
         if self.is_replaced():  # the new file may hold a copy of our lines, but we can't open it
             raise OSError(errno.ESTALE, "the hosts file was replaced; remove wesher's lines from the new file")
         missing = {self._encode_line(address, name) for address, name in names.items()}
-        if not at_exit and sorted(self._enabled_line.findall(self._read())) == sorted(missing):
+        content = self._read()
+        is_torn = not content.endswith(b"\n")  # whatever the operator appends would become part of that line
+        if not at_exit and not is_torn and sorted(self._enabled_line.findall(content)) == sorted(missing):
             return
         is_locked = self._lock()
         try:
