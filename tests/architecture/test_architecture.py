@@ -404,7 +404,8 @@ def test_each_numbered_claim_of_the_documents_has_a_test() -> None:
     """Findings, threats and differences from Go have numbers. Their tests have the same numbers in a marker."""
     pages = [*ROOT.glob("security/*.md"), ROOT / "docs" / "internals" / "compatibility.md"]
     claimed = set(re.findall(r"\b[FTC]-\d+\b", read(pages)))
-    guards = re.findall(r"^@pytest\.mark\.guards\(([^)]+)\)", read(ROOT.glob("tests/**/test_*.py")), re.MULTILINE)
+    tests = read(ROOT.glob("tests/**/test_*.py"))
+    guards = re.findall(r"^(?:@|pytestmark = .*)pytest\.mark\.guards\(([^)]+)\)", tests, re.MULTILINE)
     carried = set(re.findall(r'"(.+?)"', " ".join(guards)))
     assert len(claimed) > 100
     assert claimed - carried == set()
