@@ -9,7 +9,7 @@ tunnel or nowhere (routes.py). No request unblocks it. Only time and the adminis
 
 import errno
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -40,7 +40,7 @@ days. Approved nodes are exempt, so that invented ones can't lock them out."""
 
 @dataclass(eq=False)
 class Mesh:
-    """This node's address, peers and names. It serves all agents, one after another.
+    """This node's address, peers and names. It serves one agent after another, until one of them sends BYE.
 
     Methods raise OSError if a change is refused. Each makes its changes in an order that is safe to break off.
     """
@@ -80,7 +80,7 @@ class Mesh:
         handlers: dict[Op, Callable[..., bytes | None]] = {
             Op.READ: self.read,
             Op.SET_ADDR: lambda attempt: self.set_address(attempt).packed,
-            Op.SET_PEER: lambda peer: bytes([self.set_peer(peer)]),
+            Op.SET_PEER: self._set_peers,
             Op.DROP_PEER: self.drop_peer,
             Op.WRITE_HOSTS: self.write_hosts,
             Op.REVOKE: self.revoke,
@@ -120,6 +120,11 @@ class Mesh:
         if self.address is None:
             raise Violation("peer before address")
         key, address = peer.public_key, peer.overlay_addr
+        if self._only_ends_deferral(peer):
+            self._forget(key)
+            self.peers.add(peer)
+            self.names.claim(peer)
+            return PeerVerdict.ACCEPTED
         allowed_ips = rules.list_allowed_ips(self.pinned, peer)
         rivals = self.peers.find_rivals(peer)
         verdict = self._judge(peer) or self._judge_room(peer, rivals)
@@ -139,7 +144,7 @@ class Mesh:
         self.names.claim(peer)
         if self.access is not None:
             self.access.grant(address, patterns)
-        self.release_address(former_address)
+        self.remove_tunnel(former_address)
         return verdict
 
     def drop_peer(self, key: bytes, is_forgotten: bool = False) -> None:
@@ -188,7 +193,8 @@ class Mesh:
     # --- what happens without the agent
 
     def check(self) -> None:
-        """Drop the peers that the rules now refuse, and let names and blocked addresses expire."""
+        """Drop the peers that the rules now refuse, and let names and blocked addresses expire. This runs every 30 s,
+        and soon after any change to the host's networks."""
         try:
             try_all(self._drop_refused, self._expire)
         except OSError:
@@ -210,6 +216,18 @@ class Mesh:
         self.names.save()
 
     # --- the steps that those have in common
+
+    def _set_peers(self, *peers: Peer) -> bytes:
+        """wireguard-go may get the changes together at the end, unless rights are granted, which must follow them."""
+        with self.device.batch() if self.access is None else nullcontext():
+            return bytes(self.set_peer(peer) for peer in peers)
+
+    def _only_ends_deferral(self, peer: Peer) -> bool:
+        """Return whether `peer` has been accepted already, and only asks for its name, as every new one does. If it
+        were set again, wireguard-go would send it a handshake, which can block for seconds."""
+        before = self.peers.by_key.get(peer.public_key)
+        is_plain = peer.keeps_endpoint and not peer.is_reset and not peer.is_name_deferred
+        return is_plain and before is not None and before == replace(peer, is_name_deferred=True)
 
     def _describe(self, topic: Topic) -> bytes:
         match topic:
@@ -260,14 +278,11 @@ class Mesh:
         key = peer.public_key
         has_endpoint = peer.keeps_endpoint and self._is_on_device(key) and not peer.is_reset
         sets_endpoint = peer.endpoint != LEARNED and not has_endpoint
-        # To set a silent peer, wireguard-go sends it a handshake, which can block for seconds. A name needn't wait.
-        was_deferred = not peer.is_name_deferred and self.peers.by_key.get(key) == replace(peer, is_name_deferred=True)
         former_address = self._forget(key)
         self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer
         if peer.is_reset:
             self.device.remove_peer(key)  # the only way to drop a session
-        if not (was_deferred and has_endpoint):
-            self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
+        self.device.set_peer(peer, allowed_ips, sets_endpoint=sets_endpoint)
         del self.unconfirmed[key]
         self.peers.add(peer)
         if sets_endpoint:
@@ -277,7 +292,7 @@ class Mesh:
     def _drop(self, key: bytes) -> None:
         self.device.remove_peer(key)
         self._endpoints.pop(key, None)
-        self.release_address(self._forget(key))
+        self.remove_tunnel(self._forget(key))
 
     def _drop_unasked(self, keys: Iterable[bytes]) -> None:
         drops = [partial(self._drop, key) for key in keys]
@@ -303,7 +318,7 @@ class Mesh:
         self.blocked[peer.overlay_addr] = self.clock()
         return peer.overlay_addr
 
-    def release_address(self, address: Address | None) -> None:
+    def remove_tunnel(self, address: Address | None) -> None:
         """Take the access rights and the tunnel route from `address`, unless a peer has it. The route goes last, so
         that repairs.py can tell if this has failed."""
         if address is None or address in self.peers.by_address:
@@ -351,7 +366,7 @@ class Mesh:
             self._write_names()
         self.has_news |= self.names.report != report
         for address in needless:
-            self.release_address(address)  # in case that has failed; repairs.py looks only at blocked addresses
+            self.remove_tunnel(address)  # in case that has failed; repairs.py looks only at blocked addresses
             self.routes.unblock(address)
             del self.blocked[address]
 

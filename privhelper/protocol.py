@@ -1,7 +1,9 @@
-"""The helper protocol. Each request is one SOCK_SEQPACKET message of a fixed size, and gets one reply.
+"""The helper protocol. Each request is one SOCK_SEQPACKET message with a record of a fixed size, and gets one reply.
 
     request   version u8 | operation u8 | the record in LAYOUTS                   big-endian
     reply     version u8 | operation u8 | errno u16 | the result, if errno is 0
+
+SET_PEER may repeat its record, which is the same as sending each by itself, but takes a fraction of the CPU time.
 
 An errno means that the kernel, WireGuard or a file refused a change, and the request may have been carried out in part.
 Between replies, the helper may send an `Event`.
@@ -27,7 +29,7 @@ class Op(IntEnum):
 
     READ = 1  # changes nothing, and returns up to CHUNK_BYTES of a Topic
     SET_ADDR = 2  # gives this node one of the sixteen addresses of its name, and returns it
-    SET_PEER = 3  # adds or updates one peer, and returns a PeerVerdict (rules.py)
+    SET_PEER = 3  # adds or updates one peer for each record, and returns a PeerVerdict (rules.py) for each
     DROP_PEER = 4  # removes one peer, whose address stays blocked
     WRITE_HOSTS = 5  # ends a series of changes by writing the names; ESTALE means that the file was replaced
     REVOKE = 6  # refuses a key for good, if an owner has signed that
@@ -43,7 +45,8 @@ LAYOUTS: Final = {  # `Np` is a length byte followed by up to N - 1 bytes
     Op.REVOKE: struct.Struct("!32s 64s"),  # the public key of a node or a token, an owner's signature
     Op.BYE: struct.Struct(""),
 }
-MAX_REQUEST_BYTES: Final = 2 + LAYOUTS[Op.SET_PEER].size
+MAX_PEER_RECORDS: Final = 64
+MAX_REQUEST_BYTES: Final = 2 + MAX_PEER_RECORDS * LAYOUTS[Op.SET_PEER].size
 MAX_NAME: Final = 64  # bytes in a node name: Linux's HOST_NAME_MAX
 
 REPLY: Final = struct.Struct("!B B H")
@@ -53,9 +56,9 @@ CHUNK_BYTES: Final = 1 << 16
 class Topic(IntEnum):
     """What READ returns. Offset 0 takes a snapshot, and other offsets continue in the last one."""
 
-    GREETING = 0  # the pinned options and the agent's keys, as the launcher has encoded them
+    GREETING = 0  # the pinned options, our public key and any private gossip key, as the launcher has encoded them
     PEERS = 1  # a SET_PEER record for each peer that has a tunnel
-    COUNTERS = 2  # WireGuard's own description of its peers
+    COUNTERS = 2  # WireGuard's own description of its peers, without the private key
     NAMES = 3  # a NAME record for each name that was held or refused when the hosts file was last written
     LANS = 4  # the networks inside the overlay net that came from DHCP or a router, as text
 
@@ -112,13 +115,14 @@ def decode_request(request: bytes, *, has_owner: bool) -> tuple[Op, tuple[Any, .
     """Return the operation and the arguments of a request in our version. Raises Violation."""
     if len(request) < 2 or request[1] not in LAYOUTS:
         raise Violation("unknown operation")
-    op, record = Op(request[1]), request[2:]
-    if len(record) != LAYOUTS[op].size:
+    op, body = Op(request[1]), request[2:]
+    layout = LAYOUTS[op]
+    if op is Op.SET_PEER and body and len(body) % layout.size == 0 and len(request) <= MAX_REQUEST_BYTES:
+        return op, tuple(decode_peer(fields, has_owner=has_owner) for fields in layout.iter_unpack(body))
+    if len(body) != layout.size:
         raise Violation("wrong length")
-    fields = LAYOUTS[op].unpack(record)
+    fields = layout.unpack(body)
     match op:
-        case Op.SET_PEER:
-            return op, (decode_peer(fields, has_owner=has_owner),)
         case Op.SET_ADDR if fields[0] > MAX_ATTEMPT:
             raise Violation("unknown attempt")
         case Op.READ if fields[0] > max(Topic):

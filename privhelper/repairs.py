@@ -41,7 +41,7 @@ class Repairs:
             found = mesh.host.read_own_routes()
             tunnelled = {*mesh.peers.by_address, *mesh.unconfirmed.values()}
             for address in (found.routed & mesh.blocked.keys()) - tunnelled:
-                mesh.release_address(address)
+                mesh.remove_tunnel(address)
             repaired += mesh.routes.repair(found, mesh.blocked, tunnelled)
             self._compared_at = counts
         return repaired

@@ -10,8 +10,8 @@ import re
 import socket
 import struct
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Network
@@ -74,6 +74,9 @@ class KernelDevice:
         self._index = index
         self._pinned = pinned
         self._public_key = public_key
+
+    def batch(self) -> AbstractContextManager[None]:
+        return nullcontext()  # the kernel makes each change without a context switch
 
     def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
         """Add or update `peer`. Any of `allowed_ips` that another peer has is taken from it."""
@@ -140,6 +143,22 @@ class UserspaceDevice:
         self.socket = connection
         self._pinned = pinned
         self._key_hash: int | None = None  # of the private key at the first `read`, to detect a later change
+        self._batch: list[str] | None = None
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Send the changes to peers in one request at the end of the block. If that fails, nobody knows which were
+        made, so the connection is shut down."""
+        lines = self._batch = []
+        try:
+            yield
+        finally:
+            self._batch = None
+            try:
+                self._change_peers(*lines)
+            except OSError:
+                self._shut_down()
+                raise
 
     def set_peer(self, peer: Peer, allowed_ips: Sequence[Network], *, sets_endpoint: bool) -> None:
         lines = [f"public_key={peer.public_key.hex()}"]
@@ -147,10 +166,10 @@ class UserspaceDevice:
             host = f"[{peer.endpoint}]" if peer.endpoint.version == 6 else peer.endpoint
             lines.append(f"endpoint={host}:{peer.port or self._pinned.wireguard_port}")
         lines += [f"persistent_keepalive_interval={self._pinned.keepalive}", "replace_allowed_ips=true"]
-        self.exchange("set=1", *lines, *(f"allowed_ip={network}" for network in allowed_ips))
+        self._change_peers(*lines, *(f"allowed_ip={network}" for network in allowed_ips))
 
     def remove_peer(self, key: bytes) -> None:
-        self.exchange("set=1", f"public_key={key.hex()}", "remove=true")
+        self._change_peers(f"public_key={key.hex()}", "remove=true")
 
     def clear(self) -> None:
         # The peers go first, because wireguard-go deadlocks if its key changes during one of their handshakes.
@@ -183,12 +202,21 @@ class UserspaceDevice:
             answer = self._transfer("\n".join(lines).encode("ascii") + b"\n\n")
         end = _END_OF_ANSWER.fullmatch(answer, max(0, answer.rfind(b"errno=")))
         if end is None or answer.count(b"\n\n") != 1:
-            with suppress(OSError):
-                self.socket.shutdown(socket.SHUT_RDWR)
+            self._shut_down()
             raise OSError(errno.EPROTO, "wireguard-go does not answer correctly")
         if code := int(end[1]):
             raise OSError(code, os.strerror(code))
         return answer[: end.start()]
+
+    def _change_peers(self, *lines: str) -> None:
+        if self._batch is not None:
+            self._batch += lines
+        elif lines:
+            self.exchange("set=1", *lines)
+
+    def _shut_down(self) -> None:
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
 
     def _transfer(self, request: bytes) -> bytes:
         """Send `request`, and receive until an empty line, EOF or MAX_ANSWER_BYTES. One timeout covers all of it."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import hashlib
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence, Set
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 
@@ -90,6 +91,9 @@ class FakeDevice:
         self.port = 51820
         for known in (self.peers, self.handshakes, self.received, self.allowed, self.keepalives, self.ports):
             known.clear()
+
+    def batch(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def clear(self) -> None:
         self.kernel.step("destroy", None)

@@ -10,7 +10,19 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from privhelper.addressing import Address
-from privhelper.protocol import CHUNK_BYTES, LAYOUTS, NAME, REPLY, VERSION, Event, Op, Peer, Topic, decode_peer
+from privhelper.protocol import (
+    CHUNK_BYTES,
+    LAYOUTS,
+    MAX_PEER_RECORDS,
+    NAME,
+    REPLY,
+    VERSION,
+    Event,
+    Op,
+    Peer,
+    Topic,
+    decode_peer,
+)
 from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.hostile.invented_members import ALPHA, BETA
 from tests.lab.owner import Owner
@@ -130,7 +142,9 @@ class HostileAgent:
         known.update(key for key, _, _ in NAME.iter_unpack(self.read(Topic.NAMES)))
         for key in known - {peer.public_key for peer in wanted}:
             self.request(Op.DROP_PEER, key, True)
-        verdicts = [self.set_peer(peer) for peer in wanted]
+        verdicts: list[PeerVerdict] = []
+        for start in range(0, len(wanted), MAX_PEER_RECORDS):
+            verdicts += map(PeerVerdict, self.request(Op.SET_PEER, *wanted[start : start + MAX_PEER_RECORDS]))
         self.write()
         return verdicts
 

@@ -70,8 +70,13 @@ class Helper:
     def pop_changes(self) -> list[tuple[Op, bytes]]:
         """Return each SET_PEER and DROP_PEER since the last call, with its public key."""
         requests, self.requests = self.requests, []
-        changes = [(op, arguments[0]) for op, arguments in requests if op in (Op.SET_PEER, Op.DROP_PEER)]
-        return [(op, subject.public_key if op is Op.SET_PEER else subject) for op, subject in changes]
+        changes: list[tuple[Op, bytes]] = []
+        for op, arguments in requests:
+            if op is Op.SET_PEER:
+                changes += [(op, peer.public_key) for peer in arguments]
+            elif op is Op.DROP_PEER:
+                changes.append((op, arguments[0]))
+        return changes
 
 
 class DirectClient(HelperClient):

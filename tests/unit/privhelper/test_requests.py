@@ -43,7 +43,7 @@ def test_the_numbers_in_the_messages_change_only_with_the_version() -> None:
         list(zip("TERMINATE RELOAD CHANGED REPAIRED".split(), range(129, 133), strict=True)),
     ]
     assert [LAYOUTS[op].size for op in Op] == [9, 1, 333, 33, 0, 96, 0]
-    assert (VERSION, protocol.MAX_REQUEST_BYTES, protocol.MAX_NAME, protocol.CHUNK_BYTES) == (7, 335, 64, 65536)
+    assert (VERSION, protocol.MAX_REQUEST_BYTES, protocol.MAX_NAME, protocol.CHUNK_BYTES) == (7, 21314, 64, 65536)
 
 
 def test_a_peer_and_a_reply_have_the_documented_layout() -> None:
@@ -60,6 +60,16 @@ def test_a_request_is_decoded_only_at_its_exact_length(op: Op) -> None:
     for wrong in (request + b"\0", *(request[:length] for length in range(len(request)))):
         with pytest.raises(Violation):
             decode_request(wrong, has_owner=True)
+
+
+def test_only_set_peer_may_repeat_its_record_and_only_up_to_the_limit() -> None:
+    most = tuple(replace(PEER, name=f"node-{number}") for number in range(protocol.MAX_PEER_RECORDS))
+    assert decode_request(encode_request(Op.SET_PEER, *most), has_owner=False) == (Op.SET_PEER, most)
+    drop = encode_request(Op.DROP_PEER, KEY, False)
+    bad_last_record = encode_request(Op.SET_PEER, PEER, replace(PEER, name="a b"))
+    for wrong in (encode_request(Op.SET_PEER, *most, PEER), drop + drop[2:], bad_last_record):
+        with pytest.raises(Violation):
+            decode_request(wrong, has_owner=False)
 
 
 @given(peers, st.binary(min_size=193, max_size=193), st.booleans(), st.booleans())

@@ -98,6 +98,23 @@ def test_each_request_has_exactly_these_lines(lines: str, wg: WireGuardGo) -> No
     assert wg.read_requests() == [*lines.split(), "", ""]
 
 
+def test_a_batch_is_one_request_with_its_changes_in_order(wg: WireGuardGo) -> None:
+    wg.prepare_answer(OK)
+    with wg.device.batch():
+        wg.device.remove_peer(KEY2)
+        set_peer(wg.device, sets_endpoint=False)
+    lines = f"set=1 public_key={KEY2.hex()} remove=true public_key={KEY.hex()} {PEER_LINES} allowed_ip=10.1.2.3/32"
+    assert wg.read_requests() == [*lines.split(), "", ""]
+
+
+def test_a_batch_that_has_failed_somewhere_ends_the_connection(wg: WireGuardGo) -> None:
+    """The helper then exits, because its books may lack a peer that wireguard-go still has."""
+    wg.prepare_answer("errno=22\n\n")
+    with pytest.raises(OSError, match=os.strerror(errno.EINVAL)), wg.device.batch():
+        wg.device.remove_peer(KEY)
+    assert wg.is_disconnected()
+
+
 ANSWER = f"""private_key={SECRET}
 listen_port=51820
 fwmark=1

@@ -71,10 +71,9 @@ class NameReport(NamedTuple):
 
 
 def encode_request(op: Op, *fields: object) -> bytes:
-    """Return a request with the `fields` of the operation's layout, or with the `Peer` for SET_PEER."""
-    match fields:
-        case (Peer() as peer,):
-            return bytes([protocol.VERSION, op]) + protocol.encode_peer(peer)
+    """Return a request with the `fields` of the operation's layout, or with peers for SET_PEER."""
+    if peers := [one for one in fields if isinstance(one, Peer)]:
+        return bytes([protocol.VERSION, op]) + b"".join(map(protocol.encode_peer, peers))
     return bytes([protocol.VERSION, op]) + LAYOUTS[op].pack(*fields)
 
 
@@ -142,8 +141,9 @@ class HelperClient:
         and return it. The refusal is EADDRNOTAVAIL if that address can't be used on this host."""
         return ip_address(await self._request(Op.SET_ADDR, attempt if attempt <= MAX_ATTEMPT else 0))
 
-    async def set_peer(self, peer: Peer) -> PeerVerdict:
-        return PeerVerdict(*await self._request(Op.SET_PEER, peer))
+    async def set_peers(self, *peers: Peer) -> list[PeerVerdict]:
+        """Set up to MAX_PEER_RECORDS peers in turn, and return the verdicts. A failure ends that at any of them."""
+        return list(map(PeerVerdict, await self._request(Op.SET_PEER, *peers)))
 
     async def drop_peer(self, public_key: bytes, *, is_forgotten: bool = False) -> None:
         """Remove a peer. Its name is held, unless the node `is_forgotten` and the mesh has no owner."""

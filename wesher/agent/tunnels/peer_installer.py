@@ -1,4 +1,4 @@
-"""Making the helper's peers the wanted ones, one request at a time. mesh/installed_peers.py decides which to send."""
+"""Making the helper's peers the wanted ones. mesh/installed_peers.py decides which requests that takes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
-from privhelper.protocol import Peer
+from privhelper.protocol import MAX_PEER_RECORDS, Peer
 from privhelper.rules import PeerVerdict
 from wesher.agent.tunnels.helper_client import HelperClient, HelperRefused
 from wesher.agent.tunnels.session import HelperSession
@@ -44,14 +44,10 @@ class PeerInstaller:
             with self._collecting(failures, key):
                 await self._drop(key)
 
-        verdicts = {}
-        for peer in installed.list_changed(wanted):
-            with self._collecting(failures, peer.public_key):
-                verdicts[peer.public_key] = verdict = await self._helper.set_peer(installed.prepare(peer, statuses))
-                if verdict is PeerVerdict.ACCEPTED:
-                    installed.on_set(peer)
-                else:
-                    installed.on_dropped(peer.public_key)
+        verdicts: dict[bytes, PeerVerdict] = {}
+        changed = installed.list_changed(wanted)
+        for start in range(0, len(changed), MAX_PEER_RECORDS):
+            verdicts |= await self._set(changed[start : start + MAX_PEER_RECORDS], statuses, failures)
         if failures:
             raise failures[0]
         return [verdicts.get(peer.public_key, PeerVerdict.ACCEPTED) for peer in wanted]
@@ -73,15 +69,35 @@ class PeerInstaller:
             return bool(found.looping or found.damaged or found.astray)
         return False
 
+    async def _set(
+        self, peers: Sequence[Peer], statuses: Statuses, failures: list[HelperRefused]
+    ) -> dict[bytes, PeerVerdict]:
+        """Return the verdicts by public key. If the request fails, each peer gets one of its own, so that a single bad
+        one can't hold up the others."""
+        installed, keys = self._installed, [peer.public_key for peer in peers]
+        with self._collecting(failures if len(peers) == 1 else [], *keys):
+            verdicts = await self._helper.set_peers(*(installed.prepare(peer, statuses) for peer in peers))
+            for peer, verdict in zip(peers, verdicts, strict=True):
+                if verdict is PeerVerdict.ACCEPTED:
+                    installed.on_set(peer)
+                else:
+                    installed.on_dropped(peer.public_key)
+            return dict(zip(keys, verdicts, strict=True))
+        found: dict[bytes, PeerVerdict] = {}
+        for peer in peers if len(peers) > 1 else ():
+            found |= await self._set([peer], statuses, failures)
+        return found
+
     async def _drop(self, key: bytes) -> None:
         await self._helper.drop_peer(key)
         self._installed.on_dropped(key)
 
     @contextmanager
-    def _collecting(self, failures: list[HelperRefused], key: bytes) -> Iterator[None]:
+    def _collecting(self, failures: list[HelperRefused], *keys: bytes) -> Iterator[None]:
         try:
             yield
         except HelperRefused as refusal:
             failures.append(refusal)
-            self._installed.on_failed(key)
+            for key in keys:
+                self._installed.on_failed(key)
             self._is_listing_stale = True

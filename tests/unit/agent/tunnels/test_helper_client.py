@@ -83,7 +83,7 @@ async def test_the_client_and_the_helper_understand_each_other(has_owner: bool) 
         greeting = await client.read_greeting()
         assert (greeting.public_key, greeting.owners, greeting.hosts_file) == (OWN_KEY, helper.pinned.owners, "")
         assert await client.set_address(1) == helper.link.address == derive(NET, b"self", 1)
-        assert [await client.set_peer(peer) for peer in peers] == [PeerVerdict.ACCEPTED] * 3
+        assert await client.set_peers(*peers) == [PeerVerdict.ACCEPTED] * 3
         await client.drop_peer(peers[2].public_key)
         await client.write_hosts()
         assert await client.read_active_peers() == peers[:2]
@@ -143,7 +143,7 @@ async def test_nonsense_from_wireguard_go_counts_as_a_failed_reading(monkeypatch
 async def test_a_reset_is_not_taken_over_from_the_previous_agent() -> None:
     async with served(Helper()) as client:
         await client.set_address(0)
-        await client.set_peer(replace(make_peer("node-a", 1), is_reset=True, keeps_endpoint=True))
+        await client.set_peers(replace(make_peer("node-a", 1), is_reset=True, keeps_endpoint=True))
         (peer,) = await client.read_active_peers()
     assert (peer.is_reset, peer.keeps_endpoint) == (False, False)
 
