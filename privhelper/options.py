@@ -9,7 +9,7 @@ from privhelper.addressing import Address, Network
 
 
 class AcceptedSubnet(NamedTuple):
-    """A subnet of --accept-routes. Only nodes whose names match `gateways` may route to it (`rules.matches_name`)."""
+    """A subnet of --accept-routes. Any peer may route to it, unless there are patterns for its `gateways`' names."""
 
     network: Network
     gateways: Sequence[str] = ()

@@ -68,7 +68,7 @@ def list_revocable_keys(public_key: bytes, certificate: bytes) -> list[bytes]:
 
 
 def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
-    """Return whether one of `owners` has approved `peer`, directly or through a token. Revocations aren't checked."""
+    """Return whether one of `owners` has admitted `peer`, directly or through a token. Revocations aren't checked."""
     proof = Proof.unpack(peer.certificate)
     statement = certificate_statement(peer.name, peer.public_key, proof.gossip_key, peer.overlay_addr)
     if not proof.prefix_length:

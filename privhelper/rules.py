@@ -103,12 +103,12 @@ def judge_peer(
 
 
 def needs_certificate(pinned: Pinned, name: str) -> bool:
-    """Return whether a node with this name is admitted only after an owner has approved it."""
+    """Return whether a node with this name is admitted only with a certificate."""
     return bool(pinned.owners) and "" not in pinned.unsigned and name not in pinned.unsigned
 
 
 def is_approved(pinned: Pinned, peer: Peer) -> bool:
-    """Return whether an owner has signed the certificate of the accepted `peer` in person, and not through a token."""
+    """Return whether an owner has signed the certificate of the accepted `peer` directly, and not through a token."""
     return needs_certificate(pinned, peer.name) and not get_prefix_length(peer)
 
 
