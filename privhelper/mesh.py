@@ -276,7 +276,10 @@ class Mesh:
     def _set_on_device(self, peer: Peer, allowed_ips: list[Network]) -> Address | None:
         """Add or update the peer in WireGuard and in our books, and return the address that its key had before."""
         key = peer.public_key
-        has_endpoint = peer.keeps_endpoint and self._is_on_device(key) and not peer.is_reset
+        # An endpoint inside the mesh must be the one that has just been judged, or tunnels could form a loop after all.
+        given = self._endpoints.get(key, peer.endpoint)
+        may_keep = self._is_on_device(key) and (given == peer.endpoint or given not in self.pinned.overlay_net)
+        has_endpoint = peer.keeps_endpoint and may_keep and not peer.is_reset
         sets_endpoint = peer.endpoint != LEARNED and not has_endpoint
         former_address = self._forget(key)
         self.unconfirmed[key] = peer.overlay_addr  # if WireGuard fails, we can't tell whether it has the peer

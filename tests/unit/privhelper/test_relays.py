@@ -123,3 +123,10 @@ def test_a_former_relays_address_stays_blocked_while_wireguard_sends_there(end: 
         helper.link.around = Surroundings((ip_network(B.overlay_addr),))
     helper.check()
     assert B.overlay_addr not in helper.link.blocked
+
+
+def test_a_kept_endpoint_cannot_close_a_loop_of_tunnels() -> None:
+    """If WireGuard went on sending to B for A, making A the relay of B would have each tunnel run through the other."""
+    helper = Helper().configured(B, behind(B))
+    assert helper.set(replace(A, keeps_endpoint=True)) is PeerVerdict.ACCEPTED
+    assert get_path(helper)[0] == A.endpoint
