@@ -365,8 +365,10 @@ class Mesh:
         in_use = {self.address, *self.peers.by_address, *relays}
         needless = [address for address in self.blocked.keys() - in_use if self._is_needless(address, around)]
         report = self.names.report
-        with suppress(OSError):  # stale lines are disabled even so, and the agent learns of it from WRITE_HOSTS
+        try:
             self._write_names()
+        except OSError:  # the agent learns of it from WRITE_HOSTS. A name may be left, so time alone unblocks nothing
+            needless = [address for address in needless if rules.covers(around.networks, address)]
         self.has_news |= self.names.report != report
         for address in needless:
             self.remove_tunnel(address)  # in case that has failed; repairs.py looks only at blocked addresses

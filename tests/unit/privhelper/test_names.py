@@ -145,6 +145,17 @@ def test_a_broken_hosts_file_is_reported_and_stops_no_tunnel(state: str, number:
     assert helper.lines == lines_of(A)
 
 
+def test_an_address_stays_blocked_while_its_expired_name_cannot_be_removed() -> None:
+    helper = Helper().configured(A)
+    helper.drop(A)
+    helper.hosts.replaced = True
+    helper.wait(4 * DAY_S)
+    assert (helper.lines, A.overlay_addr in helper.link.blocked) == (lines_of(A), True)
+    helper.hosts.replaced = False
+    helper.check()
+    assert (helper.lines, A.overlay_addr in helper.link.blocked) == (lines_of(), False)
+
+
 def test_a_line_that_cannot_be_disabled_stops_no_tunnel() -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EFBIG, "too large")
