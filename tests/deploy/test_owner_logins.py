@@ -50,6 +50,7 @@ systemctl start ssh
 ssh-keyscan localhost 127.0.0.1 >~/.ssh/known_hosts
 echo "other $(cat ~/.ssh/wesher.pub)" >>~/.ssh/known_hosts
 nft 'table inet silence { chain input { type filter hook input priority 0; tcp dport 23 drop; }; }'
+echo 127 >/proc/sys/net/ipv4/tcp_syn_retries # so that ssh has to give up by itself
 """
 
 
