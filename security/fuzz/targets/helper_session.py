@@ -165,7 +165,7 @@ class Life:
         self.has_lost_routes = False
         self.judged: tuple[Surroundings, dict[Address, PeerVerdict]] | None = None
         self.asked: set[Peer] = set()
-        self.opened_blindly: set[Address] = set()  # unblocked while the hosts file couldn't be changed
+        self.opened_blindly: set[Address] = set()  # given to a new network while the hosts file was unwritable
         self._start_helper()
 
     def _start_helper(self) -> None:
@@ -271,7 +271,8 @@ class Life:
             return True
         finally:
             if self.broken or self.hosts.unreadable:
-                self.opened_blindly |= blocked - self.link.blocked
+                networks = self.link.around.networks
+                self.opened_blindly |= {ip for ip in blocked - self.link.blocked if any(ip in n for n in networks)}
         assert set(repaired) <= REPAIRS
         if not self.mesh.is_down:
             self.has_lost_routes = False
