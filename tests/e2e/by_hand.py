@@ -1,13 +1,14 @@
 """An agent that sends only the requests that a test names.
 
-A test runs the source text of this file in the lab. The arguments are the path of the helper's socket, and `hello` or
-`bye` for each request. The program prints each request that has succeeded. After any other, the exit status is 1.
+A test runs the source text of this file in the lab. The arguments are the path of the helper's socket, and `ping`,
+`bye` or `nonsense` for each request. The program prints each that has succeeded, and fails after any other.
 """
 
 import asyncio
 import socket
 import sys
 
+from privhelper.protocol import VERSION
 from wesher.agent.tunnels.helper_client import HelperClient
 
 
@@ -16,7 +17,9 @@ async def main(path: str, *requests: str) -> None:
     connection.connect(path)
     helper = HelperClient(connection, lambda _: None)
     for request in requests:
-        await getattr(helper, request)()
+        if request == "nonsense":
+            connection.send(bytes([VERSION, 0]))
+        await (helper.bye() if request == "bye" else helper.ping())
         print(request)
     helper.close()
 

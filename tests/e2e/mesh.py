@@ -7,7 +7,7 @@ import hashlib
 import json
 import re
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from typing import Any, TypeVar
 
 from tests.lab import Daemon, Node, bound, until
@@ -53,7 +53,7 @@ def await_mesh(nodes: Sequence[Node]) -> None:
     for node in nodes:
         until(lambda n=node: status(n), 10, f"{node.name} is up")
         others = {other.name for other in nodes if other is not node}
-        until(lambda n=node, o=others: set(managed_names(n)) == o, 10, f"{node.name} has {len(others)} names")
+        until(lambda n=node, o=others: tunnelled_names(n) == o, 10, f"{node.name} has {len(others)} names")
     for node in nodes:
         for other in nodes:
             if other is not node:
@@ -188,16 +188,31 @@ def closed_addresses(node: Node) -> int:
     return node.run("ip", "route", "show", "table", "all", "type", "unreachable").stdout.count("ssthresh")
 
 
-def has_nothing_left(node: Node, interface: str = INTERFACE) -> bool:
-    """Return whether the node has no overlay link, no route through one, and no managed hosts line."""
-    return interface not in node.links() and not overlay_routes(node, interface) and not managed_names(node, interface)
+def tunnelled_names(node: Node) -> set[str]:
+    """Return the names in the hosts file whose addresses are routed into the overlay link."""
+    shown = node.run("ip", "-json", "route", "show", "table", "all", "dev", INTERFACE, check=False).stdout
+    routed = {route["dst"] for route in json.loads(shown or "[]")}  # unlike `overlay_routes`, in both families
+    return {name for name, address in managed_names(node).items() if address in routed}
 
 
-def has_only_a_bare_link(node: Node, interface: str = INTERFACE) -> bool:
-    """Return whether only the link of the administrator's wireguard-go is left, without key, addresses, routes, peers
-    and names."""
-    left = (overlay_addresses, overlay_routes, peer_keys, managed_names)
-    return public_key(node, interface) == "(none)" and not any(look(node, interface) for look in left)
+def held_names(node: Node) -> set[str]:
+    """Return the names in the hosts file whose addresses lead nowhere."""
+    names = managed_names(node).items()
+    return {name for name, address in names if node.run("ip", "route", "get", address, check=False).returncode}
+
+
+def has_nothing_left(node: Node, interface: str = INTERFACE, *, but_held: Set[str] = frozenset()) -> bool:
+    """Return whether the node has no overlay link, no route through one, and no hosts lines except for `but_held`."""
+    has_names = managed_names(node, interface).keys() == but_held and but_held <= held_names(node)
+    return interface not in node.links() and not overlay_routes(node, interface) and has_names
+
+
+def has_only_a_bare_link(node: Node, interface: str = INTERFACE, *, but_held: Set[str] = frozenset()) -> bool:
+    """Return whether only the link of the administrator's wireguard-go is left, without key, addresses, routes, peers,
+    and any names except for `but_held`."""
+    left = (overlay_addresses, overlay_routes, peer_keys)
+    has_names = managed_names(node, interface).keys() == but_held and but_held <= held_names(node)
+    return public_key(node, interface) == "(none)" and not any(look(node, interface) for look in left) and has_names
 
 
 def announced(node: Node) -> str:

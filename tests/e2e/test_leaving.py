@@ -17,6 +17,7 @@ from tests.e2e.mesh import (
     await_mesh,
     closed_addresses,
     has_nothing_left,
+    held_names,
     join_up,
     managed_names,
     overlay_routes,
@@ -112,7 +113,8 @@ def test_the_forget_command_removes_a_failed_member_from_every_node(make_lab: Ca
 
     for node in here:
         until(lambda n=node: lost.name not in members(n), 5, f"{node.name} has forgotten it")
-        until(lambda n=node: set(managed_names(n)) == {o.name for o in here if o is not n}, 5, "no name of it is left")
+        until(lambda n=node: lost.name not in managed_names(n), 5, "no name of it is left")
+        assert held_names(node) == {away.name}
         until(lambda n=node: key not in peer_keys(n) and len(overlay_routes(n)) == 1, 5, "nor a peer")
     assert first.wesher("forget", lost.name, check=False).returncode == 1  # no node remembers the member
     start(away)  # its state file has the lost member as alive
@@ -218,7 +220,7 @@ def test_leave_succeeds_only_once_a_custom_hosts_file_is_clean(make_lab: Callabl
     refused = node.wesher("leave", check=False)
     assert refused.returncode == 1
     assert f"cannot remove the nodes' names from {path}" in refused.stderr
-    assert closed_addresses(node) == 1
+    assert closed_addresses(node) == 2  # the other node's and its own
 
     node.run("umount", path)
     node.wesher("leave")

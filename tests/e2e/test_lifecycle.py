@@ -23,6 +23,7 @@ from tests.e2e.mesh import (
     complaints,
     has_nothing_left,
     has_only_a_bare_link,
+    held_names,
     join_up,
     managed_names,
     overlay_addresses,
@@ -170,8 +171,7 @@ def test_a_separate_helper_never_takes_over_an_existing_interface(make_lab: Call
 
 @pytest.mark.guards("C-74")
 def test_the_tunnel_of_a_failed_member_is_retained_for_the_given_time(make_lab: Callable[[int], Lab]) -> None:
-    """`status` shows the failure at once. Peer, route and hosts line stay for --retain-failed. With 0, they disappear
-    at once."""
+    """`status` shows the failure at once. Peer and route stay for --retain-failed. With 0, they go at once."""
     patient, hasty, victim = nodes = make_lab(3).nodes
     retained = int(bound(5))
     start(patient, "--retain-failed", str(retained))
@@ -184,12 +184,12 @@ def test_the_tunnel_of_a_failed_member_is_retained_for_the_given_time(make_lab: 
 
     until(lambda: states(patient)[victim.name] == "failed", 20, "it counts as failed")
     until(lambda: key not in peer_keys(hasty), 3, "the node that retains nothing drops it")
-    until(lambda: address not in overlay_routes(hasty) and victim.name not in managed_names(hasty), 1, "all of it")
+    until(lambda: victim.name in held_names(hasty), 1, "and holds its name")
     assert key in peer_keys(patient)
     assert address in overlay_routes(patient)
     assert managed_names(patient)[victim.name] == address
     until(lambda: key not in peer_keys(patient), 8, f"the node that retains it for {retained} s drops it later")
-    until(lambda: address not in overlay_routes(patient) and victim.name not in managed_names(patient), 1, "all of it")
+    until(lambda: victim.name in held_names(patient), 1, "and holds its name")
     assert states(patient)[victim.name] == "failed"
 
 
@@ -291,14 +291,14 @@ def test_more_signals_do_not_disturb_a_leave(pair: tuple[Node, Running, Node], l
 
 
 def test_sigterm_to_the_agent_ends_the_whole_node_in_the_launched_layout(make_lab: Callable[[int], Lab]) -> None:
-    """No other agent can follow for this helper. So the node leaves the mesh, and everything ends."""
+    """No other agent can follow for this helper. So the node leaves the mesh, and all processes end."""
     first, second = nodes = make_lab(2).nodes
     running = start_mesh(nodes)[0]
 
     os.kill(running.agent_pid, signal.SIGTERM)
 
     assert running.wait(10) == 0
-    assert has_nothing_left(first)
+    assert has_nothing_left(first, but_held={second.name})
     until(lambda: states(second) == {first.name: "left"}, 2, "the other node knows that it has left")
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.e2e.layouts import Layout
-from tests.e2e.mesh import INTERFACE, await_mesh, managed_names, public_key, start, states, status
+from tests.e2e.mesh import INTERFACE, await_mesh, held_names, managed_names, public_key, start, states, status
 from tests.e2e.split import Split, start_agent
 from tests.lab import Cloud, Lab, Node, bound, make_public, until
 
@@ -123,7 +123,7 @@ def test_wesher_does_not_overwrite_an_endpoint_that_wireguard_has_learned(
     until(lambda: late.name in managed_names(watcher), 10, "a node joins")
     assert_kept()
     third.signal(signal.SIGTERM)
-    until(lambda: late.name not in managed_names(watcher), 15, "it leaves")
+    until(lambda: late.name in held_names(watcher), 15, "it leaves")
     assert_kept()
     key = public_key(mover)
     second.kill()

@@ -242,4 +242,4 @@ def test_a_mesh_without_an_owner_writes_no_key(node: Node, layout: Layout) -> No
     """Each start has a new one, as before."""
     layout.start(node)
     until(lambda: status(node), 10, "up")
-    assert node.run("ls", DIRECTORY).stdout.split() == ["wgoverlay.blocked"]
+    assert node.run("ls", DIRECTORY).stdout.split() == ["wgoverlay.blocked", "wgoverlay.names"]

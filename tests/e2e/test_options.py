@@ -210,7 +210,7 @@ def test_a_member_beyond_max_peers_is_refused_and_reported(lab: Lab, layout: Lay
     start(third, "--join", first.address)
 
     until(lambda: refusals(first), 10, "one is refused")
-    assert refusals(first) == {third.name: (expect_cause(Fault.PEER_TOO_MANY), expect_cause(Fault.HOSTS_NO_PEER))}
+    assert refusals(first) == {third.name: (expect_cause(Fault.PEER_TOO_MANY), "")}
     assert (peer_keys(first), set(managed_names(first))) == ({key}, {second.name})
     assert status(first)["mesh"]["size"] == 3
 

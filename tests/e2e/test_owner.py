@@ -9,7 +9,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from tests.e2e.mesh import AGENT_UID, HELPER_UID, INTERFACE, await_mesh, managed_names, peer_keys, rename, start, status
+from tests.e2e.mesh import AGENT_UID, HELPER_UID, INTERFACE, await_mesh, peer_keys, rename, start, status
 from tests.e2e.owned_mesh import (
     OWNED,
     OWNER,
@@ -100,7 +100,7 @@ def test_the_successor_of_an_evicted_node_is_a_member_at_once(make_lab: Callable
     for node in (first, second):
         assert base64.b64encode(old_key).decode() not in peer_keys(node)
         assert {peer["endpoint"] for peer in status(node)["peers"]} >= {successor.address}
-    until(lambda: not managed_names(stolen), 20, "the evicted node has no names any more")
+    until(lambda: not peer_keys(stolen), 20, "the evicted node has no tunnels any more")
 
 
 @pytest.mark.smoke

@@ -263,11 +263,9 @@ def test_only_the_agent_and_its_state_file_have_the_cluster_key(make_lab: Callab
 @pytest.mark.guards("C-75")
 @pytest.mark.parametrize("victim", ["helper", "agent", "wireguard-go"])
 def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[[int], Lab], victim: str) -> None:
-    """After SIGKILL, a process cannot inform the others. The link is gone too. If the helper is alive, it removes the
-    hosts lines."""
+    """After SIGKILL, a process cannot inform the others. The link is gone too, and the names are held."""
     lab = make_lab(2)
     node = lab.nodes[0]
-    before = node.hosts()
     daemon = start_mesh(lab.nodes)[0]
     found = all_of(daemon)
 
@@ -275,12 +273,8 @@ def test_killing_one_process_ends_the_others_within_a_second(make_lab: Callable[
 
     until(lambda: all(map(is_gone, found.values())), 1, f"all end when the {victim} is killed")
     until(lambda: INTERFACE not in node.links(), 1, "the link is gone")
-    if victim == "helper":
-        assert daemon.wait(5) == -signal.SIGKILL
-    else:
-        assert daemon.wait(5) == 1
-        assert has_nothing_left(node)
-        assert before == node.hosts()
+    assert daemon.wait(5) == (-signal.SIGKILL if victim == "helper" else 1)
+    assert has_nothing_left(node, but_held={lab.nodes[1].name})
 
 
 @pytest.mark.guards("C-76")

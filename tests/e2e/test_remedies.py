@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.e2e.mesh import INTERFACE, managed_names, move, rename, start
+from tests.e2e.mesh import INTERFACE, move, rename, start, tunnelled_names
 from tests.e2e.refusals import occupy
 from tests.e2e.remedies import Machine
 from tests.lab import Lab, until
@@ -26,7 +26,7 @@ def assert_whole(*machines: Machine) -> None:
     nodes = [machine.node for machine in machines]
     for node in nodes:
         others = {other.name for other in nodes if other is not node}
-        until(lambda n=node, o=others: managed_names(n).keys() == o, 30, f"{node.name} has {len(others)} names")
+        until(lambda n=node, o=others: tunnelled_names(n) == o, 30, f"{node.name} has {len(others)} names")
         until(lambda n=node: not n.wesher("status", "--check", check=False).stdout, 30, f"{node.name} reports nothing")
 
 

@@ -17,6 +17,7 @@ from tests.e2e.mesh import (
     await_mesh,
     complaints,
     has_only_a_bare_link,
+    held_names,
     join_up,
     managed_names,
     overlay_routes,
@@ -139,7 +140,7 @@ def test_a_node_leaves_the_mesh_if_its_helper_is_stopped(pair: tuple[Split, Node
     split.signal(number)
 
     until(lambda: states(second) == {split.node.name: "left"}, 2, "the other node knows that it has left")
-    until(lambda: not peer_keys(second) and not managed_names(second), 2, "the other node has dropped its peer")
+    until(lambda: not peer_keys(second) and held_names(second), 2, "the other node has dropped its peer")
     assert (split.agent.wait(10), split.helper.wait(10)) == (0, 0)
     assert has_only_a_bare_link(split.node)
     assert clean == split.node.hosts()
@@ -180,10 +181,9 @@ def test_the_next_helper_takes_over_the_tunnels_of_a_killed_one(pair: tuple[Spli
     assert complaints(helper.stderr_text() + agent.stderr_text()) == []
 
 
-def test_a_helper_without_an_agent_removes_everything_after_the_linger_time(make_lab: Callable[[int], Lab]) -> None:
+def test_a_helper_without_an_agent_removes_the_tunnels_after_the_linger_time(make_lab: Callable[[int], Lab]) -> None:
     """The agent may never return. The next helper makes a new key."""
     first, second = make_lab(2).nodes
-    before = first.hosts()
     linger = int(bound(3))
     split = start_split(first, "--linger", str(linger))
     start(second, "--join", first.address)
@@ -193,8 +193,7 @@ def test_a_helper_without_an_agent_removes_everything_after_the_linger_time(make
     split.agent.kill()
 
     assert old == public_key(first)
-    until(lambda: has_only_a_bare_link(first), 5, f"everything is down after --linger {linger}")
-    assert before == first.hosts()
+    until(lambda: has_only_a_bare_link(first, but_held={second.name}), 5, f"it is down after --linger {linger}")
     assert 0 == split.helper.wait(5)
     assert f"no agent connected within {linger} s" in split.helper.stderr_text()
     start_helper(first)
@@ -387,9 +386,9 @@ def test_the_next_agent_gets_a_new_key_if_the_last_one_has_sent_bye(node: Node) 
     helper = start_helper(node)
     old = public_key(node)
 
-    said = node.run(*as_user(AGENT_UID), sys.executable, "-c", BY_HAND, helper_socket(), "hello", "bye").stdout
+    said = node.run(*as_user(AGENT_UID), sys.executable, "-c", BY_HAND, helper_socket(), "ping", "bye").stdout
 
-    assert said.split() == ["hello", "bye"]
+    assert said.split() == ["ping", "bye"]
     assert has_only_a_bare_link(node)
     assert 0 == helper.wait(5)
     start_helper(node)
@@ -398,16 +397,15 @@ def test_the_next_agent_gets_a_new_key_if_the_last_one_has_sent_bye(node: Node) 
     assert old != public_key(node) != "(none)"
 
 
-def test_the_helper_removes_everything_and_ends_after_a_violation(pair: tuple[Split, Node]) -> None:
-    """No honest agent sends HELLO twice."""
-    split, _ = pair
+def test_the_helper_removes_the_tunnels_and_ends_after_a_violation(pair: tuple[Split, Node]) -> None:
+    split, second = pair
     split.agent.kill()
 
-    split.node.run(*as_user(AGENT_UID), sys.executable, "-c", BY_HAND, helper_socket(), "hello", "hello", check=False)
+    split.node.run(*as_user(AGENT_UID), sys.executable, "-c", BY_HAND, helper_socket(), "nonsense", check=False)
 
     assert split.helper.wait(5) == 1
     assert "violation" in split.helper.stderr_text()
-    assert has_only_a_bare_link(split.node)
+    assert has_only_a_bare_link(split.node, but_held={second.name})
 
 
 def test_helper_and_agent_end_if_wireguard_go_ends(pair: tuple[Split, Node]) -> None:
@@ -421,7 +419,7 @@ def test_helper_and_agent_end_if_wireguard_go_ends(pair: tuple[Split, Node]) -> 
     assert split.helper.wait(5) == 1
     assert split.agent.wait(5) == 1
     assert "wireguard-go has exited; stopping the helper" in split.helper.stderr_text()
-    assert not managed_names(split.node)
+    assert held_names(split.node) == {second.name}
     assert INTERFACE not in split.node.links()
     start_split(split.node)
     await_mesh([split.node, second])

@@ -13,7 +13,7 @@ from subprocess import CompletedProcess
 import pytest
 
 from privhelper.addressing import derive
-from tests.e2e.mesh import USERS, ask, await_mesh, managed_names, peer_keys, rename, start, status
+from tests.e2e.mesh import USERS, ask, await_mesh, held_names, managed_names, peer_keys, rename, start, status
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
 from wesher.control.answers import MemberList
@@ -254,7 +254,7 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
     assert expect_cause(Fault.INSTANCE_GONE, name="web-a").is_in(db1.wesher("why", "web-a", check=False).stdout)
     until(lambda: list_states(db1) == {"db1": "alive"}, 120, "db1 has forgotten web-a")
     until(lambda: b"web-a" not in db1.read(STATE), 20, "so has its state file")
-    assert (peer_keys(db1), managed_names(db1)) == (set(), {})
+    assert (peer_keys(db1), held_names(db1)) == (set(), {"web-a"})  # for ten minutes
 
     mesh.start(second)  # without the token, and without --join
     await_mesh([db1, second])
