@@ -77,3 +77,13 @@ def add_routes(*nodes: Node) -> None:
     """Add a route to the network of the silent members. Packets go to the lab's Ethernet, where no machine answers."""
     for node in nodes:
         node.inside.ip("route add 192.168.80.0/20 dev eth0")
+
+
+def add_gateway(*nodes: Node) -> None:
+    """Like `add_routes`, but without ARP. Hundreds of packets that wait for it would fill wireguard-go's send buffer,
+    and it would then block for many seconds at a time."""
+    for node in nodes:
+        node.inside.ip(
+            f"neighbour add {SILENT} lladdr 02:00:00:00:50:00 dev eth0 nud permanent",
+            f"route add {SILENT}/20 via {SILENT} dev eth0 onlink",
+        )

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.mesh import has_nothing_left, managed_names, start, states, status
 from tests.interop.go import GoPeer, GoPeers
 from tests.interop.mixed_cluster import Peer, device, overlay
-from tests.interop.silent_members import add_routes, announce, make_silent_members
+from tests.interop.silent_members import add_gateway, announce, make_silent_members
 from tests.lab import Daemon, Lab, Node, until
 from wesher.mesh.new_names import MAX_DEFERRAL_S
 
@@ -37,7 +37,7 @@ def test_a_node_can_join_a_large_cluster_and_stops_at_once(make_lab: Callable[[i
     """All members are WireGuard peers and have hosts lines, although they do not answer. The daemon still answers
     commands."""
     ours, large = make_lab(2).nodes
-    add_routes(ours, large)
+    add_gateway(ours, large)
     others = make_silent_members(count - 1)
     others.append(announce(large, others))
     before = ours.hosts()
@@ -55,7 +55,7 @@ def test_a_node_can_join_a_large_cluster_and_stops_at_once(make_lab: Callable[[i
 def test_a_node_stops_at_once_while_it_joins_a_large_cluster(make_lab: Callable[[int], Lab]) -> None:
     """WireGuard gets hundreds of peers at that time."""
     ours, large = make_lab(2).nodes
-    add_routes(ours, large)
+    add_gateway(ours, large)
     announce(large, make_silent_members(499))
     before = ours.hosts()
     daemon = start(ours, "--join", large.address)
@@ -67,7 +67,7 @@ def test_a_node_stops_at_once_while_it_joins_a_large_cluster(make_lab: Callable[
 def test_a_node_stops_at_once_while_it_suspects_hundreds_of_members(make_lab: Callable[[int], Lab]) -> None:
     """A leave does not wait for members that do not answer."""
     ours, large = make_lab(2).nodes
-    add_routes(ours, large)
+    add_gateway(ours, large)
     others = make_silent_members(499)
     others.append(announce(large, others))
     before = ours.hosts()
@@ -85,7 +85,7 @@ def test_a_node_can_join_a_go_node_that_knows_more_than_128_members(
     """The answer of the Go node has the number of entries as a longer signed integer. Go can read the entry of the
     wesher node too."""
     ours, large, theirs = make_lab(3).nodes
-    add_routes(ours, large, theirs)
+    add_gateway(ours, large, theirs)
     others = make_silent_members(200)
     others.append(announce(large, others))
     go = peers.start(theirs.name, theirs.address, node=theirs, push_pull_interval=3600)
