@@ -241,9 +241,8 @@ def test_names_stay_and_are_blocked_through_a_stop_and_a_boot_with_the_service_d
         assert is_held(machine)
         machine.run_ok("systemctl", "disable", "wesher")
         machine.shut_down()
-        disk = machine.layer()
 
-    with factory.machine(releases, disk) as machine:
+    with factory.machine(releases, (machine.written_files, *machine.layers)) as machine:
         assert is_held(machine)
         machine.run_ok("wesher", "leave")
         assert not is_held(machine)
