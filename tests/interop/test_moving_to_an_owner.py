@@ -85,6 +85,7 @@ def test_a_mesh_with_a_go_node_gets_an_owner_and_loses_no_packet(
         until(lambda n=node: not check(n), 10, f"{node.name} has no problem")
     assert [streams.pop((node.name, go.name)).losses() for node in ours] == [set()] * 3
 
+    peers.allow(r"Push/Pull with \w+ failed: .*(timeout|no route to host)")
     go.link_down()
     until(lambda: all(states(node)[go.name] == "failed" for node in ours), 30, "the Go node is gone")
     first.wesher("forget", go.name)
