@@ -137,7 +137,7 @@ def test_a_revocation_counts_although_the_disk_is_full_and_survives_a_kill(make_
     first, evicted = make_lab(2).nodes
     for directory, uid in ((STATE_DIR, AGENT_UID), (KEY_DIR, HELPER_UID)):
         first.run("mkdir", directory)
-        first.run("mount", "-t", "tmpfs", "-o", f"size=16k,mode=0700,uid={uid},gid={uid}", "tmpfs", directory)
+        first.run("mount", "-t", "tmpfs", "-o", f"size=32k,mode=0700,uid={uid},gid={uid}", "tmpfs", directory)
     daemon, other = start_signed([first, evicted])
     key, thief = key_of(evicted), Thief(evicted, [first])
     for directory in (STATE_DIR, KEY_DIR):
