@@ -140,7 +140,7 @@ class HostsFile:
         old = self._read()
         fixed = 0 if at_exit else max((line.end() for line in _OPERATORS_LINE.finditer(old)), default=0)
         first = self._disabled_line.search(old, fixed)
-        if first is None:
+        if first is None or os.fstat(self._fd).st_size != len(old):  # `echo >>` takes no lock
             return
         start, end = first.start(), len(old)
         moving = self._disabled_line.sub(b"", old[start:])

@@ -210,6 +210,22 @@ def test_lines_that_the_operator_appends_meanwhile_stay_to_the_byte(
         assert path.read_bytes() in (expected, ended(expected))
 
 
+def test_a_line_that_is_appended_while_wesher_scans_the_file_stays() -> None:
+    """An agent that keeps changing the names has the helper scanning for much of the time."""
+    printer, pattern = b"192.0.2.9 printer\n", hosts._OPERATORS_LINE
+    with hosts_file(b"".join(LINES)) as (path, file):
+
+        def scan(content: bytes) -> Iterator[object]:
+            with path.open("ab") as edited:
+                edited.write(printer)
+            return pattern.finditer(content)
+
+        with mock.patch.object(hosts, "_OPERATORS_LINE", mock.Mock(finditer=scan)):
+            file.write(dict([B, C]))
+        clear(file)
+        assert path.read_bytes() == printer
+
+
 @pytest.mark.parametrize("how", ["another set", "clear"])
 def test_a_line_that_the_operator_appends_while_others_move_is_kept(how: str) -> None:
     """The file has a copy of these lines at its end then, which is cut off. The operator's program takes no lock."""
