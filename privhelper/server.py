@@ -132,6 +132,8 @@ class Server:
             return
         self.manager.send("STATUS=serving the agent")
         self._attach_agent(agent)
+        if self._is_hosts_file_replaced:  # an agent could be away during every check
+            self._handle_replaced_hosts_file()
 
     def _attach_agent(self, agent: socket.socket) -> None:
         agent.setblocking(False)

@@ -124,6 +124,18 @@ def test_another_hosts_file_is_left_to_the_next_helper(
         assert serving.is_running()
 
 
+def test_an_agent_cannot_postpone_the_next_helper_by_being_away_during_checks(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "CHECK_INTERVAL_S", 0.0)
+    helper = Helper()
+    helper.hosts.replaced = True
+    serving = start(300.0, has_successor=True, helper=helper)
+    serving.connect().disconnect()
+    assert 0 == serving.wait_for_end()
+    assert serving.server.lifetime.hands_over
+
+
 def test_tunnels_of_the_last_helper_end_if_no_agent_comes(start: Start) -> None:
     """Without such tunnels, a helper waits for its first agent as long as necessary."""
     serving = start(0.3, helper=Helper().configured(A).restarted())
