@@ -12,7 +12,8 @@ LONGEST_PAUSE_S: Final = 60.0
 a pause, so that a tunnel goes at once if a new network covers its address, but they repair nothing."""
 
 REST_FACTOR: Final = 10
-"""A check is followed by a rest of ten times its duration, because a router's table may be long and change often."""
+"""A check is followed by a rest of ten times its duration, up to LONGEST_PAUSE_S, because a router's table may be long
+and change often."""
 
 
 @dataclass(slots=True)
@@ -40,7 +41,7 @@ class Schedule:
             elif ended - self._found_at > 2 * LONGEST_PAUSE_S:  # not sooner: the other program may be slower than us
                 self._pause_s = FIRST_PAUSE_S
             self._repair_from = ended + self._pause_s
-        self._rest_until = ended + REST_FACTOR * (ended - began)
+        self._rest_until = ended + min(REST_FACTOR * (ended - began), LONGEST_PAUSE_S)
         # After a repair, look again when the pause is over, to see whether the repair has lasted.
         due_at = self._repair_from if has_found or was_paused else ended + CHECK_INTERVAL_S
         self.check_at = max(due_at, self._rest_until)

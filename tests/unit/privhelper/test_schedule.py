@@ -73,3 +73,10 @@ def test_a_slow_check_is_followed_by_a_rest_of_ten_times_its_duration(has_found:
     schedule.on_checked(100.0, 104.0, has_found=has_found)
     schedule.on_change(104.0)
     assert schedule.check_at == 144.0
+
+
+def test_no_check_is_slow_enough_to_put_off_the_next_for_more_than_a_minute() -> None:
+    """An agent can make checks slow, by having thousands of addresses blocked."""
+    schedule = Schedule()
+    schedule.on_checked(100.0, 130.0, has_found=False)
+    assert schedule.check_at == 190.0
