@@ -358,6 +358,7 @@ class Mesh:
     def _expire(self) -> None:
         """Write the names, and then unblock the addresses that no longer need it."""
         if self.unconfirmed:  # their names and addresses stay until they are set again or dropped
+            self.save()
             return
         around = self.host.surroundings()
         # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.

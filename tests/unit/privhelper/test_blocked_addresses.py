@@ -208,3 +208,10 @@ def test_a_route_of_the_operator_is_no_blocking_route() -> None:
     """This also holds for an unreachable route with another metric."""
     assert 0 == mark_in("10.1.2.3")
     assert 0 == mark_in("10.1.2.3", threshold=0x12345678)
+
+
+def test_a_new_address_is_recorded_while_an_inherited_peer_is_still_unconfirmed() -> None:
+    helper = Helper().configured(A).restarted().addressed()
+    helper.set(B)
+    helper.check()
+    assert B.overlay_addr in helper.rebooted().link.blocked
