@@ -71,7 +71,7 @@ def install(package: bool, take_over: bool, no_hints: bool) -> None:
 
 @service.command()
 def remove() -> None:
-    """Stop everything, because dpkg or rpm is about to delete the files."""
+    """Stop everything before dpkg or rpm deletes the files."""
     from wesher.installer.uninstall import shut_down  # noqa: PLC0415
     from wesher.owner.reminders import remind_of_installed_approvals  # noqa: PLC0415
 
