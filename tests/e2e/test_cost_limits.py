@@ -56,13 +56,14 @@ def test_a_process_imports_only_what_it_needs(imports: str, most: int, never: se
 @pytest.mark.parametrize(("size", "most"), [(1, 900), (3, 2400)])
 def test_an_idle_agent_makes_few_system_calls(make_lab: Callable[[int], Lab], size: int, most: int) -> None:
     """The limits are per minute. A lone node, which only checks its address, makes 700 to 820 calls, and one of three
-    about 2,000."""
+    about 2,000. That is an average, because chance decides which node the others sync with."""
     nodes = make_lab(size).nodes
-    daemon = start_mesh(nodes)[-1] if size > 1 else start(nodes[0])
+    daemons = start_mesh(nodes) if size > 1 else [start(nodes[0])]
     until(lambda: status(nodes[-1]), 15, "the node is up")
     time.sleep(10)  # after a change, members have news for each other
 
-    calls = count_system_calls(daemon.agent_pid, lambda: time.sleep(IDLE_S)) * 60 / IDLE_S
+    agents = [daemon.agent_pid for daemon in daemons]
+    calls = count_system_calls(agents, lambda: time.sleep(IDLE_S)) / size * 60 / IDLE_S
     assert 0 < calls <= most
 
 
@@ -73,13 +74,13 @@ def test_a_new_peer_costs_three_netlink_requests_and_shares_one_to_wireguard_go(
         helper = machine.ensure_helper("--overlay-net", "10.64.0.0/10", "--max-peers", "1000")
         wanted = members(1000, "many", "10.64.0.0/10")
         with closing(machine.connect(At.ADDRESSED)) as agent:
-            requests = count_system_calls(helper.pid, lambda: agent.set(wanted), trace="sendto")
+            requests = count_system_calls([helper.pid], lambda: agent.set(wanted), trace="sendto")
             assert 0 < requests <= 3.2 * len(wanted)
             agent.set([])
 
 
-def count_system_calls(pid: int, act: Callable[[], object], trace: str = "all") -> int:
-    """Return the number of system calls that a process makes during a function. `trace` can be the name of one."""
+def count_system_calls(pids: list[int], act: Callable[[], object], trace: str = "all") -> int:
+    """Return the number of system calls that processes make during a function. `trace` can be the name of one."""
     tracer = subprocess.Popen(
         [
             "strace",
@@ -87,12 +88,13 @@ def count_system_calls(pid: int, act: Callable[[], object], trace: str = "all") 
             "--summary-only",
             "--summary-columns=calls,name",
             f"--trace={trace}",
-            f"--attach={pid}",
+            *(f"--attach={pid}" for pid in pids),
         ],
         stderr=subprocess.PIPE,
         text=True,
     )
-    until(lambda: f"TracerPid:\t{tracer.pid}\n" in Path(f"/proc/{pid}/status").read_text(), 10, "strace is attached")
+    for status_file in (Path(f"/proc/{pid}/status") for pid in pids):
+        until(lambda f=status_file: f"TracerPid:\t{tracer.pid}\n" in f.read_text(), 10, "strace is attached")
     act()
     tracer.terminate()
     _, summary = tracer.communicate(timeout=30)
