@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from tempfile import TemporaryFile
 
 import pytest
 
@@ -68,34 +69,30 @@ def test_an_idle_agent_makes_few_system_calls(make_lab: Callable[[int], Lab], si
 
 
 @pytest.mark.root
-def test_a_new_peer_costs_three_netlink_requests_and_shares_one_to_wireguard_go() -> None:
-    """The three look up the route to its endpoint, block its address, and route it into the tunnel."""
+def test_wireguard_go_gets_many_peers_with_each_request() -> None:
     with HelperMachine() as machine:
         helper = machine.ensure_helper("--overlay-net", "10.64.0.0/10", "--max-peers", "1000")
         wanted = members(1000, "many", "10.64.0.0/10")
         with closing(machine.connect(At.ADDRESSED)) as agent:
-            requests = count_system_calls([helper.pid], lambda: agent.set(wanted), trace="sendto")
-            assert 0 < requests <= 3.2 * len(wanted)
+            assert 0 < trace([helper.pid], lambda: agent.set(wanted), "--trace=sendto").count('"set=1') <= 20
             agent.set([])
 
 
-def count_system_calls(pids: list[int], act: Callable[[], object], trace: str = "all") -> int:
-    """Return the number of system calls that processes make during a function. `trace` can be the name of one."""
-    tracer = subprocess.Popen(
-        [
-            "strace",
-            "--follow-forks",
-            "--summary-only",
-            "--summary-columns=calls,name",
-            f"--trace={trace}",
-            *(f"--attach={pid}" for pid in pids),
-        ],
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    for status_file in (Path(f"/proc/{pid}/status") for pid in pids):
-        until(lambda f=status_file: f"TracerPid:\t{tracer.pid}\n" in f.read_text(), 10, "strace is attached")
-    act()
-    tracer.terminate()
-    _, summary = tracer.communicate(timeout=30)
+def count_system_calls(pids: list[int], act: Callable[[], object]) -> int:
+    """Return the number of system calls that processes make during a function."""
+    summary = trace(pids, act, "--summary-only", "--summary-columns=calls,name")
     return next(int(line.split()[0]) for line in summary.splitlines() if line.endswith(" total"))
+
+
+def trace(pids: list[int], act: Callable[[], object], *options: str) -> str:
+    """Return what strace reports about processes during a function."""
+    with TemporaryFile("w+") as report:
+        attach = [f"--attach={pid}" for pid in pids]
+        tracer = subprocess.Popen(["strace", "--follow-forks", *options, *attach], stderr=report)
+        for status_file in (Path(f"/proc/{pid}/status") for pid in pids):
+            until(lambda f=status_file: f"TracerPid:\t{tracer.pid}\n" in f.read_text(), 10, "strace is attached")
+        act()
+        tracer.terminate()
+        tracer.wait(30)
+        report.seek(0)
+        return report.read()
