@@ -11,7 +11,7 @@ instance runs on the host. The other bytes are the file. Promises:
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import ip_address
 from pathlib import Path
 from tempfile import NamedTemporaryFile, _TemporaryFileWrapper
 from typing import Final
@@ -19,7 +19,7 @@ from typing import Final
 from privhelper.hosts import OLD_BANNER, HostsFile, make_banner
 
 INTERFACE: Final = "wgoverlay"
-LINES: Final = {IPv4Address("10.1.2.3"): "node-b", IPv6Address("fd00::1"): "node-c.mesh.example"}
+LINES: Final = {ip_address("10.1.2.3"): "node-b", ip_address("fd00::1"): "node-c.mesh.example"}
 OURS: Final = (
     b"10.1.2.3\tnode-b\t# ! managed automatically by wesher interface wgoverlay\n",
     b"fd00::1\tnode-c.mesh.example\t# ! managed automatically by wesher interface wgoverlay\n",
