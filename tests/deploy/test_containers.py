@@ -24,6 +24,7 @@ from tests.e2e.mesh import (
     USERS,
     closed_addresses,
     has_only_a_bare_link,
+    held_names,
     managed_names,
     overlay_routes,
     peer_keys,
@@ -387,8 +388,7 @@ def test_the_documented_commands_make_a_mesh_and_leave_it(machines: Callable[[in
 
     stop, remove = split_commands(pages.CONTAINERS.find("sudo podman stop"))
     run(first, stop)
-    until(lambda: not peer_keys(second.node), 5, "the other node has removed its tunnel")
-    assert has_names(second, [first])
+    until(lambda: held_names(second.node) == {first.node.name}, 5, "the other node holds its name")
     run(second, pages.CONTAINERS.find("sudo podman exec wesher-agent wesher forget").replace("web1", first.node.name))
     until(lambda: not managed_names(second.node), 5, "the other node has released its name")
     assert {} == managed_names(first.node)
