@@ -7,7 +7,7 @@ import struct
 
 import pytest
 
-from privhelper.protocol import LAYOUTS, VERSION, Event, Op
+from privhelper.protocol import LAYOUTS, MAX_PEER_RECORDS, VERSION, Event, Op
 from tests.hostile.attack_case import Answered, Case, Ending, run_case, table
 from tests.hostile.helper_log_lines import Violation
 from tests.hostile.helper_machine import OWNED, HelperMachine
@@ -39,7 +39,7 @@ def wait_for_second_reply(agent: HostileAgent) -> Reply:
     *(Case(f"{op.name} with one more byte", make_zeros(op, 1), V.LENGTH) for op in Op),
     Case("SET_ADDR without its record", make_zeros(Op.SET_ADDR, -1), V.LENGTH),
     Case("a peer without its last byte", SET_GAMMA[:-1], V.LENGTH),
-    Case("two peers", SET_GAMMA + encode_request(Op.SET_PEER, DELTA)[2:], V.LENGTH),
+    Case("one peer too many", encode_request(Op.SET_PEER, GAMMA, *[DELTA] * MAX_PEER_RECORDS), V.LENGTH),
     Case("the longest packet of a socket", SET_GAMMA + bytes(LARGEST_BYTES), V.LENGTH),
     Case("WRITE_HOSTS with a path", encode_request(Op.WRITE_HOSTS) + b"/etc/shadow", V.LENGTH),
     Case("SET_ADDR with an address", bytes([VERSION, Op.SET_ADDR, 10, 77, 0, 9]), V.LENGTH),

@@ -46,7 +46,7 @@ CASES = (
     *rows(test_descriptors.test_the_helper_keeps_no_descriptor_that_comes_with_a_message, "253 of /dev/null"),
     *nightly(test_message_header.test_a_message_must_have_its_exact_length, "the longest packet of a socket"),
     *nightly(test_message_header.test_a_message_must_have_its_exact_length, "the empty packet ends the connection"),
-    *nightly(test_message_header.test_a_message_must_have_its_exact_length, "two peers"),
+    *nightly(test_message_header.test_a_message_must_have_its_exact_length, "one peer too many"),
     *nightly(
         test_disconnects.test_each_end_of_a_connection_has_the_right_effect,
         "close when configured",
