@@ -101,8 +101,7 @@ class Mesh:
         """Give this node the overlay address for `attempt`, in place of any peer that has it or uses it as an endpoint.
         Raises OSError (EADDRNOTAVAIL) if this host can't use it."""
         address = rules.own_address(self.pinned, attempt)
-        # Taking an approved node's address would release its name, which the agent must not be able to do.
-        is_reserved = self.pinned.address is None and self.names.is_approved(address)
+        is_reserved = self.pinned.address is None and self.names.is_reserved(address)
         if is_reserved or address not in rules.possible_addresses(self.pinned, self.host.surroundings()):
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
         self._block(address)
@@ -253,6 +252,8 @@ class Mesh:
             return verdict
         if rules.is_local_address(self.host.surroundings(), address, is_blocked=address in self.blocked):
             return PeerVerdict.LOCAL_NETWORK
+        if self.names.is_reserved(address) and not rules.needs_certificate(self.pinned, peer.name):
+            return PeerVerdict.ADDRESS_RESERVED
         if not rules.may_use_endpoint(peer, self.peers.by_address.get(endpoint)):
             return PeerVerdict.ENDPOINT_OVERLAY
         if peer.relay_port or endpoint == LEARNED:

@@ -5,7 +5,7 @@ and talk to whatever it answers, unencrypted. So a name is *held* after its node
     - it has been without a tunnel for as long as HELD_FOR_S says
     - more than --max-peers names are held; approved nodes stay first, and then the most recent
     - root releases it, by erasing its line in the record
-    - another node takes its name or its address, or the address is unblocked
+    - another node takes its name or its address (but see `is_reserved`), or the address is unblocked
     - the agent reports the node as forgotten, which counts only in a mesh without an owner (`Mesh.drop_peer`)
 """
 
@@ -62,8 +62,13 @@ class Names:
                 address, name, admission, key, *token_key = line.split()
                 self._add(ip_address(address), name, Admission(admission), *map(bytes.fromhex, (key, *token_key)))
 
-    def is_approved(self, address: Address) -> bool:
-        return address in self.entries and self.entries[address].admission is Admission.APPROVED
+    def is_reserved(self, address: Address) -> bool:
+        """Return whether only a node with a certificate may take `address`, because the name that would lose it has
+        one too. Otherwise the agent could release that name by itself."""
+        entry = self.entries.get(address)
+        if entry is None or entry.admission is Admission.UNSIGNED:
+            return False
+        return rules.needs_certificate(self._pinned, entry.name)
 
     def vacate(self, address: Address, *, except_for: str = "") -> None:
         """Make sure that no name but `except_for` points to `address`, before a node gets it. The file changes at once,
@@ -77,14 +82,19 @@ class Names:
     def claim(self, peer: Peer) -> None:
         """Give an accepted peer its name. Only a name that is new can be deferred, or that would release a held one."""
         holder = self._address_of.get(rules.add_suffix(self._pinned, peer.name).lower())
-        is_new = holder is None or self.entries[holder].name != peer.name
-        if self.hosts is None or (peer.is_name_deferred and is_new):
+        former = None if holder is None else self.entries[holder]
+        if self.hosts is None or (peer.is_name_deferred and (former is None or former.name != peer.name)):
             return
-        if rules.needs_certificate(self._pinned, peer.name):
-            admission = Admission.APPROVED if rules.is_approved(self._pinned, peer) else Admission.TOKEN
-            self._add(peer.overlay_addr, peer.name, admission, *list_revocable_keys(peer.public_key, peer.certificate))
-        else:  # nothing has checked what its certificate says about a token
-            self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
+        keys: Collection[bytes] = list_revocable_keys(peer.public_key, peer.certificate)
+        if not rules.needs_certificate(self._pinned, peer.name):
+            admission, keys = Admission.UNSIGNED, [peer.public_key]  # nothing has checked what it says about a token
+        elif rules.is_approved(self._pinned, peer):
+            admission = Admission.APPROVED
+        elif former is not None and former.admission is Admission.APPROVED:  # the agent may replay an old certificate
+            admission, keys = Admission.APPROVED, former.keys if former.keys[0] == peer.public_key else keys
+        else:
+            admission = Admission.TOKEN
+        self._add(peer.overlay_addr, peer.name, admission, *keys)
 
     def release(self, *addresses: Address) -> None:
         for address in self.entries.keys() & addresses:

@@ -34,6 +34,7 @@ class PeerVerdict(IntEnum):
     ENDPOINT_TUNNELLED = 11  # the route to its endpoint goes through the mesh's own interface
     NOT_SIGNED = 12  # no owner has approved it
     REVOKED = 13  # an owner has revoked its key, or the token that admitted it
+    ADDRESS_RESERVED = 14  # it has no certificate, and the name of a node that has one points to its overlay address
 
 
 class HostsVerdict(IntEnum):

@@ -282,6 +282,8 @@ class Fault(Enum):
         "if you trust that node, have the owner run: wesher-owner HOST approve")
     PEER_REVOKED = ("an owner has revoked its key",
         "to readmit that node, run `sudo wesher status` on it to see how to get a new key")
+    PEER_ADDRESS_RESERVED = ("it is unsigned, and the name of a node with a certificate points to its overlay address",
+        "if that other node is gone for good, run `sudo wesher release` on this host to see how to release its name")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
         "to readmit that node, get a new token from the owner and run this on the node: sudo wesher join")
     IN_ACCEPTED_NETWORK = ("overlay address is within a subnet listed in --accept-routes",

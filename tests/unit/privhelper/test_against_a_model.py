@@ -308,9 +308,8 @@ class Promises(RuleBasedStateMachine):
 
     @rule(attempt=st.integers(0, 1))
     def set_address(self, attempt: int) -> None:
-        """This is a way to take a name's address, but not an approved node's."""
-        is_approved = bool(self.pinned.owners)
-        self._excuse_names(lambda c: c.peer.overlay_addr == OWN_ADDRESSES[attempt] and (c.has_token or not is_approved))
+        """This is a way to take a name's address, but only without an owner."""
+        self._excuse_names(lambda claim: claim.peer.overlay_addr == OWN_ADDRESSES[attempt] and not self.pinned.owners)
         with self._act():
             assert self.helper.send(Op.SET_ADDR, attempt) == OWN_ADDRESSES[attempt].packed == self.link.address.packed
 

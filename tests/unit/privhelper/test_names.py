@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
+from itertools import count
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from privhelper.addressing import derive
 from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, NAME, Op, Peer, Topic, Violation
 from privhelper.rules import HostsVerdict, PeerVerdict, Surroundings
+from tests.lab.owner import Owner
 from tests.unit.privhelper.helper_with_fakes import (
     DAY_S,
     NET,
@@ -32,6 +34,7 @@ from tests.unit.privhelper.helper_with_fakes import (
     signed,
 )
 
+SMALL_NET = ip_network("10.9.9.0/24")
 STATIC = replace(PINNED, static_addresses=True)
 OWNED_STATIC = replace(OWNED, static_addresses=True)
 
@@ -313,15 +316,56 @@ def test_with_an_owner_the_agent_cannot_release_a_name(attack: str, node: Peer, 
     assert helper.rebooted().lines >= lines_of(A)
 
 
-@pytest.mark.parametrize("restarts", [False, True])
-def test_the_agent_cannot_release_an_approved_name_by_taking_its_address_for_this_node(restarts: bool) -> None:
-    node = signed(replace(A, overlay_addr=derive(NET, b"self", 1)))
-    helper = holding(OWNED_STATIC, node)
-    if restarts:
-        helper.rebooted()
+def find_node_at_own_address(attempt: int) -> Peer:
+    """Return a node whose name yields the same address in SMALL_NET as this node's `attempt`."""
+    address = derive(SMALL_NET, b"self", attempt)
+    names = (f"node-{number}" for number in count())
+    name = next(name for name in names if derive(SMALL_NET, name.encode(), 0) == address)
+    return replace(A, name=name, overlay_addr=address)
+
+
+@pytest.mark.parametrize("token", [None, Owner(b"t" * 32, SMALL_NET)], ids=["approved", "token"])
+@pytest.mark.parametrize("state", ["live", "held", "held since the last boot"])
+def test_the_agent_cannot_release_a_name_by_giving_its_address_away(token: Owner | None, state: str) -> None:
+    """Neither this node nor an `unsigned` one needs a signature, so they get the address only once it is free."""
+    owner = Owner(net=SMALL_NET)
+    pinned = replace(PINNED, overlay_net=SMALL_NET, owners=(owner.public_key,), unsigned=(B.name,))
+    node = owner.certify(find_node_at_own_address(1), token, "node-")
+    invented = replace(B, overlay_addr=node.overlay_addr)
+    helper = Helper(replace(pinned, static_addresses=True)).configured(node)
+    if state != "live":
+        helper.drop(node)
+    if state == "held since the last boot":
+        helper.rebooted().addressed()
     with pytest.raises(OSError, match=rf"Errno {errno.EADDRNOTAVAIL}\]"):
         helper.send(Op.SET_ADDR, 1)
+    assert helper.set(invented) is PeerVerdict.ADDRESS_RESERVED
     assert helper.configured().lines == lines_of(node)
+    helper.send(Op.REVOKE, node.public_key, owner.revoke(node.public_key).signature)
+    assert helper.configured(invented).lines == lines_of(invented)
+
+
+@pytest.mark.parametrize("was_approved", [False, True])
+def test_an_unsigned_node_keeps_its_address_when_the_list_of_them_changes(was_approved: bool) -> None:
+    """It has been renamed, or has lost its certificate."""
+    helper = holding(OWNED_STATIC, signed(A)) if was_approved else holding(replace(OWNED, unsigned=(A.name,)), A)
+    node = A if was_approved else replace(A, name="renamed")
+    assert helper.restarted(replace(OWNED_STATIC, unsigned=(node.name,))).configured(node).lines == lines_of(node)
+
+
+@pytest.mark.parametrize("former", [by_token(A), by_token(moved(A)), by_token(replace(A, public_key=B.public_key))])
+def test_replaying_a_token_certificate_does_not_shorten_the_hold_of_an_approved_name(former: Peer) -> None:
+    helper = holding(OWNED, signed(A))
+    helper.configured(former).drop(former)
+    helper.wait(3 * DAY_S)
+    assert helper.rebooted().lines == lines_of(former)
+
+
+def test_revoking_its_former_token_does_not_release_the_name_of_an_approved_node() -> None:
+    helper = holding(OWNED, signed(A)).configured(by_token(A))
+    helper.revoke(TOKEN.public_key)
+    assert helper.has()
+    assert helper.lines == lines_of(A)
 
 
 def test_a_deferred_name_does_not_displace_a_held_one_in_another_case() -> None:

@@ -236,18 +236,18 @@ def test_the_numbers_of_the_verdicts_never_change() -> None:
     """An agent of another version has the same reasons for them. A new verdict gets the next number."""
     assert [verdict.name for verdict in PeerVerdict] == (
         "ACCEPTED OUTSIDE_NET OWN_ADDRESS NOT_DERIVED LOCAL_NETWORK ENDPOINT_CLASS ENDPOINT_LOCAL ENDPOINT_OVERLAY"
-        " OWN_KEY WEAK_KEY TOO_MANY ENDPOINT_TUNNELLED NOT_SIGNED REVOKED"
+        " OWN_KEY WEAK_KEY TOO_MANY ENDPOINT_TUNNELLED NOT_SIGNED REVOKED ADDRESS_RESERVED"
     ).split()
     assert [verdict.name for verdict in HostsVerdict] == (
         "ACCEPTED HELD NOT_A_HOST_NAME ADDRESS_LITERAL RESERVED OWN_NAME TAKEN OTHER_DOMAIN"
     ).split()
-    assert [*map(int, PeerVerdict)] == [*range(14)]
+    assert [*map(int, PeerVerdict)] == [*range(15)]
     assert [*map(int, HostsVerdict)] == [*range(8)]
 
 
 def test_every_verdict_has_a_text_for_the_user() -> None:
     """Every peer verdict also has an example above."""
-    assert set(PeerVerdict) == set(REFUSED)
+    assert set(PeerVerdict) == {*REFUSED, PeerVerdict.ADDRESS_RESERVED}  # test_names.py has that one
     kinds = (("PEER", PeerVerdict), ("HOSTS", HostsVerdict))
     assert {f"{part}_{verdict.name}" for part, kind in kinds for verdict in kind if verdict} - {"HOSTS_HELD"} <= {
         *Fault.__members__
