@@ -37,6 +37,10 @@ MAX_BLOCKED: Final = 1 << 16
 """The limit on blocked addresses, which take about 500 bytes each. An honest mesh doesn't go through that many in three
 days. Approved nodes are exempt, so that invented ones can't lock them out."""
 
+CONFIRM_BY: Final = "confirm-by "
+"""Starts the line of the record that passes `Mesh.confirm_by` on. Without it, an agent could keep an inherited peer
+forever by getting one helper after another killed."""
+
 
 @dataclass(eq=False)
 class Mesh:
@@ -70,6 +74,12 @@ class Mesh:
     _endpoints: dict[bytes, Address] = field(default_factory=dict)  # the last that we gave WireGuard, by public key
     _snapshot: bytes = field(default=b"", repr=False)
     _is_link_deleted: bool = False
+
+    def __post_init__(self) -> None:
+        for line in self.record.saved:
+            with suppress(ValueError):  # a damaged line
+                if line.startswith(CONFIRM_BY):
+                    self.confirm_by = min(self.confirm_by, float(line.removeprefix(CONFIRM_BY)))
 
     # --- the requests
 
@@ -211,7 +221,8 @@ class Mesh:
 
     def save(self) -> None:
         """Write the records for the next helper. A name must not survive a power cut that its address doesn't."""
-        self.record.save(set(map(str, self.blocked)))
+        deadline = [f"{CONFIRM_BY}{self.confirm_by}"] if self.unconfirmed else []
+        self.record.save({*map(str, self.blocked), *deadline})
         self.names.save()
 
     # --- the steps that those have in common

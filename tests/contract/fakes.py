@@ -11,12 +11,12 @@ import hashlib
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 
 from privhelper.addressing import Address, Network
 from privhelper.host_networks import OwnRoutes
 from privhelper.lifetime import TunnelsLost
-from privhelper.mesh import Mesh
+from privhelper.mesh import CONFIRM_BY, Mesh
 from privhelper.names import Names
 from privhelper.options import Pinned
 from privhelper.protocol import Peer
@@ -376,6 +376,9 @@ class FakeMachine:
         self.link = self.link or FakeLink(self.kernel)
         self.hosts = self.hosts or FakeHosts(self.kernel)
 
+    def list_recorded_addresses(self) -> set[Address]:
+        return {ip_address(line) for line in self.blocked_record if not line.startswith(CONFIRM_BY)}
+
     def start_helper(
         self,
         pinned: Pinned,
@@ -395,7 +398,7 @@ class FakeMachine:
         inherited = dict.fromkeys(device.peers) | {
             key: at for at, key in device.allowed.items() if isinstance(at, Address)
         }
-        link.blocked |= link.routes | {ip_network(line).network_address for line in self.blocked_record}
+        link.blocked |= link.routes | self.list_recorded_addresses()
         kept = self.access.sets if self.access is not None and inherited else {}
         sets = {rule.pattern: kept.get(rule.pattern, set()) for rule in pinned.allow}
         self.access = FakeAccess(self.kernel, sets) if sets else None

@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
-from ipaddress import IPv4Network, ip_address
+from ipaddress import IPv4Network
 from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
@@ -243,7 +243,7 @@ class Machine:
         """Lose all that isn't on disk. The next boot blocks the recorded addresses before any program runs."""
         system = self.system
         system.device, system.access = self._make_device(system.kernel), None
-        system.link = NotifyingLink(system.kernel, blocked=set(map(ip_address, system.blocked_record)))
+        system.link = NotifyingLink(system.kernel, blocked=system.list_recorded_addresses())
 
     def move(self, at: Endpoint) -> None:
         """Use another address from the next start on."""

@@ -282,6 +282,25 @@ def test_a_peer_of_the_former_owner_is_removed_whatever_the_agent_does(agent: st
     assert helper.has(*[B] * (agent == "busy"))
 
 
+def test_getting_the_helper_killed_does_not_prolong_the_stay_of_an_inherited_peer() -> None:
+    """An agent can freeze the helper until its watchdog ends it."""
+    helper = Helper(OWNED).configured(signed(A)).restarted(replace(OWNED, owners=(Owner(b"\7" * 32).public_key,)))
+    for _ in range(11):
+        assert helper.has(A)
+        helper.now += 30.0
+        helper.start(helper.pinned)
+        helper.check()
+    assert helper.has()
+
+
+def test_peers_that_were_set_again_get_the_full_time_from_the_next_helper() -> None:
+    helper = Helper().configured(A).restarted().configured(A)
+    helper.now += LINGER_S
+    helper.start(PINNED)
+    helper.wait(LINGER_S)
+    assert helper.has(A)
+
+
 def test_an_inherited_peer_outside_the_overlay_net_is_removed_too() -> None:
     helper = Helper()
     helper.device.peers[A.public_key] = A.endpoint

@@ -113,7 +113,7 @@ def _read_recorded_addresses(path: str) -> Collection[Address]:
 def _parse_addresses(fd: int) -> list[Address]:
     addresses = []
     for line in Record(fd, BLOCKED_LINE_BYTES).saved:
-        with suppress(ValueError):  # a damaged line
+        with suppress(ValueError):  # a damaged line, or the helper's deadline for inherited peers
             addresses.append(ip_address(line.split()[0]))  # 1.0.0rc1 wrote a second word for some
     return addresses
 
