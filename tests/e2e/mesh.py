@@ -133,7 +133,7 @@ def ask(node: Node, kind: type[Answer], interface: str = INTERFACE) -> dict[str,
     """
     path = control.Daemon(f"{node.inside.root}/run/wesher", interface).socket_path
     try:
-        answer = to_json(get(path, kind))
+        answer = to_json(get(path, kind, bound(10)))
     except UserError as error:
         raise AssertionError(f"{node.name}: {error}") from None
     assert isinstance(answer, dict)

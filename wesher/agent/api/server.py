@@ -23,10 +23,11 @@ from wesher.faults import CommandRefused, Fault
 from wesher.host.addresses import find_source_address
 
 _REQUEST_TIMEOUT_S: Final = 5.0
-"""Keeps a client from holding a connection open."""
+"""How long a client may take to send its request, and again to read the answer."""
 
-_COMMAND_TIMEOUT_S: Final = 60.0
-"""Leaving takes longest: 5 s to announce it, and then the removal of thousands of peers."""
+_HANDLER_TIMEOUT_S: Final = 60.0
+"""Leaving takes longest: 5 s to announce it, and then the removal of thousands of peers. Even a query may have to
+wait for the helper, and on an overloaded host it is for the client to decide when to give up."""
 
 _FINAL_ANSWER_TIMEOUT_S: Final = 0.5
 """How long an exiting agent waits for its last answer to be sent. The helper gives it only 1 s."""
@@ -140,20 +141,17 @@ class ControlServer:
     async def _handle_request(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: asyncio.Timeout
     ) -> None:
-        """Read a request, run it and send the answer. A command extends the `deadline`, and a stream lifts it."""
+        """Read a request, run it and send the answer. Each step gets its own `deadline`, but a stream has none."""
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=16384)
         request = await _read_request_head(connection, reader)
         if request is None:
             return
         path = request.target.decode("ascii", "replace").partition("?")[0]
-        if request.method == b"POST" and path in self._commands:
-            arguments = await _read_arguments(connection, reader)
-            self._waiting.pop(writer, None)
-            deadline.reschedule(asyncio.get_running_loop().time() + _COMMAND_TIMEOUT_S)
-            status, answer = await self._run_command(path, arguments)
-        else:
-            self._waiting.pop(writer, None)
-            status, answer = await self._handle_query(request, path)
+        is_command = request.method == b"POST" and path in self._commands
+        arguments = await _read_arguments(connection, reader) if is_command else None
+        self._waiting.pop(writer, None)
+        deadline.reschedule(asyncio.get_running_loop().time() + _HANDLER_TIMEOUT_S)
+        status, answer = await (self._run_command(path, arguments) if is_command else self._handle_query(request, path))
         if isinstance(answer, Iterator):
             if self._open_streams < MAX_STREAMS:
                 deadline.reschedule(None)
@@ -166,6 +164,7 @@ class ControlServer:
         for event in (h11.Response(status_code=status, headers=headers), h11.Data(data=data), h11.EndOfMessage()):
             writer.write(connection.send(event) or b"")
         self._waiting[writer] = None
+        deadline.reschedule(asyncio.get_running_loop().time() + _REQUEST_TIMEOUT_S)
         await writer.drain()
 
     async def _send_stream(

@@ -191,9 +191,24 @@ def test_a_client_that_disconnects_does_not_block_the_server(tmp_path, sent):
     serve(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("sent", [request(path="/busy"), request("POST", "/command")], ids=["query", "command"])
+def test_a_daemon_may_take_longer_to_answer_than_a_client_to_ask(tmp_path, sent, monkeypatch):
+    """Leaving the mesh takes seconds. So does a status on an overloaded host, which is when it matters."""
+    monkeypatch.setattr(control, "_REQUEST_TIMEOUT_S", 0.5)
+
+    async def busy(*_: object) -> object:
+        await asyncio.sleep(0.6)
+        return {}
+
+    async def scenario(at: str) -> None:
+        assert (await answer(at, sent))[1] == b"{}\n"
+
+    serve(tmp_path, scenario, {"/command": busy}, busy=busy)
+
+
 def test_a_slow_handler_is_cancelled(tmp_path, monkeypatch):
     """Its client gets no answer, but does not wait forever."""
-    monkeypatch.setattr(control, "_REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(control, "_HANDLER_TIMEOUT_S", 0.05)
 
     async def slow() -> object:
         await asyncio.Event().wait()
@@ -442,28 +457,6 @@ def test_the_client_gets_the_reason_if_a_command_is_refused(tmp_path):
             await asyncio.to_thread(post, at, Done, {})
 
     serve(tmp_path, scenario, {"/command": RecordingCommand(Fault.CLOCK_NOT_SET.encode())})
-
-
-def test_a_command_may_take_longer_than_a_query(tmp_path, monkeypatch):
-    """Leaving the mesh takes seconds. A query that takes as long is cancelled."""
-    monkeypatch.setattr(control, "_REQUEST_TIMEOUT_S", 1.0)
-    may_finish = asyncio.Event()
-
-    async def slow(_: Mapping[str, Any]) -> object:
-        await may_finish.wait()
-        return {"done": True}
-
-    async def never() -> object:
-        await asyncio.Event().wait()
-        return {}
-
-    async def scenario(at: str) -> None:
-        command_answer = asyncio.create_task(answer(at, request("POST", "/command")))
-        assert await answer(at, request(path="/never")) == (b"", b"")  # this takes the whole time of a query
-        may_finish.set()
-        assert (await command_answer)[0].startswith(b"HTTP/1.1 200 ")
-
-    serve(tmp_path, scenario, {"/command": slow}, never=never)
 
 
 def test_the_agent_ends_after_the_answer_to_its_last_command(tmp_path):
