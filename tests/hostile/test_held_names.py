@@ -3,6 +3,7 @@ owner, a hostile agent can end a node's tunnel, but can't release its name."""
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
@@ -16,7 +17,8 @@ import pytest
 from privhelper.owner import PROOF
 from privhelper.protocol import VERSION, Op
 from privhelper.rules import HostsVerdict, PeerVerdict
-from tests.hostile.helper_machine import MAX_PEERS, OWNED, OWNER, HelperMachine
+from tests.e2e.mesh import HELPER_UID
+from tests.hostile.helper_machine import MAX_PEERS, OWNED, OWNER, RECORDS, HelperMachine
 from tests.hostile.hostile_agent import At, ConnectionClosed, HostileAgent
 from tests.hostile.invented_members import GAMMA, OWN_ADDRESSES, member, member_at, members
 from tests.lab.owner import Owner
@@ -112,6 +114,27 @@ def test_ending_the_helper_releases_no_name(machine: HelperMachine, agent: Hosti
     take_its_address(successor)
     successor.write()
     assert_is_held(machine)
+
+
+def test_filling_the_disk_keeps_no_name_out_of_the_record(machine: HelperMachine) -> None:
+    """The agent's state directory is usually on the same file system."""
+    directory, node = os.path.dirname(RECORDS), machine.node
+    machine.stop()
+    node.run("mount", "-t", "tmpfs", "-o", f"size=256k,mode=0700,uid={HELPER_UID}", "tmpfs", directory)
+    try:
+        machine.ensure_helper(*OWNED)
+        assert node.run("dd", "if=/dev/zero", f"of={directory}/rubbish", check=False).returncode == 1
+        with closing(machine.connect(At.ADDRESSED)) as agent:
+            agent.set([DATABASE])
+            agent.request(Op.BYE)
+        machine.helper.wait(15)
+        machine.ensure_helper(*OWNED)
+        with closing(machine.connect(At.ADDRESSED)) as agent:
+            agent.write()
+        assert_is_held(machine)
+    finally:
+        machine.stop()
+        node.run("umount", directory)
 
 
 def test_a_stop_removes_the_names_only_if_it_unblocks_their_addresses(machine: HelperMachine) -> None:

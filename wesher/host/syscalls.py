@@ -11,6 +11,7 @@ from typing import Final
 from privhelper.sandbox import LIBC, check_libc_result
 
 _MFD_CLOEXEC: Final = 1
+_FALLOC_FL_KEEP_SIZE: Final = 1
 
 # The same on all architectures. glibc has only had functions for them since 2.36.
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
@@ -22,6 +23,11 @@ def make_memfd(name: str, content: bytes = b"") -> int:
     fd = _check_fd(LIBC.memfd_create(name.encode(), _MFD_CLOEXEC))
     os.pwrite(fd, content, 0)
     return fd
+
+
+def preallocate(fd: int, length_bytes: int) -> None:
+    """Like os.posix_fallocate from offset 0, but the file keeps its size. Raises OSError."""
+    check_libc_result(LIBC.fallocate(fd, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(length_bytes)))
 
 
 def open_pidfd(pid: int) -> int:

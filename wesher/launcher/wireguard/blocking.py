@@ -16,10 +16,11 @@ from typing import Final
 from privhelper.addressing import Address, Network
 from privhelper.netlink import Netlink
 from privhelper.options import Pinned
-from privhelper.record import BLOCKED_LINE_BYTES, Record
+from privhelper.record import BLOCKED_LINE_BYTES, NAMES_LINE_BYTES, Record
 from privhelper.routes import Routes
 from wesher import messages
 from wesher.host.files import sync_directory
+from wesher.host.syscalls import preallocate
 from wesher.host.users import Credentials, act_as
 from wesher.launcher.directories import hand_over_keys
 from wesher.launcher.spawn import LaunchError
@@ -39,6 +40,7 @@ def restore_blocks_and_open_record(routing: Netlink, pinned: Pinned, key_dir: st
         with act_as(helper):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
             sync_directory(key_dir)
+            _reserve_room(fd, pinned, BLOCKED_LINE_BYTES)
         addresses = [address for address in _parse_addresses(fd) if address in pinned.overlay_net]
     except (LaunchError, OSError) as error:
         reason = f"{path}: {error.strerror}" if isinstance(error, OSError) else str(error)
@@ -56,6 +58,7 @@ def open_names_record(pinned: Pinned, key_dir: str, helper: Credentials) -> int 
         with act_as(helper):
             fd = os.open(path, os.O_RDWR | os.O_CREAT | _OPEN_FLAGS, 0o600)
             sync_directory(key_dir)
+            _reserve_room(fd, pinned, NAMES_LINE_BYTES)
     except OSError as error:
         messages.warn(f"the names of absent nodes will be forgotten at the next start: {path}: {error.strerror}")
         return None
@@ -102,6 +105,16 @@ def locate_names_record(key_dir: str, interface: str) -> str:
 
 def _locate_record(key_dir: str, interface: str) -> str:
     return f"{key_dir}/{interface}{_SUFFIX}"
+
+
+def _reserve_room(fd: int, pinned: Pinned, line_bytes: int) -> None:
+    """Keep an agent from releasing names by filling the disk, which it could do anyway in a mesh without an owner.
+    There is room for --max-peers nodes with a tunnel and as many without, but a small disk keeps most of its space."""
+    if pinned.owners:
+        with suppress(OSError):  # not every file system can do this
+            disk = os.fstatvfs(fd)
+            room_bytes = min(2 * pinned.max_peers * line_bytes, disk.f_bavail * disk.f_frsize // 8)
+            preallocate(fd, os.fstat(fd).st_size + room_bytes)
 
 
 def _read_recorded_addresses(path: str) -> Collection[Address]:
