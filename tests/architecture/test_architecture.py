@@ -62,7 +62,7 @@ SHARED = {  # the helper's modules that each part may import; the launcher may i
     "wesher.options": {"addressing", "options", "protocol", "rules"},
     "wesher.host": {"addressing", "netlink", "options", "rules", "sandbox", "wireguard"},
     "wesher.control": {"addressing"},
-    "wesher.gateway": {"addressing", "host_networks", "netlink", "rtnetlink"},
+    "wesher.gateway": {"addressing", "host_networks", "netlink", "options", "rtnetlink", "rules"},
     "wesher.agent": {"addressing", "options", "owner", "protocol", "rules", "sandbox", "service_manager"},
     "wesher.owner": {"addressing", "options", "owner", "protocol", "rules"},
     "wesher.diagnosis": {"addressing", "sandbox"},

@@ -115,7 +115,8 @@ def test_access_rules_are_set_extended_and_removed(machines: dict[str, Machine])
     run(db1, pages.PHONES.find("sudo wesher guest add phone"))
     first_rules = db1.run("sh", "-ec", pages.ACCESS_RULES.find("sudo wesher set allow='"))
     assert first_rules.status == 0, first_rules.err
-    assert "the rules don't apply to this node's guests" in first_rules.err
+    assert "no rule names the guest phone" in first_rules.err
+    assert "chain access_0" in db1.run("nft", "list", "table", "ip", "wesher").out
     assert [is_blocked(web1), is_blocked(ci), is_blocked(ci, 443)] == [False, True, True]
     run(db1, pages.ACCESS_RULES.find("sudo wesher set allow+="))
     assert [is_blocked(web1), is_blocked(ci), is_blocked(ci, 443)] == [False, True, False]

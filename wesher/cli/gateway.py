@@ -75,7 +75,7 @@ def _describe_forwarding(forwarding: Forwarding, outcome: upkeep.Outcome) -> Ite
         )
     elif forwarding.is_empty():
         yield "nothing is forwarded for other nodes or guests"
-    for interface, _, subnets in forwarding.overlays:
+    for interface, _, subnets, _ in forwarding.overlays:
         if subnets:
             yield f"nodes on {interface} may reach {', '.join(map(str, subnets))}"
     for guest in forwarding.guests:

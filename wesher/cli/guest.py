@@ -36,14 +36,16 @@ from wesher.gateway.guests import (
     read_guests,
     read_link,
     remove_guest,
+    select_rules,
 )
 from wesher.gateway.rules import WEB_PORTS
+from wesher.gateway.settings import read_forwarding
 from wesher.host.running_helper import find_helper, list_hosts_files
 from wesher.host.systemd import has_systemd
 from wesher.launcher.wireguard.link import check_port
 from wesher.messages import CommandError
-from wesher.options import parse_port, parse_subnet
-from wesher.text import escape_name, format_duration, format_table
+from wesher.options import describe_value, parse_port, parse_subnet
+from wesher.text import Name, escape_name, format_duration, format_table
 
 _T = TypeVar("_T")
 
@@ -180,12 +182,32 @@ def guest_add(
         if new.names:
             guest_link.await_name_server(link.address.ip, before, after)
     click.echo(f"{settings}{picture}")
-    click.echo("\n".join(_list_next_steps(new, link, port, has_picture=bool(picture))), err=True)
+    hints = (*_list_next_steps(new, link, port, has_picture=bool(picture)), *_describe_rights(new, networks))
+    click.echo("\n".join(hints), err=True)
     for network in unrouted:
         messages.warn(
             f"only this host's default route leads to {network}; if it is behind another node, accept that subnet "
             "route here (docs/guides/subnets.md)"
         )
+
+
+def _describe_rights(new: Guest, mesh_networks: Sequence[Network]) -> Iterator[str]:
+    """Yield what access rules mean for a new guest, on this node and on the others."""
+    overlays = read_forwarding(None, None).overlays
+    for rules in filter(None, (one.access_rules for one in overlays)):
+        if own := select_rules(new, rules):
+            yield f"On this node, {new.name} may reach what these access rules allow: {describe_value(tuple(own))}"
+        else:
+            yield qualify_commands(
+                f"None of this node's access rules names {new.name}, so it reaches no port on this node or in its "
+                f"subnets. To open one: sudo wesher set allow+={Name(new.name).argument}:PORT"
+            )
+    served = [subnet for one in overlays for subnet in one.subnets]
+    remote = [network for network in mesh_networks if network not in served]
+    if any(one.overlaps(network) for one in new.reach for network in remote):
+        rights = f"Other nodes take {new.name} for this node, so it reaches every port that they open to this node."
+        is_limited = mesh_networks[0] not in new.reach
+        yield rights if is_limited else f"{rights} To limit that, remove it and add it again with --reach ADDRESS,..."
 
 
 def _find_unrouted(reach: Sequence[Network], mesh_networks: Sequence[Network]) -> list[Network]:

@@ -17,6 +17,7 @@ from wesher.control.answers import MemberList, NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
 from wesher.gateway.exits import find_local_overlaps
+from wesher.gateway.guests import read_guests, select_rules
 from wesher.host.addresses import find_source_address
 from wesher.host.files import read_text
 from wesher.host.instance import Settings, read_variables
@@ -28,7 +29,7 @@ from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, UserError, warn
 from wesher.options import GUESTS_FILE, describe_value
-from wesher.settings.access import describe_forbidden, find_unmatched_rules
+from wesher.settings.access import describe_forbidden, describe_forbidden_guests, find_unmatched_rules
 from wesher.settings.changes import (
     SETTABLE,
     apply_changes,
@@ -124,7 +125,9 @@ def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool)
         for name in list_units(unit):  # a service carries on without its metrics, for example
             for warning in read_messages(name, "warning", began):
                 warn(f"{name} has logged a warning: {warning}")
-        if has_new_routes:  # the restart has set up forwarding, but only this shows the result and any warnings
+        # The restart has set up forwarding, but only this shows the result and any warnings. The guests would otherwise
+        # keep the previous helper's access rules until the watcher notices.
+        if has_new_routes or ("WESHER_ALLOW" in changed and os.path.exists(GUESTS_FILE)):
             click.get_current_context().invoke(gateway, routes=None, interface=None, remove=False, watch=False)
     if "WESHER_ACCEPT_ROUTES" in changed:
         _warn_of_local_subnets(options)
@@ -149,8 +152,10 @@ def _is_admitted_by_token(settings: Settings, options: StartOptions) -> bool:
 
 def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: bool) -> None:
     """Warn about guests, and rules that name no node. Unless forced, raise CommandError if a connection is cut off."""
-    if os.path.exists(GUESTS_FILE):
-        warn("the rules don't apply to this node's guests; `sudo wesher guest list` shows what they may reach")
+    guests = read_guests(read_text(GUESTS_FILE))
+    for guest in guests:
+        if not select_rules(guest, rules):
+            warn(f"no rule names the guest {guest.name}, so it reaches no port on this node or in its subnets")
     daemon = Daemon(old.get_text("runtime-dir"), old.get_text("interface"))
     try:
         overlay_addr, members = daemon.get(NodeStatus).node.overlay_addr, daemon.get(MemberList).members
@@ -161,7 +166,8 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: b
             f"cannot tell which connections these rules would cut off, so they need --force: {error}"
         ) from None
     for rule in find_unmatched_rules(rules, members):
-        warn(f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names")
+        if not any(select_rules(guest, [rule]) for guest in guests):
+            warn(f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names")
     clients = [client for client in (*list_clients(), *list_tracked_clients()) if client.address != overlay_addr]
     through_tunnels = [
         client
@@ -169,7 +175,8 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: b
         if str(client.port) != old.get_text("cluster-port") and find_source_address(client.address) == overlay_addr
     ]
     around_tunnels = [client for client in clients if client.local == overlay_addr and is_outsider(client)]
-    forbidden = ", ".join(describe_forbidden(rules, members, [*through_tunnels, *around_tunnels]))
+    of_nodes = describe_forbidden(rules, members, [*through_tunnels, *around_tunnels])
+    forbidden = ", ".join([*of_nodes, *describe_forbidden_guests(rules, guests, clients, overlay_addr)])
     if forbidden and not force:
         raise CommandError(f"these rules would cut off open connections: {forbidden}; allow them, or add --force")
     if forbidden:

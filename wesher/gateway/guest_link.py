@@ -23,13 +23,13 @@ from typing import Final, NamedTuple
 from privhelper.addressing import Address, Network
 from wesher.control.answers import InvitationData, NodeStatus
 from wesher.control.daemon import Daemon
-from wesher.gateway import upkeep
+from wesher.gateway import state, upkeep
 from wesher.gateway.exits import is_catch_all
 from wesher.gateway.guests import GUESTS_INTERFACE, GuestsLink, make_file, read_guests, read_link
 from wesher.gateway.health import judge, read_plan_exits
 from wesher.gateway.names import service as names
 from wesher.gateway.rules import NAMES_PORT
-from wesher.gateway.settings import read_forwarding, read_overlays
+from wesher.gateway.settings import adopt_running_rules, read_forwarding, read_overlays
 from wesher.host.bind_address import is_private
 from wesher.host.files import prepare_file, read_text
 from wesher.host.programs import find_own_command, run_program
@@ -200,6 +200,8 @@ def find_problems(text: str) -> Iterator[str]:
             read_link(text).address.ip, _NAMES_TIMEOUT_S
         ):
             yield "the guests' name server is not responding; run: sudo wesher gateway"
+        if (applied := state.read_plan()) is not None and adopt_running_rules(applied) != applied:
+            yield "this node's current access rules don't apply to its guests yet; run: sudo wesher gateway"
         plan = read_forwarding(None, None)
         exits = read_plan_exits(plan)
         yield from judge(replace(plan, overlays=[one._replace(subnets=()) for one in plan.overlays]), exits)[1]

@@ -19,12 +19,14 @@ leaves the rest of the text untouched.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from ipaddress import IPv4Interface, IPv6Interface, ip_interface, ip_network
 from itertools import islice
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
+from privhelper.options import AccessRule
+from privhelper.rules import matches_name
 from wesher.options import GUESTS_FILE
 
 GUESTS_INTERFACE: Final = "wesher-guests"
@@ -153,6 +155,11 @@ def make_app_settings(
         f"[Peer]\nPublicKey = {link_public_key}\nEndpoint = {endpoint}\nAllowedIPs = {_format_networks(routed)}\n"
         f"PersistentKeepalive = {_KEEPALIVE_S}\n"
     )
+
+
+def select_rules(guest: Guest, rules: Iterable[AccessRule]) -> list[AccessRule]:
+    """Return the access rules that name the guest. Root on this node has chosen its name, so nobody has to sign it."""
+    return [rule for rule in rules if matches_name([rule.pattern], guest.name)]
 
 
 def describe_reach(guest: Guest) -> str:

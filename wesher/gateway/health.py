@@ -68,7 +68,7 @@ def _find_link_fault(interface: str, subnet: Network, exits: Collection[Exit]) -
 def list_flows(plan: Forwarding, exits: Exits) -> Iterator[Flow]:
     """Yield the connections that other firewalls have to let through."""
     names = {subnet: frozenset(one.interface for one in found) for subnet, found in exits.items() if found}
-    for interface, net, subnets in plan.overlays:
+    for interface, net, subnets, _ in plan.overlays:
         yield from (Flow(interface, net, subnet, names[subnet]) for subnet in subnets if subnet in names)
     tunnels = frozenset(overlay.interface for overlay in plan.overlays)
     uplinks = read_uplinks(4) if any(guest.has_exit for guest in plan.guests) else set()

@@ -5,6 +5,8 @@
                something the guest may reach. Within the overlay net, a guest only reaches nodes, and whatever root has
                named. Also drops packets that have a node's or guest's source address but didn't come from its tunnel,
                and marks the guests' traffic, which the kernel refuses otherwise (gateway/interlock.py).
+    access_N   Applies the access rules of a mesh to the guests, by their names. `arriving` sends it all their packets
+               but DNS queries and those for the exit or for a tunnel, whose far end has rules of its own.
     naming     Redirects the guests' DNS queries to their name server.
     returning  Completes the translation of this node's public address that `arriving` has begun, see `_list_web_rules`.
     crossing   Drops what other hosts send, unless this host forwarded their packets before wesher, and drops whatever
@@ -23,7 +25,8 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address, Network
-from wesher.gateway.guests import GUESTS_INTERFACE, Guest
+from privhelper.options import AccessRule
+from wesher.gateway.guests import GUESTS_INTERFACE, Guest, select_rules
 
 TABLE: Final = "wesher"
 
@@ -72,11 +75,13 @@ _CLAMP_MSS: Final = "tcp flags & (syn | rst) == syn tcp option maxseg size set r
 
 
 class Overlay(NamedTuple):
-    """A mesh that this host belongs to: its overlay `net`, and the subnets that its nodes may reach through it."""
+    """A mesh that this host belongs to: its overlay `net`, the subnets that its nodes may reach through it, and this
+    node's access rules there."""
 
     interface: str
     net: Network
     subnets: Sequence[Network] = ()
+    access_rules: Sequence[AccessRule] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +142,9 @@ def build_table(
         returning = (f"ct original ip daddr {outer} ip daddr {own} dnat to {own}" for outer, own in translated.items())
         chains["returning"] = ("nat hook prerouting priority dstnat + 50", returning)
     lines = [f"table {family} {TABLE} {{"]
+    for name, access_rules in _name_access_chains(wanted).items():
+        admitting = _list_access_rules(family, wanted.guests, access_rules)
+        lines += [f"  chain {name} {{", *(f"    {rule}" for rule in admitting), "  }"]
     for name, (hook, rules) in chains.items():
         lines += [f"  chain {name} {{", f"    type {hook}", *(f"    {rule}" for rule in rules), "  }"]
     return build_table_removal(version) + "\n".join([*lines, "}", ""])
@@ -168,23 +176,27 @@ def _list_arriving_rules(
             yield f"iifname {_quote(GUESTS_INTERFACE)} ip hdrlength > 5 drop"
         yield _make_rpf_rule(family, GUESTS_INTERFACE, addresses)
         yield from _list_query_limits(family, forwarding)
-    for interface, net, _ in forwarding.overlays:
+    for interface, net, *_ in forwarding.overlays:
         if get_family(net.version) == family:
             yield _make_rpf_rule(family, interface, str(net))
     yield "ct direction reply accept"
-    for interface, _, subnets in forwarding.overlays:
+    for interface, _, subnets, _ in forwarding.overlays:
         name, others = _quote(interface), f"{family} daddr != {_format_set(subnets)} " if subnets else ""
         yield f"iifname {name} fib daddr type != {{ local, broadcast, multicast }} {others}drop"
         if subnets:  # another node can have an address in one of them
             yield f"iifname {name} fib daddr type unicast fib daddr oifname {name} drop"
     if queries := _match_queries(family, forwarding):
         yield f"{queries} accept"
-    if any(guest.has_exit for guest in forwarding.guests):
+    has_exit = any(guest.has_exit for guest in forwarding.guests)
+    tunnels = _format_set([_quote(one.interface) for one in forwarding.overlays])
+    if has_exit:
         yield _make_exit_rule(forwarding)
+    for chain in _name_access_chains(forwarding):
+        yield f"iifname {_quote(GUESTS_INTERFACE)} fib daddr oifname != {tunnels} jump {chain}"
+    if has_exit:
         yield from _list_web_rules(forwarding, translated)
     yield _make_reach_rule(family, {guest.address: guest.reach for guest in forwarding.guests})
     if forwarding.guests:
-        tunnels = _format_set([_quote(one.interface) for one in forwarding.overlays])
         nets = [one.net for one in forwarding.overlays]
         served = [subnet for one in forwarding.overlays for subnet in one.subnets]
         named = {one.address: [*served, *(net for net in one.reach if net not in nets)] for one in forwarding.guests}
@@ -192,6 +204,25 @@ def _list_arriving_rules(
         inside = [net for net in nets if get_family(net.version) == family]
         if own := sorted((one for one in own_addresses if any(one in net for net in inside)), key=int):
             yield _make_reach_rule(family, named, f"{family} daddr {_format_set(own)} ")
+
+
+def _name_access_chains(forwarding: Forwarding) -> dict[str, Sequence[AccessRule]]:
+    """A guest belongs to the host and not to one of its meshes, so it has to pass the rules of each."""
+    ruled = [one.access_rules for one in forwarding.overlays if one.access_rules and forwarding.guests]
+    return {f"access_{number}": rules for number, rules in enumerate(ruled)}
+
+
+def _list_access_rules(family: str, guests: Sequence[Guest], access_rules: Sequence[AccessRule]) -> Iterator[str]:
+    """Yield a chain that drops what a node with the guest's name couldn't send. The guest's reach still applies."""
+    yield f"fib daddr type local {'icmp' if family == 'ip' else 'icmpv6'} type echo-request return"
+    for guest in guests:
+        for rule in select_rules(guest, access_rules):
+            if not rule.ports:
+                yield f"{family} saddr {guest.address} return"
+            for first, last in rule.ports:
+                ports = first if first == last else f"{first}-{last}"
+                yield f"{family} saddr {guest.address} meta l4proto {{ tcp, udp }} th dport {ports} return"
+    yield "drop"
 
 
 def _list_query_limits(family: str, forwarding: Forwarding) -> Iterator[str]:
@@ -281,7 +312,7 @@ def _list_crossing_rules(
 
 def _list_leaving_rules(family: str, forwarding: Forwarding) -> Iterator[str]:
     for condition, ports in _MASQUERADE:
-        for interface, _, subnets in forwarding.overlays:
+        for interface, _, subnets, _ in forwarding.overlays:
             if subnets:
                 target = f"ct original {family} daddr {_format_set(subnets)}"
                 yield f"iifname {_quote(interface)} {condition}{target} masquerade{ports}"

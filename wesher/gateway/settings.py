@@ -1,7 +1,9 @@
 """The subnets and guests that this host forwards for, as root has configured them.
 
 The agent may be compromised, so root's command doesn't ask it, but reads the files that root wrote: /etc/default/wesher
-for wesher.service, and /etc/default/wesher-NAME for wesher@NAME.service.
+for wesher.service, and /etc/default/wesher-NAME for wesher@NAME.service. The access rules for the guests are
+those of the running helper, which may have got them from a drop-in or the command line. The files' only count until it
+has started.
 """
 
 from __future__ import annotations
@@ -9,8 +11,11 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
 
 from privhelper.addressing import Network
+from privhelper.options import AccessRule
 from wesher.gateway.guests import read_guests, read_link, read_port
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.state import read_plan
@@ -18,7 +23,10 @@ from wesher.host.instance import Instance, Settings
 from wesher.host.running_helper import find_helper
 from wesher.host.systemd import has_systemd, show_unit
 from wesher.messages import UserError
-from wesher.options import GUESTS_FILE, Route, parse_interface
+from wesher.options import GUESTS_FILE, Route, parse_access_rules, parse_interface
+
+_NOBODY: Final = (AccessRule(""),)
+"""What stands in for access rules that are invalid. No guest has an empty name."""
 
 
 def read_forwarding(
@@ -35,9 +43,28 @@ def read_forwarding(
         text = _read_file(GUESTS_FILE)
         guests = read_guests(text)
         address = read_link(text).address.ip if any(guest.names for guest in guests) else None
-        return Forwarding([*overlays.values()], guests, read_port(text), address)
+        return adopt_running_rules(Forwarding([*overlays.values()], guests, read_port(text), address))
     except ValueError as error:
         raise UserError(str(error)) from None
+
+
+def adopt_running_rules(plan: Forwarding) -> Forwarding:
+    """Return the plan with the access rules of each mesh whose helper is running. Only guests need them."""
+
+    def adopt(overlay: Overlay) -> Overlay:
+        helper = find_helper(overlay.interface)
+        if helper is None:
+            return overlay
+        return overlay._replace(access_rules=_parse_rules(helper.settings.get("allow", "")))
+
+    return replace(plan, overlays=[*map(adopt, plan.overlays)]) if plan.guests else plan
+
+
+def _parse_rules(text: str) -> tuple[AccessRule, ...]:
+    try:
+        return parse_access_rules(text) if text else ()
+    except ValueError:
+        return _NOBODY
 
 
 def read_overlays(mistakes: list[UserError] | None = None) -> Iterator[Overlay]:
@@ -59,16 +86,17 @@ def _read_overlay(instance: Instance, mistakes: list[UserError] | None) -> Overl
     """See `read_overlays` for `mistakes`, which only root may use."""
     settings, defaults = instance.read_settings(), Settings({})
     interface = instance.name or defaults.parse("interface")
+    rules = _parse_rules(settings.get_text("allow"))
     try:
         interface = settings.parse("interface")
-        return Overlay(interface, settings.parse("overlay-net"), _get_subnets(settings.parse("routes") or ()))
+        return Overlay(interface, settings.parse("overlay-net"), _get_subnets(settings.parse("routes") or ()), rules)
     except ValueError as error:
         mistake = UserError(f"the settings in {instance.settings_file} are invalid: {error}")
     if mistakes is None or os.geteuid() != 0:
         raise mistake
     mistakes.append(mistake)
     present = (one for one in (read_plan() or Forwarding()).overlays if one.interface == interface)
-    return next(present, Overlay(interface, defaults.parse("overlay-net")))
+    return next(present, Overlay(interface, defaults.parse("overlay-net"), (), rules))
 
 
 def _is_in_use(instance: Instance) -> bool:

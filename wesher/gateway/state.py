@@ -14,8 +14,9 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import ip_address, ip_network
-from typing import Final
+from typing import Any, Final
 
+from privhelper.options import AccessRule
 from wesher.gateway.guests import Guest
 from wesher.gateway.rules import Forwarding, Overlay
 from wesher.gateway.verdicts import GATEWAY_DIR
@@ -77,7 +78,7 @@ def read_plan() -> Forwarding | None:
         return None
     overlays, guests, port, address = json.loads(text)
     return Forwarding(
-        [Overlay(interface, ip_network(net), [*map(ip_network, subnets)]) for interface, net, subnets in overlays],
+        [_decode_overlay(*fields) for fields in overlays],
         [
             Guest(
                 name, key, ip_address(own), (*map(ip_network, reach),), names, has_exit, (*map(ip_network, excepted),)
@@ -87,6 +88,12 @@ def read_plan() -> Forwarding | None:
         port,
         address and ip_address(address),
     )
+
+
+def _decode_overlay(interface: str, net: str, subnets: list[str], access_rules: Any = ()) -> Overlay:
+    """The plan outlives an upgrade, and earlier versions saved no access rules."""
+    rules = tuple(AccessRule(pattern, tuple(map(tuple, ports))) for pattern, ports in access_rules)
+    return Overlay(interface, ip_network(net), [*map(ip_network, subnets)], rules)
 
 
 @contextmanager

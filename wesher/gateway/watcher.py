@@ -5,6 +5,7 @@ second. So the watcher only reads what the kernel has reported a change to, and 
 
     what has changed                    reaction                                        when
     the plan                            all of the below                                at once
+    a helper's access rules             put them into the plan, for the guests          within 5 s
     wesher's table, or the sysctl       restore it                                      at once
     links, addresses or routes          bring the rules up to date, check the exits     within a budget (budget.py)
     other programs' rules               look for one that drops the packets             within a budget of its own
@@ -32,6 +33,7 @@ from wesher.gateway.exits import Exits
 from wesher.gateway.foreign_tables import NETLINK_NETFILTER, NFTABLES, ListingError, read_legacy_tables
 from wesher.gateway.health import judge, list_flows, read_plan_exits
 from wesher.gateway.rules import TABLE, Forwarding
+from wesher.gateway.settings import adopt_running_rules
 from wesher.gateway.system import VERSIONS, Tables, apply_forwarding, is_forwarding
 from wesher.gateway.upkeep import recording_verdicts
 from wesher.messages import UserError
@@ -65,6 +67,9 @@ def watch() -> None:
                     return
                 if keeper is None or keeper.stamp != stamp:
                     keeper = _Keeper(state.read_plan() or Forwarding(), stamp)
+                if (plan := adopt_running_rules(keeper.plan)) != keeper.plan:
+                    state.write_plan(plan)
+                    keeper = _Keeper(plan, state.read_plan_stamp())
                 warnings = keeper.maintain(changed)
         except UserError as error:
             keeper, warnings = None, [str(error)]
@@ -79,7 +84,7 @@ class _Keeper:
 
     def __init__(self, plan: Forwarding, stamp: object) -> None:
         self.stamp = stamp
-        self._plan = plan
+        self.plan = plan
         self._versions = [version for version in VERSIONS if not plan.select(version).is_empty()]
         self._tables = Tables()
         self._pending = _Changed.NETWORK | _Changed.FIREWALL
@@ -94,7 +99,7 @@ class _Keeper:
     def maintain(self, changed: _Changed) -> Sequence[str]:
         """React to what has changed, renew the verdicts, and return the warnings. Raises UserError."""
         self._pending |= changed
-        with recording_verdicts(self._plan) as verdicts:
+        with recording_verdicts(self.plan) as verdicts:
             if _Changed.OWN_TABLE in changed:
                 self._tables.restore()
             if self._is_due(_Changed.NETWORK, self._network_budget) or not all(map(is_forwarding, self._versions)):
@@ -104,7 +109,7 @@ class _Keeper:
                 self._poll_legacy_tables()
             if self._is_due(_Changed.FIREWALL, self._firewall_budget):
                 self._follow_firewall()
-            found, warnings = judge(self._plan, self._exits, self._blockers)
+            found, warnings = judge(self.plan, self._exits, self._blockers)
             verdicts.update(found)
         return [*warnings, *self._doubts]
 
@@ -136,9 +141,9 @@ class _Keeper:
         self._legacy_tables, self._polled_at = tables, time.monotonic()
 
     def _follow_network(self) -> None:
-        self._exits = read_plan_exits(self._plan)
-        apply_forwarding(self._plan, self._exits, self._tables)
-        flows = [*list_flows(self._plan, self._exits)]
+        self._exits = read_plan_exits(self.plan)
+        apply_forwarding(self.plan, self._exits, self._tables)
+        flows = [*list_flows(self.plan, self._exits)]
         if flows != self._flows:
             self._flows = flows
             self._pending |= _Changed.FIREWALL

@@ -8,9 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from privhelper.addressing import Address
 from privhelper.options import AccessRule
 from privhelper.rules import matches_name
 from wesher.control.answers import ListedMember
+from wesher.gateway.guests import Guest, select_rules
+from wesher.gateway.rules import NAMES_PORT
+from wesher.host.addresses import find_source_address, is_of_this_host
 from wesher.settings.clients import Client
 
 
@@ -31,6 +35,28 @@ def describe_forbidden(
         elif not any(_is_named(rule, member) and rule.covers(client.port) for rule in rules):
             found.append(f"{member.name} to port {client.port}")
     return [*dict.fromkeys(found)]
+
+
+def describe_forbidden_guests(
+    rules: Sequence[AccessRule], guests: Iterable[Guest], clients: Iterable[Client], overlay_addr: Address
+) -> list[str]:
+    """Describe the guests' connections among `clients` that `rules` would cut off."""
+    by_address = {guest.address: guest for guest in guests}
+    found = []
+    for client in clients:
+        guest = by_address.get(client.address)
+        if guest is None or any(rule.covers(client.port) for rule in select_rules(guest, rules)):
+            continue
+        if _is_subject_to_rules(client, guest, overlay_addr):
+            found.append(f"the guest {guest.name} to port {client.port}")
+    return [*dict.fromkeys(found)]
+
+
+def _is_subject_to_rules(client: Client, guest: Guest, overlay_addr: Address) -> bool:
+    """A guest's connections to the name server, through the exit or into a tunnel are not (gateway/rules.py)."""
+    if is_of_this_host(client.local):
+        return client.port != NAMES_PORT
+    return any(client.local in one for one in guest.reach) and find_source_address(client.local) != overlay_addr
 
 
 def _is_named(rule: AccessRule, member: ListedMember) -> bool:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from subprocess import CompletedProcess
 
 import pytest
 
 from wesher.gateway import settings
+from wesher.gateway.guests import Guest, select_rules
 from wesher.gateway.rules import Overlay
 from wesher.host import instance, systemd
 
@@ -52,3 +53,21 @@ def test_a_mesh_counts_before_its_helper_runs_if_systemd_will_start_it(
     monkeypatch.setattr(systemd, "run_program", lambda *command, **_: CompletedProcess(command, status, shown, ""))
     (tmp_path / "wesher-lab").write_text("")
     assert ("lab" in [overlay.interface for overlay in settings.read_overlays()]) is counts
+
+
+@pytest.mark.parametrize(
+    ("text", "ports"),
+    [("phone:22", [((22, 22),)]), ("phone:22\nWESHER_ROUTES=nonsense", [((22, 22),)]), ("phone:nonsense", [])],
+    ids=["valid", "another mistake", "invalid"],
+)
+def test_until_the_helper_runs_guests_get_no_more_than_the_rules_in_the_file(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, text: str, ports: object
+) -> None:
+    monkeypatch.setattr(instance, "SETTINGS_FILE", str(tmp_path / "wesher"))
+    monkeypatch.setattr(settings, "read_plan", lambda: None)
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    (tmp_path / "wesher").write_text(f"WESHER_ALLOW={text}\n")
+    (overlay,) = settings.read_overlays([])
+    phone = Guest("phone", "", ip_address("172.31.87.2"), ())
+    assert overlay.access_rules
+    assert [rule.ports for rule in select_rules(phone, overlay.access_rules)] == ports

@@ -1,0 +1,61 @@
+"""A node's access rules apply to its own guests, by their names."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+
+import pytest
+
+from tests.e2e.diagnosis import findings
+from tests.e2e.guests import connect, look_up
+from tests.e2e.mesh import await_mesh, start
+from tests.e2e.owned_mesh import OWNED, approve, start_approved
+from tests.e2e.test_access_rules import needs_lasting_tables
+from tests.e2e.test_guests import overlay_address
+from tests.lab import Lab, Node, until
+from tests.lab.datagrams import stream_datagrams
+
+pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks"), needs_lasting_tables]
+
+OFFICE, NAS = "192.168.7.0/24", "192.168.7.50"
+
+
+def find_open_ports(source: Node, target: Node, address: str = "") -> set[int]:
+    address = address or overlay_address(target)
+    with stream_datagrams(source.inside.pid, target.inside.pid, address, (22, 5432, 8080)) as tally:
+        until(lambda: tally.sent > 20, 5, "some datagrams are sent")
+    return set(tally.arrived)
+
+
+@pytest.mark.guards("T-68")
+def test_a_guest_reaches_only_the_ports_that_its_node_allows_to_its_name(make_lab: Callable[[int], Lab]) -> None:
+    """That includes the subnet behind the node, but neither the name server nor other nodes."""
+    server, other, laptop, nas = make_lab(4).nodes
+    nas.inside.ip(f"link add name lan type veth peer name lan netns {server.inside.pid}", "link set dev lan up")
+    nas.inside.ip(f"address add {NAS}/24 dev lan")
+    server.inside.ip("address add 192.168.7.1/24 dev lan", "link set dev lan up")
+    server.run("sh", "-c", f"echo WESHER_ROUTES={OFFICE} >>/etc/default/wesher")
+    daemon = start_approved(server, "--allow", "Lap*:22+8000-8099,phone:5432,nas")
+    start(other, *OWNED, "--join", server.address)
+    approve(server, other)
+    await_mesh([server, other])
+    add = ("guest", "add", "--endpoint", server.address)
+    assert "allow+=tablet:" in server.wesher(*add, "tablet").stderr
+    assert "Other nodes" not in server.wesher(*add, "phone", "--reach", NAS).stderr
+    added = server.wesher(*add, "laptop", "--names")
+    assert ("lap*:22+8000-8099" in added.stderr, "--reach" in added.stderr) == (True, True)
+    connect(laptop, added.stdout)
+
+    until(lambda: laptop.ping(overlay_address(server)), 5, "the laptop reaches its node")
+    assert find_open_ports(laptop, server) == find_open_ports(laptop, nas, NAS) == {22, 8080}
+    assert find_open_ports(laptop, other) == {22, 5432, 8080}
+    assert look_up(laptop, f"{other.name}.mesh") == overlay_address(other)
+
+    daemon.signal(signal.SIGTERM)
+    daemon.wait(20)
+    start_approved(server, "--allow", "phone")
+    assert "access rules" in str(findings(server))
+    server.start("gateway", "--watch")
+    until(lambda: "access rules" not in str(findings(server)), 20, "the watcher has adopted the new rules")
+    assert find_open_ports(laptop, server) == set()
