@@ -83,14 +83,16 @@ def test_an_owner_lets_nodes_in_and_revokes_them(make_lab: Callable[[int], Lab])
     until(lambda: reminder in first.wesher("forget", second.name, check=False).stdout, 10, "it is forgotten")
     assert reminder in first.wesher("forget", second.name).stdout
     first.run("rm", f"{KEY}.signed")
-    assert sign(first, "revoke", second.name) == (0, f"revoked {second.name} (key {revoked})\n", "")
+    code, out, err = sign(first, "revoke", second.name)
+    assert (code, out.splitlines()[0], err) == (0, f"revoked {second.name} (key {revoked})", "")
     start(second, "--owner", first.read(f"{KEY}.pub").decode().split()[1], "--join", third.address)
     find(second, expect_cause(Fault.EVICTED_HERE), "status")
     assert set(managed_names(third)) == {first.name}
     code, _, err = sign(first, "approve", second.name, keys)
     assert (code, f"the key of {second.name} was revoked" in err) == (1, True)
 
-    assert sign(first, "revoke", public_key(third)) == (0, f"revoked key {public_key(third)}\n", "")
+    code, out, err = sign(first, "revoke", public_key(third))
+    assert (code, out.splitlines()[0], err) == (0, f"revoked key {public_key(third)}", "")
     until(lambda: not managed_names(first), 10, "no tunnel is left")
 
 

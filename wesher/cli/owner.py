@@ -30,6 +30,7 @@ from wesher.messages import CommandError, warn
 from wesher.options import parse_node_name
 from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
 from wesher.owner.record import add_to_record
+from wesher.owner.reminders import remind_of_guests
 from wesher.owner.remote import RemoteKey
 from wesher.owner.roster import list_roster
 from wesher.owner.tokens import check_not_covered, check_not_own_token, check_not_token_node, find_token_keys
@@ -330,6 +331,8 @@ def revoke(node: tuple[str, ...], owner_key: str | None, daemon: Daemon) -> None
         what = f"the token for {Name(word[:-1])}* and its nodes" if word.endswith("*") else str(Name(word))
         what = f"key {key}" if word == key else f"{what} (key {key})"
         click.echo(f"revoked {what}" if key in missing else f"this node already has your revocation of {what}")
+    if missing:
+        click.echo(remind_of_guests())
 
 
 def _find_keys_to_revoke(mesh: OwnedMesh, statements: Statements, word: str) -> set[str]:

@@ -1,4 +1,5 @@
-"""Reminders that only a revocation ends an approval: `forget`, `leave` and `uninstall` all leave it valid.
+"""Reminders that only a revocation ends an approval: `forget`, `leave` and `uninstall` all leave it valid. A
+revocation, in turn, leaves the machine's access as a guest.
 
 None of those commands may fail for the sake of a reminder, so a daemon that doesn't answer is not an error here.
 """
@@ -11,9 +12,11 @@ from glob import glob
 
 from wesher.control.answers import ListedMember, MemberList, NodeStatus
 from wesher.control.daemon import Daemon
+from wesher.gateway.guests import read_guests
+from wesher.host.files import read_text
 from wesher.messages import UserError
-from wesher.options import KEY_DIR_OPTION, OPTIONS_BY_NAME
-from wesher.text import Name
+from wesher.options import GUESTS_FILE, KEY_DIR_OPTION, OPTIONS_BY_NAME
+from wesher.text import Name, abbreviate_list
 
 
 def find_member(daemon: Daemon, name: str) -> ListedMember | None:
@@ -52,6 +55,18 @@ def remind_of_installed_approvals() -> list[str]:
         key_dir, file = os.path.split(path)
         lines += remind_of_own_approval(Daemon(runtime_dir, file.removesuffix(".key")), key_dir)
     return lines
+
+
+def remind_of_guests() -> str:
+    """Return what to say after a revocation. No node knows another's guests, or which machine a guest is."""
+    reminder = (
+        "a revoked machine that is also a guest keeps that access; `wesher-owner access` lists the guests, and "
+        "`wesher-owner HOST guest remove NAME` removes one"
+    )
+    with suppress(OSError, ValueError):
+        if guests := [Name(guest.name) for guest in read_guests(read_text(GUESTS_FILE))]:
+            return f"{reminder}\nthis node's guests: {abbreviate_list(guests)}"
+    return reminder
 
 
 def _describe_revocation(name: Name) -> str:

@@ -300,6 +300,16 @@ def test_a_daemon_that_lies_cannot_have_another_node_evicted(run: Run, daemon: O
     assert get_revocations(daemon) == [KEYS[3]]
 
 
+def test_a_revocation_reminds_the_owner_of_guests_and_names_those_of_this_node(
+    run: Run, daemon: OwnersDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guests = tmp_path / "guests.conf"
+    monkeypatch.setattr("wesher.owner.reminders.GUESTS_FILE", str(guests))
+    assert "guest remove" in run("revoke", KEYS[2])[1]
+    guests.write_text("[Peer]\n# Name = annas-laptop\nPublicKey = x\nAllowedIPs = 172.31.87.2/32\n")
+    assert "annas-laptop" in run("revoke", KEYS[3])[1]
+
+
 def test_a_revocation_is_signed_again_only_for_a_node_that_lacks_it(run: Run, daemon: OwnersDaemon) -> None:
     """That of another owner doesn't count, because it ends with that owner."""
     assert run("approve", "web3", BOTH[3])[0] == 0
