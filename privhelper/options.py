@@ -38,8 +38,8 @@ class Pinned:
     etc_hosts: bool
     hosts_file: str = ""
     hosts_suffix: str = ""
-    static_addresses: bool = False  # nodes may have addresses that aren't derived from their names
-    address: Address | None = None  # this node's overlay address, if --address is set; it requires `static_addresses`
+    static_addresses: bool = False  # nodes may have addresses that are neither signed nor derived from their names
+    address: Address | None = None  # this node's overlay address, if --address is set
     owners: tuple[bytes, ...] = ()  # their public Ed25519 keys; without an owner, no peer needs a certificate
     unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
     accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways

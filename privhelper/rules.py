@@ -23,7 +23,7 @@ class PeerVerdict(IntEnum):
     ACCEPTED = 0
     OUTSIDE_NET = 1  # its overlay address is outside the overlay net
     OWN_ADDRESS = 2  # its overlay address is this node's
-    NOT_DERIVED = 3  # its overlay address isn't derived from its name
+    NOT_DERIVED = 3  # its overlay address is neither signed nor derived from its name
     LOCAL_NETWORK = 4  # its overlay address is in use on this host, or in one of the host's networks
     ENDPOINT_CLASS = 5  # its endpoint isn't a unicast address of another host, or can't be a NAT's
     ENDPOINT_LOCAL = 6  # its endpoint is an address of this host
@@ -86,9 +86,10 @@ def judge_peer(
     address, endpoint, net = peer.overlay_addr, peer.endpoint, pinned.overlay_net
     if any(key in revoked for key in list_revocable_keys(peer.public_key, peer.certificate)):
         return PeerVerdict.REVOKED
-    if needs_certificate(pinned, peer.name) and not is_certified(pinned.owners, net, peer):
+    has_certificate = bool(pinned.owners) and is_certified(pinned.owners, net, peer)  # which covers its address
+    if needs_certificate(pinned, peer.name) and not has_certificate:
         return PeerVerdict.NOT_SIGNED
-    fits_name = pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
+    fits_name = has_certificate or pinned.static_addresses or is_derived(net, peer.name.encode("ascii"), address)
     has_top_bit = peer.public_key[31] & 0x80  # X25519 ignores it, so it would give every key a second form
     refusals = (
         (PeerVerdict.ENDPOINT_CLASS, endpoint != LEARNED and not is_foreign_unicast(endpoint)),

@@ -449,11 +449,11 @@ PINNED_OPTIONS: Final = (
         "The network from which nodes get their overlay addresses. Must be the same on every node, and used by nothing "
         "else."),
     Option("static-addresses", None, "", str, OptionGroup.NAMES,
-        "Accept nodes whose overlay address is not derived from their name. If any node sets --address, every node "
-        "needs this."),
+        "Accept nodes whose overlay address is not derived from their name. Without an owner, every node needs this if "
+        "any sets --address."),
     Option("address", "ADDR", "", parse_overlay_addr, OptionGroup.NAMES,
-        "Use this overlay address instead of deriving one from the node's name. Every node then needs "
-        "--static-addresses."),
+        "Use this overlay address instead of deriving one from the node's name. An owner must sign it, or else every "
+        "node needs --static-addresses."),
     Option("interface", "DEV", "wgoverlay", parse_interface, OptionGroup.WIREGUARD,
         "The name of the WireGuard interface. Each daemon on a host needs its own."),
     Option("wireguard-port", "PORT", "51820", parse_port, OptionGroup.WIREGUARD,

@@ -74,7 +74,7 @@ def reports_nothing(node: Node) -> bool:
 def test_a_new_node_is_approved_with_the_line_that_it_prints(make_lab: Callable[[int], Lab]) -> None:
     """Its address is in the line, because it does not follow from the name."""
     first, new = make_lab(2).nodes
-    options = ("--owner", OWNER.option, "--static-addresses")
+    options = ("--owner", OWNER.option)
     start(first, *options)
     approve(first, check_key(first))
     start(new, *options, "--address", "10.5.6.7", "--join", first.address)

@@ -268,6 +268,11 @@ def test_a_given_address_needs_static_addresses(capsys: pytest.CaptureFixture[st
     assert (found.static_addresses, found.address) == (True, None)
 
 
+def test_with_an_owner_a_given_address_needs_no_other_option() -> None:
+    found = parse_arguments(["--node-name=a", "--address=10.0.0.5", f"--owner={Owner().option}"], {}).pinned
+    assert (found.static_addresses, str(found.address)) == (False, "10.0.0.5")
+
+
 @given(pinned)
 def test_all_pinned_options_fit_into_the_greeting(value: Pinned) -> None:
     """So no option accepts a value that the protocol cannot send."""

@@ -100,7 +100,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         raise ValueError(f"--mtu {mtu} is too small for the IPv6 overlay {net}; use at least {MIN_MTU_IPV6}")
     if set(options.node_name or "") & set(",*+="):  # the options that list nodes could never name it
         raise ValueError(f"--node-name '{options.node_name}' is not a valid name; use a single name without , * + or =")
-    _check_static_address(options.address, net, is_static=options.static_addresses)
+    _check_static_address(options.address, net, is_allowed=options.static_addresses or bool(options.owner))
     accepted = options.accept_routes
     check_subnets("accept-routes", [one.network for one in accepted], net)
     if options.address is not None and any(options.address in one.network for one in accepted):
@@ -147,10 +147,10 @@ def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str
         )
 
 
-def _check_static_address(address: Address | None, net: Network, *, is_static: bool) -> None:
+def _check_static_address(address: Address | None, net: Network, *, is_allowed: bool) -> None:
     if address is None:
         return
-    if not is_static:
+    if not is_allowed:
         raise ValueError(
             f"--address {address} is not derived from the node's name, so other nodes would refuse it; set "
             "--static-addresses on every node, or remove --address"

@@ -133,10 +133,8 @@ REFUSED: Mapping[PeerVerdict, list[tuple[Setting, Peer]]] = {
         (OWNED, signed(peer("node-a", endpoint=ip_address("2001:db8::1")))),  # an owner does not sign the endpoint
         (OWNED, signed(peer("node-a", overlay_addr=derive(NET, b"node-a", 15)))),
         (changed(PLAIN, owners=(OTHER_OWNER.public_key, OWNER.public_key)), SIGNED),
-        (
-            changed(OWNED, static_addresses=True),
-            signed(peer("node-a", overlay_addr=ip_address("10.0.0.9")), address="10.0.0.9"),
-        ),
+        (OWNED, signed(peer("node-a", overlay_addr=ip_address("10.0.0.9")))),  # the signature covers the address
+        (changed(OWNED, unsigned=("",)), signed(peer("node-a", overlay_addr=ip_address("10.0.0.9")))),
         (changed(OWNED, unsigned=("node-b", "node-a")), GOOD),
         (changed(OWNED, unsigned=("",)), GOOD),
         (replace(OWNED, revoked=frozenset((key(2),))), SIGNED),
