@@ -100,6 +100,9 @@ The cluster key and the known nodes. With this file, a restart needs no option.
 .TP
 .I /run/wesher/INTERFACE.sock
 The control socket, for root and the agent's group. The commands connect to it.
+.TP
+.I /run/wesher/INTERFACE.public
+What status, members and ip show to every other user.
 .SH NOTES
 These ports must be open on at least one node: 7946 TCP, 7946 UDP and 51820 UDP.
 .PP

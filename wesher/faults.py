@@ -70,6 +70,7 @@ class Fault(Enum):
     # fmt: off
     ACCEPTED = "", ""  # no fault
     UNKNOWN = "the agent reported a problem that this command does not recognize", "see its log"
+    WITHHELD = "only root can see the details", "run: sudo wesher status"
 
     # problems of this node
     UNREAD_BY = ("no tunnel from {names}: the Go wesher at the other end cannot read this node's metadata",

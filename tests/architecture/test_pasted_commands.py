@@ -25,7 +25,8 @@ DOCUMENTS: Final = (*ROOT.glob("*.md"), *sorted(ROOT.glob("docs/**/*.md")))
 
 NEEDS_ROOT: Final = (
     "(?:adduser|apt(?:-get)? install|ch(?:mod|own)|install -|ip (?:address|link|route) (?:add|del)|journalctl|modprobe|"
-    "ss -|systemctl (?:daemon-reload|enable|reload|restart|start|stop|unmask)|wesher [a-z])"
+    "ss -|systemctl (?:daemon-reload|enable|reload|restart|start|stop|unmask)|"
+    r"wesher (?!(?:ip|members|status)\b(?! --check))[a-z])"
 )
 """The beginning of a command that an ordinary user cannot run, or that shows such a user less than it should."""
 

@@ -206,6 +206,16 @@ def data_plane(machine: Machine) -> tuple[object, ...]:
     return public_key(node), peer_keys(node), overlay_routes(node), managed_names(node)
 
 
+def test_any_user_in_the_agents_container_sees_the_mesh_but_not_its_key(pair: tuple[Machine, Machine]) -> None:
+    """That includes uid 0, which has no capabilities there."""
+    machine = pair[0]
+    address = machine.inside("agent", "wesher", "ip").stdout.strip()
+    assert address
+    for user in ("65534:65534", "0:0"):
+        assert address in machine.inside("agent", "wesher", "members", user=user).stdout
+        assert machine.inside("agent", "wesher", "key", "show", user=user).returncode == 1
+
+
 def test_the_agents_container_has_no_capability_and_the_helpers_has_one(
     pair: tuple[Machine, Machine],
 ) -> None:

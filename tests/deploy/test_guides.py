@@ -65,7 +65,7 @@ def test_a_mesh_is_started_upgraded_and_left(machines: dict[str, Machine]) -> No
     run(db1, pages.GET_STARTED.find("sudo systemctl enable"))
     assert all(" is in the mesh: 10.70." in line for line in join_all(machines))
     await_mesh(machines)
-    assert "mesh of 3: 3 alive" in run(ci, pages.GET_STARTED.find("sudo wesher status\n"))
+    assert "mesh of 3: 3 alive" in run(ci, pages.GET_STARTED.find("wesher status\n"))
     assert "BROKEN" not in run(ci, pages.GET_STARTED.find("sudo wesher why"))
     assert run(db1, pages.GET_STARTED.find("sudo wesher status --check")) == ""
 

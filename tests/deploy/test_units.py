@@ -134,6 +134,17 @@ def test_a_command_that_finds_no_daemon_names_the_stopped_service(machine: Machi
     assert "wesher@lab.service is inactive; start it with: sudo systemctl start wesher@lab\n" in machine.run(*lab).err
 
 
+def test_any_user_can_ask_the_service_for_its_status(machine: Machine) -> None:
+    """Neither the unit's umask nor its sandbox gets in the way, and a restart replaces the public file."""
+    as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "wesher")
+    for verb in ("start", "restart"):
+        machine.run_ok("systemctl", verb, "wesher")
+        assert "mesh of 1: 1 alive" in machine.run_ok(*as_nobody, "status")
+        assert machine.run_ok(*as_nobody, "ip") == machine.run_ok("wesher", "ip")
+    machine.run_ok("systemctl", "stop", "wesher")
+    assert machine.run(*as_nobody, "members").status == 3
+
+
 def test_the_port_of_wireguard_go_is_free_for_the_next_helper(machine: Machine) -> None:
     """wireguard-go keeps the port after a helper has ended, for example after `wesher leave`."""
     start_pair(machine)

@@ -19,7 +19,16 @@ HELPER_DESCRIPTORS = {
     "unix": 3,
     "netlink": 2,
 }
-AGENT_DESCRIPTORS = {"seqpacket": 1, "unix": 3, "udp": 1, "tcp": 1, "epoll": 1, "/proc/self/net/if_inet6": 1}
+AGENT_DESCRIPTORS = {
+    "seqpacket": 1,
+    "unix": 3,
+    "udp": 1,
+    "tcp": 1,
+    "epoll": 1,
+    "/proc/self/net/if_inet6": 1,
+    "public file": 1,
+    "inotify": 1,
+}
 
 # The descriptors of each idle process, counted by kind. docs/internals/processes.md explains them. In the lab, the
 # operator's output is a file in memory. In the split layout, wireguard-go belongs to the administrator, and can have
@@ -77,6 +86,8 @@ def descriptors(pid: int) -> Counter[str]:
             target = "settings file" if target.startswith(SETTINGS_DIRECTORY) else target
             target = "blocked addresses" if target.endswith(".blocked") else target
             target = "held names" if target.endswith(".names") else target
+            target = "public file" if target.endswith(".public") else target
+            target = "inotify" if target == "anon_inode:inotify" else target
             found["epoll" if target == "anon_inode:[eventpoll]" else target] += 1
     return found
 

@@ -102,11 +102,11 @@ def test_a_node_that_cannot_write_its_state_file_is_degraded(lab: Lab) -> None:
 
 
 def test_a_user_without_access_to_the_control_socket_learns_how_to_get_it(lab: Lab) -> None:
-    """Every command prints the same line. A user in the agent's group has access."""
+    """Every privileged command prints the same line. A user in the agent's group has access."""
     node = lab.nodes[0]
     start(node)
     until(lambda: check(node) == (0, []), 10, "up")
-    for command in (["status"], ["key", "show"], ["key", "rotate"], ["leave"], ["forget", "x"], ["graph"]):
+    for command in (["status", "--check"], ["key", "show"], ["key", "rotate"], ["leave"], ["forget", "x"], ["graph"]):
         done = node.run(*as_user(61003), wesher_command(), *command, check=False)
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr == (

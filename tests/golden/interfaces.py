@@ -141,7 +141,7 @@ def _list_outputs() -> Iterator[tuple[str, Any]]:
     yield "why", _run(why.why, examined, node=_TEXT, other=None, daemon=MagicMock())
 
     host: dict[str, Any] = {
-        "cli.status._read_status": None,
+        "cli.status._complete_status": None,
         "cli.status._read_guests_file": "",
         "diagnosis.examiner.TunnelExaminer": MagicMock(explain_status=lambda: [_TEXT]),
         "diagnosis.saved_ruleset.find_saved_access_rules": [],

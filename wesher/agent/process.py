@@ -17,6 +17,7 @@ import logging
 import os
 import resource
 import socket
+import stat
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -30,6 +31,7 @@ from wesher import log as logs
 from wesher import messages
 from wesher.agent.address.advertised import AddressGone, with_advertised_address
 from wesher.agent.agent import Agent
+from wesher.agent.api.public import PublicFile
 from wesher.agent.api.server import ControlServer
 from wesher.agent.config import CONFIG_FD, FIRST_SOCKET_FD, HELPER_FD, AgentConfig
 from wesher.agent.discovery.join import is_host_name
@@ -40,7 +42,7 @@ from wesher.agent.tunnels.session import HelperSession, SessionError, open_sessi
 from wesher.faults import use_container, use_interface
 from wesher.host.addresses import InterfaceReader
 from wesher.host.release import is_in_container
-from wesher.mesh.saved_state import SavedState
+from wesher.mesh.saved_state import MAX_STATE_FILE_BYTES, SavedState
 from wesher.wire.keyring import Keyring
 
 COLLECTION_INTERVAL_S: Final = 300.0  # a full garbage collection takes tens of milliseconds
@@ -94,6 +96,8 @@ async def _run(config: AgentConfig) -> None:
         listener = control.listen()
     except OSError as error:
         raise StartError(f"cannot create the control socket in {config.runtime_dir}: {error.strerror}") from None
+    public_file = PublicFile(f"{config.runtime_dir}/{config.interface}.public")
+    public_file.create()
     interfaces = InterfaceReader(config.guest_interfaces, config.interface)
     signals = Signals()
     try:
@@ -114,6 +118,7 @@ async def _run(config: AgentConfig) -> None:
         agent = Agent(config, file, state, helper, session, signals, service_manager, (udp, tcp), interfaces)
         routes = agent.api.get_routes()
         control.add_handlers(routes, agent.api.get_commands())
+        public_file.start(agent.api.get_public_view)
         for metrics_listener in metrics_listeners:
             # A separate server, so that strangers can't use up the control socket's connections.
             targets = partial(agent.api.get_metrics_targets, metrics_listener.getsockname()[1])
@@ -124,6 +129,7 @@ async def _run(config: AgentConfig) -> None:
     finally:
         await control.finish_commands()
         control.stop()
+        public_file.remove()
 
 
 async def _open_session_unless_stopped(
@@ -176,8 +182,16 @@ def enter_sandbox(config: AgentConfig) -> list[str]:
     asyncio.get_running_loop().set_default_executor(worker)
     if sandbox.program is not None:
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+        _limit_file_size()
     remarks.append(sandbox.restrict_calls())
     return [remark for remark in remarks if remark is not None]
+
+
+def _limit_file_size() -> None:
+    """Keep an attacker from filling /run through the public file. The limit would also cut off a log that is a file."""
+    if not any(stat.S_ISREG(os.fstat(fd).st_mode) for fd in (1, 2)):
+        with suppress(ValueError):  # the limit is lower already
+            resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_STATE_FILE_BYTES, MAX_STATE_FILE_BYTES))
 
 
 def _warm_up() -> None:

@@ -37,6 +37,7 @@ _COMMANDS_THAT_KEEP_ROOT: Final = ("approve", "guest", "join", "leave", "revoke"
 _LATE_IMPORTS: Final = (
     "encodings.idna",
     "nacl.bindings",
+    "wesher.control.public_file",
     "wesher.diagnosis.remedies",
     "wesher.gateway.exits",
     "wesher.launcher.keys",
@@ -61,6 +62,7 @@ _SECTIONS: Final = {
     "Inspect and troubleshoot": {
         "status": _Entry("status", "Show this node, its tunnels and any problems."),
         "members": _Entry("status", "List all nodes, including those that failed or left."),
+        "ip": _Entry("ip", "Print the overlay address of this node, or of another."),
         "ping": _Entry("why", "Test the tunnel to a node, or to all nodes."),
         "why": _Entry("why", "Explain why this node cannot reach another."),
         "graph": _Entry("graph.command", "Show which nodes can see each other."),

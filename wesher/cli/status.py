@@ -30,6 +30,10 @@ from wesher.control.answers import (
     ListedSubnet,
     MemberList,
     NodeStatus,
+    PublicMember,
+    PublicPeer,
+    PublicStatus,
+    PublicView,
 )
 from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
@@ -61,6 +65,8 @@ REDRAW_INTERVAL_S: Final = 2.0  # for `status --watch`
 
 _STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "ENDPOINT", "HANDSHAKE", "RX", "TX", "RTT")
 _STATUS_PRIORITY: Final = ("NAME", "STATE", "HANDSHAKE", "OVERLAY", "RTT", "RX", "TX", "ENDPOINT")
+_PUBLIC_STATUS_COLUMNS: Final = ("NAME", "STATE", "OVERLAY", "PATH", "HANDSHAKE", "RTT")
+_PUBLIC_STATUS_PRIORITY: Final = ("NAME", "STATE", "OVERLAY", "HANDSHAKE", "RTT", "PATH")
 _MEMBERS_COLUMNS: Final = ("NAME", "STATE", "ADDRESS", "OVERLAY", "VERSION", "KEY", "SINCE", "SEEN", "OWNER")
 _MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLAY", "ADDRESS", "SINCE", "KEY")
 
@@ -98,7 +104,8 @@ def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
 
     --check also tests idle tunnels, which can take half a minute if some nodes don't answer.
 
-    Needs root or the agent's group. Exits with status 3 if the daemon is not running.
+    Any user can run this. It takes root or the agent's group to see keys, endpoints, traffic and the details of most
+    problems, and to use --check. Exits with status 3 if the daemon is not running.
     """
     if watch:
         if check or as_json:
@@ -136,9 +143,11 @@ def is_guest(name: str) -> bool:
     return any(guest["name"] == name for guest in _describe_guests().get("guests", ()))
 
 
-def _render_status(status: NodeStatus, daemon: Daemon) -> str:
+def _render_status(status: NodeStatus | PublicStatus, daemon: Daemon) -> str:
     """The access rules come from the helper, which enforces them. Only a mesh with an owner can have any."""
     rules = None if status.node.approved is None else daemon.settings.find("allow")
+    if isinstance(status, PublicStatus):
+        return render(status, partial(format_status, access_rules=rules or ""))
     return render(status, partial(_format_status_with_guests, access_rules=rules or ""))
 
 
@@ -181,9 +190,19 @@ def _tabulate_guests() -> tuple[list[tuple[str, ...]], str]:
         return [], str(error)
 
 
-def _read_status(daemon: Daemon) -> NodeStatus:
-    """Return the daemon's status, passed through `complete_remedies` if it has any problems or refusals."""
-    status = daemon.get(NodeStatus)
+def _read_status(daemon: Daemon) -> NodeStatus | PublicStatus:
+    """Return as much of the daemon's status as this user may see, with fixes that suit this host."""
+    answer = daemon.get_or_public_view(NodeStatus)
+    if isinstance(answer, NodeStatus):
+        return _complete_status(answer, daemon)
+    from wesher.host.running_helper import find_helper_service  # noqa: PLC0415 - would slow down root's status
+
+    use_service(find_helper_service(daemon.interface))
+    return answer.status
+
+
+def _complete_status(status: NodeStatus, daemon: Daemon) -> NodeStatus:
+    """Return `status`, passed through `complete_remedies` if it has any problems or refusals."""
     if not status.problems and not status.refused:
         return status
     from wesher.diagnosis.remedies import complete_remedies  # noqa: PLC0415 - a healthy node doesn't need it
@@ -214,7 +233,7 @@ def _run_health_check(daemon: Daemon, *, as_json: bool) -> None:
 
     find_host_problems = delegate(_find_host_problems, daemon.interface)
     list_containers = delegate(list_stale_containers, daemon.interface)
-    answer = _read_status(daemon)
+    answer = _complete_status(daemon.get(NodeStatus), daemon)
     findings = TunnelExaminer(daemon, answer).explain_status()
     # This is not among the node's problems, or `wesher set` would undo it while a mesh is getting its owner.
     if daemon.settings.find("unsigned") == "all":
@@ -252,10 +271,10 @@ def _watch_status(daemon: Daemon) -> None:
 def members(as_json: bool, daemon: Daemon) -> None:
     """Lists this node and every node it remembers. `kept` means that the tunnel to a failed node is still in place.
 
-    Needs root or the agent's group.
+    Any user can run this, but only root and the agent's group see keys and gossip addresses.
     """
-    answer = daemon.get(MemberList)
-    show_text(json.dumps(to_json(answer), indent=2) if as_json else render(answer, format_members))
+    answer = daemon.get_or_public_view(MemberList)
+    show_text(json.dumps({"members": to_json(answer.members)}, indent=2) if as_json else render(answer, format_members))
 
 
 @click.command()
@@ -353,15 +372,18 @@ def forget(name: str, daemon: Daemon) -> None:
     click.echo("\n".join([done, *remind_of_approval(member)]))
 
 
-def format_status(status: NodeStatus, max_width: int | None = None, *, access_rules: str = "") -> Iterator[Line]:
+def format_status(
+    status: NodeStatus | PublicStatus, max_width: int | None = None, *, access_rules: str = ""
+) -> Iterator[Line]:
     """Yield the lines of `wesher status`: this node, the mesh, problems, refused nodes, subnets and peers. `max_width`
     is the terminal's width, or None if there is no terminal. `access_rules` is the value of --allow."""
     node, mesh = status.node, status.mesh
+    gossip = [f" gossip {status.node.gossip_addr}"] if isinstance(status, NodeStatus) else []
     yield from fold(
         [
             f"{node.name}  {node.overlay_addr} on {node.interface}",
             f"({node.backend}, port {node.wireguard_port})",
-            " behind NAT or a firewall" if node.hidden else f" gossip {node.gossip_addr}",
+            *([" behind NAT or a firewall"] if node.hidden else gossip),
             f" up {format_duration(node.uptime_s)}",
         ],
         max_width,
@@ -369,8 +391,7 @@ def format_status(status: NodeStatus, max_width: int | None = None, *, access_ru
     yield f"mesh of {mesh.size}: {mesh.alive} alive, {mesh.suspect} suspect, {mesh.failed} failed, {mesh.left} left"
     if access_rules:
         yield f"access rules: {access_rules}"
-    stale = [] if find_admission_fault(status) else list_stale_tunnels(status)
-    for problem in (*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])):
+    for problem in _list_problems(status):
         yield from colour_lines(fold(_split_words(f"problem: {problem}"), max_width), Colour.WRONG)
     for text in _describe_refusals(status, max_names=None if max_width is None else 8):
         yield from colour_lines(fold(_split_words(text), max_width), Colour.WRONG)
@@ -380,15 +401,27 @@ def format_status(status: NodeStatus, max_width: int | None = None, *, access_ru
     if status.subnets:
         subnets = [_make_subnet_row(accepted, status) for accepted in status.subnets]
         yield from _format_ranked_table(_SUBNETS_COLUMNS, _SUBNETS_COLUMNS, subnets, max_width)
-    rows = [(_rank_peer(peer, status), _make_peer_row(peer, status)) for peer in status.peers]
-    yield from _format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
+    if isinstance(status, NodeStatus):
+        rows = [(_rank_peer(peer, status), _make_peer_row(peer, status)) for peer in status.peers]
+        yield from _format_ranked_table(_STATUS_COLUMNS, _STATUS_PRIORITY, rows, max_width)
+    else:
+        rows = [(_URGENCY[peer.state], _make_public_peer_row(peer)) for peer in status.peers]
+        yield from _format_ranked_table(_PUBLIC_STATUS_COLUMNS, _PUBLIC_STATUS_PRIORITY, rows, max_width)
 
 
-def format_members(answer: MemberList, max_width: int | None = None) -> Iterator[Line]:
+def _list_problems(status: NodeStatus | PublicStatus) -> list[Diagnosis]:
+    if isinstance(status, PublicStatus):  # one line stands for all the problems that are withheld
+        return [*{problem.fault: problem for problem in status.problems}.values()]
+    stale = [] if find_admission_fault(status) else list_stale_tunnels(status)
+    return [*status.problems, *([Fault.NO_HANDSHAKE(names=abbreviate_list(stale))] if stale else [])]
+
+
+def format_members(answer: MemberList | PublicView, max_width: int | None = None) -> Iterator[Line]:
     """Yield the lines of `wesher members`. `max_width` is as for `format_status`."""
     has_owner = any(member.approved is not None for member in answer.members)
-    columns = _MEMBERS_COLUMNS if has_owner else _MEMBERS_COLUMNS[:-1]
-    rows = [(_URGENCY[member.state], _make_member_row(member)[: len(columns)]) for member in answer.members]
+    is_shown = {"OWNER": has_owner} | dict.fromkeys(("ADDRESS", "KEY"), isinstance(answer, MemberList))
+    columns = [column for column in _MEMBERS_COLUMNS if is_shown.get(column, True)]
+    rows = [(_URGENCY[member.state], _make_member_row(member, columns)) for member in answer.members]
     return _format_ranked_table(columns, _MEMBERS_PRIORITY, rows, max_width)
 
 
@@ -423,7 +456,7 @@ def _format_ranked_table(
         yield from colour_lines([line], _COLOURS.get(urgency))
 
 
-def _describe_refusals(status: NodeStatus, max_names: int | None) -> Iterator[str]:
+def _describe_refusals(status: NodeStatus | PublicStatus, max_names: int | None) -> Iterator[str]:
     """Yield a line per reason for denying nodes a tunnel or a hosts entry."""
     names: dict[tuple[str, str], list[Name]] = {}
     for refusal in status.refused:
@@ -443,7 +476,7 @@ def _make_route_row(route: ListedRoute) -> tuple[int, tuple[str, ...]]:
     return 0, (str(route.subnet), str(route.health_check), f"failing for {format_duration(route.failing_for_s)}")
 
 
-def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus) -> tuple[int, tuple[str, ...]]:
+def _make_subnet_row(accepted: ListedSubnet, status: NodeStatus | PublicStatus) -> tuple[int, tuple[str, ...]]:
     """Return the urgency and the row of an accepted subnet."""
     states = {peer.name: peer.state for peer in status.peers}
 
@@ -474,8 +507,24 @@ def _make_peer_row(peer: ListedPeer, status: NodeStatus) -> tuple[str, ...]:
         _format_handshake(peer, status),
         format_size(peer.rx_bytes),
         format_size(peer.tx_bytes),
-        "-" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
+        _format_round_trip(peer.rtt_ms),
     )
+
+
+def _make_public_peer_row(peer: PublicPeer) -> tuple[str, ...]:
+    """Without the traffic counters, an idle tunnel can't be told from one whose peer has never answered."""
+    return (
+        str(peer.name),
+        peer.state,
+        str(peer.overlay_addr or "-"),
+        summarize_path(peer),
+        "-" if peer.last_handshake_s is None else f"{format_duration(peer.last_handshake_s)} ago",
+        _format_round_trip(peer.rtt_ms),
+    )
+
+
+def _format_round_trip(rtt_ms: float | None) -> str:
+    return "-" if rtt_ms is None else f"{rtt_ms:.1f} ms"
 
 
 def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
@@ -493,21 +542,23 @@ def _format_handshake(peer: ListedPeer, status: NodeStatus) -> str:
     return "idle" if is_unused else "never"
 
 
-def _make_member_row(member: ListedMember) -> tuple[str, ...]:
-    return (
-        str(member.name),
-        f"{member.state}, kept" if member.retained else member.state,
-        "hidden" if member.is_hidden else str(member.gossip_addr or "-"),
-        str(member.overlay_addr or "-"),
-        member.version or "-",
-        (member.public_key or "-")[:_SHOWN_KEY_CHARS],
-        "-" if member.since_s is None else format_duration(member.since_s),
-        _format_last_seen(member),
-        _format_approval(member),
-    )
+def _make_member_row(member: ListedMember | PublicMember, columns: Iterable[str]) -> tuple[str, ...]:
+    cells = {
+        "NAME": str(member.name),
+        "STATE": f"{member.state}, kept" if member.retained else member.state,
+        "OVERLAY": str(member.overlay_addr or "-"),
+        "VERSION": member.version or "-",
+        "SINCE": "-" if member.since_s is None else format_duration(member.since_s),
+        "SEEN": _format_last_seen(member),
+        "OWNER": _format_approval(member),
+    }
+    if isinstance(member, ListedMember):
+        cells["ADDRESS"] = "hidden" if member.is_hidden else str(member.gossip_addr or "-")
+        cells["KEY"] = (member.public_key or "-")[:_SHOWN_KEY_CHARS]
+    return tuple(cells[column] for column in columns)
 
 
-def _format_approval(member: ListedMember) -> str:
+def _format_approval(member: ListedMember | PublicMember) -> str:
     if member.state == "revoked":
         return "-"
     if not member.approved:
@@ -515,7 +566,7 @@ def _format_approval(member: ListedMember) -> str:
     return "approved" if member.token is None else "token"
 
 
-def _format_last_seen(member: ListedMember) -> str:
+def _format_last_seen(member: ListedMember | PublicMember) -> str:
     """Return when the member was last alive, such as `now` or `5m ago`, or `-` if that is unknown."""
     if member.state in ("alive", "suspect"):
         return "now"

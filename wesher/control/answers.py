@@ -152,17 +152,23 @@ class RefusedMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _KnownMember:
+class _NamedMember:
+    """What both root and other users see of a member."""
+
     name: MemberName
     state: State
     retained: bool
     since_s: float | None
-    gossip_addr: GossipAddress | None
     overlay_addr: Address | None
-    public_key: PublicKey | None
-    meta_format: Version | None
     version: Version | None
     approved: bool | None  # None without an owner
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _KnownMember(_NamedMember):
+    gossip_addr: GossipAddress | None
+    public_key: PublicKey | None
+    meta_format: Version | None
 
     @property
     def is_hidden(self) -> bool:
@@ -264,6 +270,56 @@ class MemberList:
     PATH: ClassVar = "/members"
 
     members: tuple[ListedMember, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicNode:
+    """The public part of an OwnNode. The other `Public` classes also keep the names and types of root's fields."""
+
+    name: MemberName
+    overlay_addr: Address
+    hidden: bool
+    interface: MemberName
+    wireguard_port: Port
+    backend: Word
+    uptime_s: float
+    approved: bool | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicPeer(_NamedMember):
+    relay: MemberName | None
+    path: Literal["direct", "relayed"] | None
+    path_reason: PathReason | None
+    last_handshake_s: float | None
+    rtt_ms: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicMember(_NamedMember):
+    subnets: tuple[Subnet, ...]
+    token: MemberName | None
+    last_seen_s: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicStatus:
+    version: Version
+    node: PublicNode
+    mesh: MeshCounts
+    problems: tuple[Problem, ...]
+    refused: tuple[RefusedMember, ...]
+    subnets: tuple[ListedSubnet, ...]
+    routes: tuple[ListedRoute, ...]
+    peers: tuple[PublicPeer, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PublicView:
+    """What every local user can read (wesher/agent/api/public.py)."""
+
+    status: PublicStatus
+    members: tuple[PublicMember, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,9 +20,9 @@ from contextlib import closing, contextmanager
 from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 from wesher.bounded_json import WrongForm, parse_json
-from wesher.control.answers import Failure
+from wesher.control.answers import Failure, PublicView
 from wesher.control.socket import connect_control_socket
-from wesher.faults import get_interface_option
+from wesher.faults import Fault, get_interface_option
 from wesher.host.reader import delegate, drop_root_after_opening
 from wesher.host.release import is_in_container
 from wesher.messages import CommandError, UserError
@@ -61,6 +61,21 @@ class DaemonNotRunning(UserError):
 
 class ControlSocketError(UserError):
     """The control socket is unusable, or the answer is invalid."""
+
+
+class AccessDenied(ControlSocketError):
+    """This user may not connect to the control socket."""
+
+
+def get_public_view(path: str) -> PublicView:
+    """Return a fresh view from the public file at `path`. Raises like `get`."""
+    from wesher.control.public_file import request_view  # noqa: PLC0415 - root doesn't need it
+
+    with _translate_errors(path, _REQUEST_TIMEOUT_S):
+        body = request_view(path, _REQUEST_TIMEOUT_S, _MAX_ANSWER_BYTES)
+        if body is None:
+            raise ControlSocketError(str(Fault.STARTING()))
+        return parse_json(body, PublicView)
 
 
 def get(socket_path: str, kind: type[_T], timeout_s: float | None = None) -> _T:
@@ -137,7 +152,7 @@ def _translate_errors(socket_path: str, timeout_s: float) -> Iterator[None]:
         raise DaemonNotRunning(f"no daemon is listening on {socket_path}; {fix}") from None
     except PermissionError:
         fix = "run this as the container's own user" if is_in_container() else "use sudo, or join the socket's group"
-        raise ControlSocketError(f"permission denied for {socket_path}; {fix}") from None
+        raise AccessDenied(f"permission denied for {socket_path}; {fix}") from None
     except (TimeoutError, BlockingIOError):
         raise ControlSocketError(
             f"no answer from {socket_path} within {timeout_s:g} s; check the daemon's log, or restart it"

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from wesher.control import client
-from wesher.control.client import Answer, DaemonNotRunning
+from wesher.control.answers import PublicView
+from wesher.control.client import AccessDenied, Answer, DaemonNotRunning
 from wesher.host.reader import delegate
 from wesher.options import OPTIONS_BY_NAME
 
@@ -51,6 +52,17 @@ class Daemon:
         """GET `kind.PATH`, and return the answer as a `kind`."""
         with self._explain_absence():
             return client.get(self.socket_path, kind)
+
+    def get_or_public_view(self, kind: type[_T]) -> _T | PublicView:
+        """Like `get`, but a user who may not use the control socket gets the public view, if the daemon offers one."""
+        try:
+            return self.get(kind)
+        except AccessDenied:
+            path = f"{self.socket_path.removesuffix('.sock')}.public"
+            if not os.path.lexists(path):
+                raise
+        with self._explain_absence():
+            return client.get_public_view(path)
 
     def post(self, kind: type[_T], arguments: Mapping[str, Any]) -> _T:
         """POST to `kind.PATH`, and return the answer as a `kind`. Raises CommandError if the daemon refuses."""

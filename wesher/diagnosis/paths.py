@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from wesher.control.answers import ListedPeer, NodeStatus, PathReason, StatusAfterTraversal
+from wesher.control.answers import ListedPeer, NodeStatus, PathReason, PublicPeer, StatusAfterTraversal
 from wesher.control.daemon import Daemon
 from wesher.text import Name, format_duration
 
@@ -32,9 +32,10 @@ def try_direct_path(daemon: Daemon, status: NodeStatus, name: Name) -> NodeStatu
     return daemon.post(StatusAfterTraversal, {"name": name.raw})
 
 
-def summarize_path(peer: ListedPeer) -> str:
-    """Return a cell for a table, such as `84.57.1.10` or `via web1 (idle)`."""
-    where = str(peer.endpoint or "-") if peer.relay is None else f"via {peer.relay}"
+def summarize_path(peer: ListedPeer | PublicPeer) -> str:
+    """Return a cell for a table, such as `84.57.1.10` (`direct` in the public view) or `via web1 (idle)`."""
+    direct = peer.endpoint if isinstance(peer, ListedPeer) else peer.path
+    where = str(direct or "-") if peer.relay is None else f"via {peer.relay}"
     reason = _REASONS[peer.path_reason][0] if peer.path_reason else ""
     return f"{where} ({reason})" if reason else where
 

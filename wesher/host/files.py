@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import fcntl
 import os
+import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
+from typing import Final
+
+_FLOCK: Final = struct.Struct("@hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
 def identify_file(path: str) -> str:
@@ -106,6 +110,14 @@ def _stage(
         yield
         if locked:
             cleanup.pop_all()  # closing the file would release the lock
+
+
+def find_lock_holder(fd: int) -> int | None:
+    """Return the pid that holds a write lock, 0 if it is in another PID namespace, or None. Read locks are ignored,
+    because every user can take one."""
+    answer = fcntl.fcntl(fd, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
+    kind, *_, pid = _FLOCK.unpack(answer)
+    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)
 
 
 def _remove_if_present(path: str) -> None:

@@ -13,12 +13,10 @@ Network namespaces may share /run and have interfaces of the same name, so the f
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
 import stat
-import struct
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,7 +25,7 @@ from typing import Annotated, Any, Final
 
 from wesher import messages
 from wesher.bounded_json import parse_json
-from wesher.host.files import umask, write_file
+from wesher.host.files import find_lock_holder, umask, write_file
 from wesher.host.instance import Settings
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
@@ -35,7 +33,6 @@ from wesher.options import OPTIONS_BY_NAME
 SETTINGS_DIRECTORY: Final = "/run/wesher-priv/settings"
 
 _MAX_FILE_BYTES: Final = 1 << 20
-_FLOCK: Final = struct.Struct("@hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 _SERVICE: Final = r"wesher[\w@-]*"
 _KEY: Final = r"[A-Za-z0-9+/]{43}="
@@ -173,7 +170,7 @@ def _read_with_pid(path: str) -> tuple[_Content, int | None]:
     malformed, or that someone else could have written, counts as empty and stale."""
     try:
         with open(_open_trusted(path), "rb") as file:
-            return parse_json(file.read(_MAX_FILE_BYTES), _Content), _find_lock_holder(file.fileno())
+            return parse_json(file.read(_MAX_FILE_BYTES), _Content), find_lock_holder(file.fileno())
     except (OSError, ValueError):
         return _Content(), None
 
@@ -198,14 +195,6 @@ def _open_trusted(path: str) -> int:
 
 def _can_others_write(info: os.stat_result) -> bool:
     return bool(info.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
-
-
-def _find_lock_holder(fd: int) -> int | None:
-    """Return the pid that holds a write lock, 0 if it is in another PID namespace, or None. Read locks are ignored,
-    because every user can take one."""
-    answer = fcntl.fcntl(fd, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
-    kind, *_, pid = _FLOCK.unpack(answer)
-    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)
 
 
 class ConfiguredSettings:

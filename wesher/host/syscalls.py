@@ -12,6 +12,7 @@ from privhelper.sandbox import LIBC, check_libc_result
 
 _MFD_CLOEXEC: Final = 1
 _FALLOC_FL_KEEP_SIZE: Final = 1
+_IN_OPEN: Final = 0x20
 
 # The same on all architectures. glibc has only had functions for them since 2.36.
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
@@ -28,6 +29,13 @@ def make_memfd(name: str, content: bytes = b"") -> int:
 def preallocate(fd: int, length_bytes: int) -> None:
     """Like os.posix_fallocate from offset 0, but the file keeps its size. Raises OSError."""
     check_libc_result(LIBC.fallocate(fd, _FALLOC_FL_KEEP_SIZE, ctypes.c_int64(0), ctypes.c_int64(length_bytes)))
+
+
+def watch_for_opens(path: str) -> int:
+    """Return an inotify file descriptor that becomes readable when the file is opened. Raises OSError."""
+    fd = _check_fd(LIBC.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC))
+    _check_fd(LIBC.inotify_add_watch(fd, os.fsencode(path), _IN_OPEN))
+    return fd
 
 
 def open_pidfd(pid: int) -> int:

@@ -134,7 +134,7 @@ def _open_state_file(directory_fd: int, path: str, agent: Credentials) -> int | 
 def hand_over_runtime(path: str, agent: Credentials, *, dry_run: bool = False) -> bool:
     """Create the runtime directory if it is missing, and give it to the agent. Return False only if a dry run finds no
     directory. Raises LaunchError."""
-    fd = _create_and_open_directory(path, agent, 0o755, _is_socket_name, dry_run=dry_run)
+    fd = _create_and_open_directory(path, agent, 0o755, _is_runtime_file_name, dry_run=dry_run)
     if fd is not None:
         _hand_over_and_close(fd, path, agent, 0o755, dry_run=dry_run)
     return fd is not None
@@ -230,8 +230,8 @@ def _is_key_file_name(name: str) -> bool:
     return name.endswith((".key", ".key.new", ".name", ".name.new", ".revoked", ".blocked", ".names"))
 
 
-def _is_socket_name(name: str) -> bool:
-    return name.endswith(".sock")
+def _is_runtime_file_name(name: str) -> bool:
+    return name.endswith((".sock", ".public"))
 
 
 class HostsFileUnavailable(Exception):

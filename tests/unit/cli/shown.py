@@ -28,7 +28,7 @@ def show(formatter: Formatter, answer: Mapping[str, Any], *width: int | None) ->
 
 def show_coloured(formatter: Formatter, answer: Mapping[str, Any], *width: int | None) -> list[str]:
     """Return the lines as a terminal gets them."""
-    kind = getattr(answers, next(iter(formatter.__annotations__.values())))
+    kind = getattr(answers, next(iter(formatter.__annotations__.values())).split()[0])  # root's, in a union
     return [*map(style_line, formatter(read(kind, answer), *width))]
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from wesher.host import running_helper
+from wesher.host import files, running_helper
 from wesher.host.running_helper import find_helper, list_hosts_files, parse_service, publish_settings
 
 HELPER = """
@@ -69,7 +69,7 @@ def test_a_readers_lock_neither_revives_a_stale_file_nor_blocks_the_next_helper(
     (path,) = directory.iterdir()
     with path.open("rb") as file:
         # Unlike a POSIX lock, this kind is visible to the process that holds it.
-        fcntl.fcntl(file, fcntl.F_OFD_SETLK, running_helper._FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
+        fcntl.fcntl(file, fcntl.F_OFD_SETLK, files._FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, 0, 0, 0))
         assert find_helper("wg0") is None
         start({})
         assert find_helper("wg0") is not None

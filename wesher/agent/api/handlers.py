@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from privhelper.addressing import Address
 from wesher.agent.api.metrics import MetricsPage, format_metrics
+from wesher.agent.api.public import build_public_view
 from wesher.agent.api.server import CommandHandler, QueryHandler
 from wesher.agent.api.status import build_members, build_status
 from wesher.agent.api.topology import TopologyQuery, build_graph
@@ -131,6 +132,10 @@ class ControlApi:
     async def get_members(self) -> dict[str, Any]:
         """Return the answer to `wesher members --json`."""
         return {"members": self._list_members()}
+
+    async def get_public_view(self) -> dict[str, Any]:
+        """Return what `wesher status`, `members` and `ip` show to a user who may not use the control socket."""
+        return build_public_view(await self.get_status(), self._list_members())
 
     def _list_members(self) -> list[dict[str, Any]]:
         ownership = self._local_node.ownership

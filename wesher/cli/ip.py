@@ -1,0 +1,57 @@
+"""The command `wesher ip`.
+
+Scripts connect to the address that it prints, and both the agent and the node in question may be lying. So the command
+asks the kernel where packets for that address would go, and prints it only if they can't leave unencrypted.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import click
+
+from privhelper.addressing import Address
+from wesher.cli.options import complete_member, pass_daemon
+from wesher.control.answers import MemberList, NodeStatus, PublicStatus
+from wesher.control.daemon import Daemon
+from wesher.faults import Fault, qualify_commands
+from wesher.host.addresses import InterfaceReader, find_source_address
+from wesher.messages import CommandError
+from wesher.text import Name
+
+
+@click.command()
+@pass_daemon
+@click.argument("name", required=False, shell_complete=complete_member)
+def ip(name: str | None, daemon: Daemon) -> None:
+    """Prints nothing but the address, for use in scripts. NAME need not be up, but if it is unknown or refused, or if
+    packets for its address would bypass the mesh, the exit status is 1.
+
+    Any user can run this. Exits with status 3 if the daemon is not running.
+    """
+    answer = daemon.get_or_public_view(NodeStatus)
+    status = answer if isinstance(answer, NodeStatus) else answer.status
+    node = status.node.name if name is None else Name(name)
+    address = status.node.overlay_addr if node == status.node.name else _find_address(node, status, daemon)
+    if not _is_tunnelled_or_blocked(address, daemon.interface):
+        hint = f"to see why, run: sudo wesher why {node.argument}"
+        raise CommandError(qualify_commands(f"the address of {node} is not routed through {daemon.interface}; {hint}"))
+    click.echo(address)
+
+
+def _find_address(name: Name, status: NodeStatus | PublicStatus, daemon: Daemon) -> Address:
+    """Return another node's address. Raises CommandError, also for a refused node, which may claim another's."""
+    member = next((one for one in daemon.get_or_public_view(MemberList).members if one.name == name), None)
+    if member is None:
+        raise CommandError(str(Fault.NOT_KNOWN(name=name)))
+    is_refused = any(refusal.name == name and refusal.peer_reason for refusal in status.refused)
+    if is_refused or member.state == "revoked" or member.overlay_addr is None:
+        hint = f"to see why, run: sudo wesher why {name.argument}"
+        raise CommandError(qualify_commands(f"this node has no tunnel to {name}; {hint}"))
+    return member.overlay_addr
+
+
+def _is_tunnelled_or_blocked(address: Address, interface: str) -> bool:
+    source = find_source_address(address)
+    with closing(InterfaceReader({}, overlay="")) as interfaces:
+        return source is None or any(one.address == source and one.interface == interface for one in interfaces.read())
