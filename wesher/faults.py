@@ -521,8 +521,8 @@ _MESH_WIDE_OPTIONS: Final = ("--overlay-net", "--cluster-port", "--wireguard-por
 """Changing one cuts a node off until the others have followed, which `wesher set` only allows with --force."""
 
 _UNQUALIFIED_COMMAND: Final = re.compile(
-    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|revoke|set|status"
-    r"|why|wireguard-go)\b(?! --interface| --unit)"
+    r"sudo wesher (approve|check|events|forget|graph|invite|join|key [a-z]+|leave|members|ping|release|revoke|set"
+    r"|status|why|wireguard-go)\b(?! --interface| --unit)"
 )
 
 
