@@ -34,8 +34,9 @@ CHILDREN_TIMEOUT_S: Final = 1.0
 """How long the helper waits for the agent and wireguard-go to exit, and then again for the log process."""
 
 RESTART_STATUS: Final = 75
-"""The exit status after handing over access rules, which makes systemd start the next helper immediately. An inactive
-unit would lose its stored socket, and before Linux 6.9 the rules with it.
+"""The exit status after a handover that makes systemd start the next helper by itself. If we have decided on the
+handover, a hostile agent could otherwise keep the tunnels unchecked by not connecting. And with access rules, an
+inactive unit would lose its stored socket, and before Linux 6.9 the rules with it.
 """
 
 
@@ -144,7 +145,7 @@ def _serve(server: Server) -> int:
         (server.log.error if status else server.log.warning)(reason)
     if failure:
         server.log.error(f"cannot remove everything: {failure}")
-    if hands_over and server.mesh.access is not None:
+    if hands_over and (server.is_hosts_file_replaced or server.mesh.access is not None):
         status = RESTART_STATUS
     if server.agent is not None:
         server.agent.close()  # tells the agent to exit, while it still has time to

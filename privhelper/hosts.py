@@ -19,7 +19,7 @@ import os
 import re
 import struct
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
@@ -109,12 +109,17 @@ class HostsFile:
 
     def disable(self, address: Address, *, except_for: str = "") -> None:
         """Disable our lines for `address`, except the one with the name `except_for`."""
+        for offset in self.find_lines(address, except_for=except_for):
+            self._pwrite(b"#", offset)
+
+    def find_lines(self, address: Address, *, except_for: str) -> Iterator[int]:
+        """Yield the offsets of the lines that `disable` would change."""
         content, start = self._read(), f"{address}\t".encode("ascii")
         at = -1
         while (at := content.find(start, at + 1)) >= 0:
             line = self._enabled_line.match(content, at)
             if line is not None and line.group() != self._encode_line(address, except_for):
-                self._pwrite(b"#", line.start())
+                yield line.start()
 
     def is_replaced(self) -> bool:
         """Return whether our file is no longer the one at the path, whether or not there is another."""

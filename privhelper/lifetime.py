@@ -9,7 +9,7 @@ the only agent, or the helper listens on a socket and serves one agent after ano
     STOP or RESTART               exit 0 if the agent sends BYE and disconnects within 10 s, otherwise exit 1
     the same, without an agent                             exit 0
     RESTART, with a successor                              exit 0 at once, leaving everything for the next helper
-                                                           (with --allow, RESTART_STATUS of __main__.py)
+                                                           (or RESTART_STATUS of __main__.py)
     wireguard-go exits            exit 1, except after BYE, which has deleted its link
     a violation                   exit 1, because the agent is broken or hostile (__main__.py)
     the link or key is gone       exit 1 (__main__.py)

@@ -111,7 +111,8 @@ class Mesh:
         """Give this node the overlay address for `attempt`, in place of any peer that has it or uses it as an endpoint.
         Raises OSError (EADDRNOTAVAIL) if this host can't use it."""
         address = rules.own_address(self.pinned, attempt)
-        is_reserved = self.pinned.address is None and self.names.is_reserved(address)
+        is_named = self.names.is_reserved(address) or not self.names.can_vacate(address)
+        is_reserved = is_named and self.pinned.address is None
         if is_reserved or address not in rules.possible_addresses(self.pinned, self.host.surroundings()):
             raise OSError(errno.EADDRNOTAVAIL, "this node's overlay address cannot be used on this host")
         self._block(address)
@@ -272,6 +273,8 @@ class Mesh:
         return self.host.judge_route(endpoint)
 
     def _judge_room(self, peer: Peer, rivals: set[bytes]) -> PeerVerdict:
+        if not self.names.can_vacate(peer.overlay_addr, except_for=peer.name):
+            return PeerVerdict.ADDRESS_RESERVED
         others = len(self.peers.by_key) - len(rivals) - (peer.public_key in self.peers.by_key)
         can_block = len(self.blocked) < MAX_BLOCKED or peer.overlay_addr in self.blocked
         has_room = others < self.pinned.max_peers and (can_block or rules.is_approved(self.pinned, peer))

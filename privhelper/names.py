@@ -70,6 +70,13 @@ class Names:
             return False
         return rules.needs_certificate(self._pinned, entry.name)
 
+    def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
+        """Return False if the hosts file has been replaced while it had another name for `address`. The new file is
+        probably a copy, and only the next helper can change it."""
+        if self.hosts is None or not self.hosts.is_replaced():
+            return True
+        return not list(self.hosts.find_lines(address, except_for=rules.add_suffix(self._pinned, except_for)))
+
     def vacate(self, address: Address, *, except_for: str = "") -> None:
         """Make sure that no name but `except_for` points to `address`, before a node gets it. The file changes at once,
         because the agent may never send WRITE_HOSTS."""

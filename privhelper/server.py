@@ -59,12 +59,12 @@ class Server:
     agent: socket.socket | None = None  # the current agent; at first the launcher's, if there is one
     listener: socket.socket | None = None
     agent_uid: int = -1  # the only user who may connect to `listener`
+    is_hosts_file_replaced: bool = False
 
     _schedule: Schedule = field(default_factory=Schedule)
     _watchdog_at: float = NEVER
     _seen_changes: int = 0
     _has_host_changed: bool = False  # since the last check
-    _is_hosts_file_replaced: bool = False
     _unanswered: set[Event] = field(default_factory=set)  # the news that was sent since the agent's last request
     _refused_uids: set[int] = field(default_factory=set)  # each is logged only once
 
@@ -132,7 +132,7 @@ class Server:
             return
         self.manager.send("STATUS=serving the agent")
         self._attach_agent(agent)
-        if self._is_hosts_file_replaced:  # an agent could be away during every check
+        if self.is_hosts_file_replaced:  # an agent could be away during every check
             self._handle_replaced_hosts_file()
 
     def _attach_agent(self, agent: socket.socket) -> None:
@@ -265,12 +265,12 @@ class Server:
         hosts = self.mesh.names.hosts
         if hosts is None:
             return False
-        was_replaced, self._is_hosts_file_replaced = self._is_hosts_file_replaced, hosts.is_replaced()
-        # This needs an agent, because it is the agent's next connection that makes systemd start the next helper.
+        was_replaced, self.is_hosts_file_replaced = self.is_hosts_file_replaced, hosts.is_replaced()
+        # Without an agent, a restart would only put off the end of the tunnels.
         is_settled = self.agent is not None and time.monotonic() > self.lifetime.started + CHECK_INTERVAL_S
         if self.lifetime.has_successor and is_settled and hosts.has_replacement():
             self.log.warning(
                 "another file has replaced the hosts file; restarting to open it, while the tunnels stay up"
             )
             self._advance_lifetime(Cause.RESTART)
-        return self._is_hosts_file_replaced and not was_replaced
+        return self.is_hosts_file_replaced and not was_replaced

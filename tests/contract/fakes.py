@@ -304,6 +304,9 @@ class FakeHosts:
             self.kernel.step("hosts", tuple(names.items()))
             self.lines = tuple(names.items())
 
+    def find_lines(self, address: Address, *, except_for: str) -> list[int]:
+        return [number for number, (at, name) in enumerate(self.lines) if at == address and name != except_for]
+
     def disable(self, address: Address, *, except_for: str = "") -> None:
         """Like the real one, this works on a full disk, so the kernel doesn't refuse it."""
         self.lines = tuple((at, name) for at, name in self.lines if at != address or name == except_for)

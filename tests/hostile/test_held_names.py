@@ -4,18 +4,20 @@ owner, a hostile agent can end a node's tunnel, but can't release its name."""
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
-from errno import EADDRNOTAVAIL, EBADMSG
+from errno import EADDRNOTAVAIL, EBADMSG, ESTALE
 from ipaddress import ip_address
 from itertools import count
+from pathlib import Path
 
 import pytest
 
 from privhelper.owner import PROOF
-from privhelper.protocol import VERSION, Op
+from privhelper.protocol import VERSION, Op, Peer
 from privhelper.rules import HostsVerdict, PeerVerdict
 from tests.e2e.mesh import HELPER_UID
 from tests.hostile.helper_machine import MAX_PEERS, OWNED, OWNER, RECORDS, HelperMachine
@@ -29,6 +31,7 @@ pytestmark = [pytest.mark.root, pytest.mark.guards("T-16")]
 DATABASE = OWNER.certify(member_at(OWN_ADDRESSES[1]))
 """An approved node, at an address that this node could take too."""
 TOKEN = Owner(b"h" * 32, OWNER.net)
+HELPER_UNIT = Path(__file__).parents[2] / "dist/systemd/wesher-privhelper.service"
 
 
 @pytest.fixture
@@ -155,11 +158,48 @@ def test_a_stop_removes_the_names_only_if_it_unblocks_their_addresses(machine: H
     assert not machine.mesh_state().lines
 
 
+def find_heir() -> Peer:
+    """Return another node whose name yields the address of DATABASE."""
+    names = (f"heir-{number}" for number in count())
+    return next(peer for peer in map(member, names) if peer.overlay_addr == DATABASE.overlay_addr)
+
+
 def test_a_held_name_never_leads_to_another_node(machine: HelperMachine, agent: HostileAgent) -> None:
     """The agent sends no WRITE_HOSTS, and wants no name for the newcomer."""
     forget(agent)
     agent.write()
-    names = (f"heir-{number}" for number in count())
-    heir = next(peer for peer in map(member, names) if peer.overlay_addr == DATABASE.overlay_addr)
+    heir = find_heir()
     assert PeerVerdict.ACCEPTED == agent.set_peer(replace(OWNER.certify(heir), is_name_deferred=True))
     assert str(heir.overlay_addr) not in machine.mesh_state().lines.values()
+
+
+@contextmanager
+def replaced_hosts_file(machine: HelperMachine) -> Iterator[None]:
+    hosts = machine.node.inside.root / "etc/hosts"
+    before = hosts.rename(hosts.with_suffix(".before"))
+    try:
+        shutil.copy(before, hosts)
+        yield
+    finally:
+        before.rename(hosts)
+
+
+def test_nobody_gets_an_address_while_its_name_cannot_be_removed(machine: HelperMachine, agent: HostileAgent) -> None:
+    """The operator's `sed -i` has copied the line to a file that the helper can't open, and the agent has noticed."""
+    heir = OWNER.certify(find_heir())
+    with replaced_hosts_file(machine):
+        for _ in ("at first", "after a check"):
+            assert PeerVerdict.ADDRESS_RESERVED == agent.set_peer(heir)
+            assert ESTALE == agent.ask(encode_request(Op.WRITE_HOSTS)).errno
+        assert PeerVerdict.ACCEPTED == agent.set_peer(DATABASE)
+    assert PeerVerdict.ACCEPTED == agent.set_peer(heir)
+
+
+def test_the_agent_cannot_keep_the_next_helper_from_starting(machine: HelperMachine) -> None:
+    """After an ordinary exit, only an agent's connection would start it, and the tunnels would stay up unchecked."""
+    machine.stop()
+    machine.start_helper(*OWNED, is_service=True)
+    helper = machine.ensure_helper(*OWNED)
+    with closing(machine.connect(At.ADDRESSED)), replaced_hosts_file(machine):
+        assert f"RestartForceExitStatus={helper.wait(70)}\n" in HELPER_UNIT.read_text()
+    machine.ensure_helper(*OWNED)
