@@ -24,6 +24,12 @@ class CommandError(UserError):
     """A command was refused, by the daemon or by its own checks, or it has failed."""
 
 
+class NotPossibleInContainer(CommandError):
+    """The user has to recreate the containers instead. wesher-owner knows this status, and waits for that."""
+
+    exit_status = 5
+
+
 def warn(text: str) -> None:
     _print_message("warning", text, logging.WARNING)
 

@@ -462,7 +462,6 @@ def test_a_command_for_hosts_changes_nothing_and_says_what_to_do(machines: Calla
     for container, command, advice in (
         ("wesher-agent", "set mtu=1300", "WESHER_MTU"),
         ("wesher-helper", "set accept-routes+=192.168.7.0/24", "WESHER_ACCEPT_ROUTES"),
-        ("wesher-agent", "set", "environment"),
         ("wesher-agent", "leave", "#upgrade-or-leave"),
         ("wesher-helper", "leave", "#upgrade-or-leave"),
         ("wesher-helper", "uninstall", "#upgrade-or-leave"),

@@ -11,8 +11,7 @@ from wesher.control.client import ControlSocketError, DaemonNotRunning
 from wesher.control.daemon import Daemon
 from wesher.host.programs import find_program
 from wesher.host.running_helper import find_helper
-from wesher.messages import CommandError
-from wesher.options import OPTIONS_BY_NAME
+from wesher.messages import CommandError, NotPossibleInContainer
 
 _LEAVE: Final = "stop and remove wesher's containers (docs/guides/containers.md#upgrade-or-leave)"
 
@@ -23,23 +22,18 @@ _REFUSALS: Final = {
         "a container cannot change its own settings; turn the token into files with `join --files`, then recreate "
         "wesher's containers with them (docs/guides/containers.md#add-a-node)"
     ),
-    "set": (
-        "a container takes its settings from its environment; recreate wesher's containers with the new value of "
-        "{variables}"
-    ),
     "uninstall": f"a container cannot remove itself; {_LEAVE}",
 }
 
 
 def refuse_host_command(command: str, arguments: Sequence[str]) -> None:
     """Raise CommandError if `command` can't do its job in this container."""
-    names = [argument.partition("=")[0].removesuffix("+") for argument in arguments]
+    names = [argument.partition("=")[0] for argument in arguments]
     if command not in _REFUSALS or "--help" in names or "-h" in names:
         return
     if (command == "join" and "--files" in names) or (command == "gateway" and find_program("nft")):
         return
-    variables = ", ".join(OPTIONS_BY_NAME[name].env_var for name in names if name in OPTIONS_BY_NAME)
-    raise CommandError(_REFUSALS[command].format(variables=variables or "a variable (docs/reference/options.md)"))
+    raise NotPossibleInContainer(_REFUSALS[command])
 
 
 def refuse_to_leave_while_running(daemon: Daemon) -> None:

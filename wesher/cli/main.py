@@ -1,7 +1,7 @@
 """The entry point of `wesher`: the table of commands, and the translation of errors into one line and an exit status.
 
 `wesher` alone means `wesher agent`. The exit status is 0 for success, 1 for an error, 2 for wrong usage, 3 if no daemon
-is running, and 4 if `status --check` or `why` finds a problem.
+is running, 4 if a check finds something, and 5 if a container would have to be recreated.
 """
 
 from __future__ import annotations

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from typing import BinaryIO, Final, NamedTuple
 
 import click
 
+from privhelper.addressing import Address
 from privhelper.options import AccessRule
+from privhelper.rules import matches_name
 from wesher.agent.state import StateFile
 from wesher.cli.gateway import gateway
 from wesher.cli.options import complete_service
@@ -17,34 +22,58 @@ from wesher.control.answers import MemberList, NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import use_interface, use_service
 from wesher.gateway.exits import find_local_overlaps
-from wesher.gateway.guests import read_guests, select_rules
+from wesher.gateway.guests import read_guests, read_port, select_rules
 from wesher.host.addresses import find_source_address
 from wesher.host.files import read_text
 from wesher.host.instance import Settings, read_variables
+from wesher.host.release import is_in_container
 from wesher.host.signals import ignore_signals
 from wesher.host.systemd import NoUnit, Service, can_run_services, is_installed, read_service
+from wesher.launcher.node_name import read_recorded_name
 from wesher.launcher.start_options import StartOptions
 from wesher.mesh.metadata import check_room_for_token
 from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, UserError, warn
-from wesher.options import GUESTS_FILE, describe_value
-from wesher.settings.access import describe_forbidden, describe_forbidden_guests, find_unmatched_rules
+from wesher.options import GUESTS_FILE, NODE_NAME_OPTION, describe_value
+from wesher.settings.access import (
+    describe_closed_ports,
+    describe_forbidden,
+    describe_forbidden_guests,
+    find_unmatched_rules,
+)
 from wesher.settings.changes import (
     SETTABLE,
     apply_changes,
     check_changes,
     describe_changes,
+    list_marked,
     list_settings,
+    mark,
     parse_changes,
 )
-from wesher.settings.clients import is_outsider, list_clients, list_tracked_clients
+from wesher.settings.clients import is_outsider, list_clients, list_listening_ports, list_tracked_clients
+from wesher.settings.container import read_container_settings, require_settings
 from wesher.settings.file import SettingsFile
 from wesher.settings.journal import read_messages
+from wesher.settings.mesh_file import MAX_FILE_BYTES, Section, parse_mesh_file, select_settings
 from wesher.settings.service import GATEWAY_UNIT, list_units, restart, undo_abandoned_trial
 from wesher.settings.trial import Trial, observe_baseline
 
 _note = partial(click.echo, err=True)
+
+_UNCHANGED: Final = "nothing has changed"
+
+_DHCP_CLIENT_PORTS: Final = (68, 546)
+
+
+class _Plan(NamedTuple):
+    service: Service | None
+    settings: Settings  # as they are
+    options: StartOptions  # as they will be
+    changed: Sequence[str]  # the variables that get another value
+    lines: Sequence[str]  # for the user; empty if there is nothing to do
+    text: str  # of the new settings file
 
 
 def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
@@ -53,6 +82,14 @@ def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: 
 
 @click.command(epilog=f"Settings: {', '.join(sorted(SETTABLE))}.")
 @click.argument("words", nargs=-1, metavar="[NAME=VALUE]...", shell_complete=_complete_setting)
+@click.option(
+    "--file",
+    "source",
+    type=click.File("rb"),
+    metavar="FILE",
+    help="Take the settings from the sections of this mesh file that match the node's name; - is standard input.",
+)
+@click.option("--check", is_flag=True, help="Only show what would change, and exit with status 4 if anything would.")
 @click.option("--force", is_flag=True, help="Keep the new settings even if they cut this node off.")
 @click.option(
     "--unit",
@@ -62,49 +99,115 @@ def _complete_setting(_ctx: click.Context, _param: click.Parameter, incomplete: 
     help="The installed service to change.",
     shell_complete=complete_service,
 )
-def set(words: Sequence[str], force: bool, unit: str) -> None:
+def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool, unit: str) -> None:
     """NAME is one of the daemon's options without its dashes, and an empty VALUE restores its default. NAME+=VALUE
-    adds to a list. Without arguments, prints the settings that differ from the defaults.
+    adds to a list, and NAME-=VALUE removes from it. Without arguments, prints the settings that differ from the
+    defaults.
+
+    With --file, settings that the file doesn't mention are left alone, except that one which has been removed from it
+    goes back to its default.
 
     If the service is running, it is restarted, which keeps the tunnels up. Should it then fail, lose the mesh, report a
     new problem or cut off anyone who is connected to this host, the previous settings come back and the command exits
     with status 1. They also come back if the command is killed or the power fails. Needs root.
     """
+    if source is not None and words:
+        raise click.UsageError("pass either --file or NAME=VALUE")
     unit = unit.removesuffix(".service")
     file = SettingsFile.of_service(unit)
     try:
-        if not parse_changes(words):
-            for word in list_settings(_read_settings(_find_service(unit), file).variables):
+        sections = None if source is None else _read_mesh_file(source)
+        if sections is None and not words:
+            settings = read_container_settings() if is_in_container() else _read_settings(_find_service(unit), file)
+            for word in list_settings(settings.variables):
                 click.echo(word)
-            return
-        if os.geteuid() != 0:
+        elif is_in_container():
+            settings = read_container_settings()
+            changes = parse_changes(words, settings.variables) if sections is None else _select(sections, settings)
+            check_changes(settings.variables, changes)
+            require_settings(settings, changes)
+            click.echo(_UNCHANGED)
+        elif os.geteuid() != 0:
             raise CommandError("only root can change the settings; use sudo")
-        with file.locked(partial(_note, "waiting for another `wesher set` to finish")):
-            undo_abandoned_trial(unit, file, _note)
-            _change(unit, file, words, force=force)
+        else:
+            with file.locked(partial(_note, "waiting for another `wesher set` to finish")):
+                undo_abandoned_trial(unit, file, _note)
+                plan = _make_plan(unit, file, words, sections)
+                if check:
+                    _preview(plan, force=force)
+                else:
+                    _change(unit, file, plan, force=force)
     except (ValueError, NoUnit) as error:
         raise CommandError(str(error)) from None
     except OSError as error:
         raise CommandError(f"cannot change {file.path}: {error.strerror}; fix that and try again") from None
 
 
-def _change(unit: str, file: SettingsFile, words: Sequence[str], *, force: bool) -> None:
+def _read_mesh_file(source: BinaryIO) -> list[Section]:
+    try:
+        return parse_mesh_file(source.read(MAX_FILE_BYTES + 1))
+    except ValueError as error:
+        raise CommandError(str(error) if source.name == "<stdin>" else f"{source.name}: {error}") from None
+
+
+def _select(sections: Sequence[Section], settings: Settings) -> dict[str, str]:
+    """Return this node's part of a mesh file, and warn about sections that are probably misspelled."""
+    interface = settings.get_text("interface")
+    daemon = Daemon(settings.get_text("runtime-dir"), interface)
+    name = daemon.settings.find("node-name") or settings.variables.get(NODE_NAME_OPTION.env_var)
+    name = name or read_recorded_name(settings.get_text("key-dir"), interface) or os.uname().nodename
+    with suppress(UserError):
+        names = [name, *(member.name.raw for member in daemon.get(MemberList).members)]
+        for pattern, _ in sections:
+            if not any(matches_name([pattern], one) for one in names):
+                warn(f'the section ["{pattern}"] matches no node yet')
+    return select_settings(sections, name)
+
+
+def _make_plan(unit: str, file: SettingsFile, words: Sequence[str], sections: Sequence[Section] | None) -> _Plan:
     service, previous = _find_service(unit), file.read()
-    if service is not None:
-        _refuse_overridden(service, file, parse_changes(words))
     settings = _read_settings(service, file)
-    changes = parse_changes(words, settings.variables)
+    marked = list_marked(previous)
+    if sections is None:
+        changes, from_file = parse_changes(words, settings.variables), marked
+    else:
+        selected = _select(sections, settings)
+        changes = dict.fromkeys(marked, "") | selected
+        from_file = [variable for variable, value in selected.items() if value]
+    if service is not None:
+        _refuse_overridden(service, file, changes)
     options = check_changes(settings.variables, changes)
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
-    text = apply_changes(previous, changes)
     changed = [variable for variable, value in changes.items() if settings.variables.get(variable, "") != value]
+    lines = describe_changes(settings.variables, changes)
+    for option in SETTABLE.values():
+        if option.env_var not in changed and (option.env_var in from_file) != (option.env_var in marked):
+            origin = "now" if option.env_var in from_file else "no longer"
+            lines.append(f"{option.name}: stays as it is, and {origin} comes from the file")
+    return _Plan(service, settings, options, changed, lines, mark(apply_changes(previous, changes), from_file))
+
+
+def _preview(plan: _Plan, *, force: bool) -> None:
+    click.echo("\n".join(plan.lines) or _UNCHANGED)
+    is_running = plan.service is not None and plan.service.settings["ActiveState"] not in ("inactive", "failed")
+    if is_running and "WESHER_ALLOW" in plan.changed and plan.options.allow:
+        _review_access_rules(plan.options.allow, plan.settings, force=force)
+    if plan.lines:
+        sys.exit(4)
+
+
+def _change(unit: str, file: SettingsFile, plan: _Plan, *, force: bool) -> None:
+    service, settings, options, changed, lines, text = plan
 
     def report(outcome: str) -> None:
-        click.echo("\n".join([*describe_changes(settings.variables, changes), outcome]))
+        click.echo("\n".join([*lines, outcome]))
 
-    if not changed:
-        click.echo("nothing has changed")
+    if not lines:
+        click.echo(_UNCHANGED)
+    elif not changed:
+        file.write(text)
+        report(f"saved in {file.path}")
     elif service is None:
         file.write(text)
         report(f"saved in {file.path}; systemd doesn't run wesher here, so restart it yourself with these variables")
@@ -168,6 +271,7 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: b
     for rule in find_unmatched_rules(rules, members):
         if not any(select_rules(guest, [rule]) for guest in guests):
             warn(f"the rule {describe_value((rule,))} matches no node yet; `sudo wesher members` lists their names")
+    _note_closed_ports(rules, old, overlay_addr)
     clients = [client for client in (*list_clients(), *list_tracked_clients()) if client.address != overlay_addr]
     through_tunnels = [
         client
@@ -181,6 +285,14 @@ def _review_access_rules(rules: Sequence[AccessRule], old: Settings, *, force: b
         raise CommandError(f"these rules would cut off open connections: {forbidden}; allow them, or add --force")
     if forbidden:
         warn(f"the rules forbid these open connections, but some may survive until they are closed: {forbidden}")
+
+
+def _note_closed_ports(rules: Sequence[AccessRule], old: Settings, overlay_addr: Address) -> None:
+    own = {old.parse("cluster-port"), old.parse("wireguard-port"), read_port(read_text(GUESTS_FILE))}
+    listening = {protocol: ports - own for protocol, ports in list_listening_ports(overlay_addr).items()}
+    listening["udp"] -= {*_DHCP_CLIENT_PORTS}
+    if closed := describe_closed_ports(old.parse("allow") or (), rules, listening):
+        warn(f"these rules close listening ports to every other node: {', '.join(closed)}")
 
 
 def _force(unit: str, file: SettingsFile, text: str, other_units: Sequence[str]) -> None:

@@ -6,7 +6,7 @@ survive the new rules, and its user would only notice at the next login.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from privhelper.addressing import Address
 from privhelper.options import AccessRule
@@ -19,7 +19,19 @@ from wesher.settings.clients import Client
 
 
 def find_unmatched_rules(rules: Iterable[AccessRule], members: Sequence[ListedMember]) -> list[AccessRule]:
-    return [rule for rule in rules if not any(_is_named(rule, member) for member in members)]
+    return [rule for rule in rules if not any(is_named(rule, member) for member in members)]
+
+
+def describe_closed_ports(
+    old: Sequence[AccessRule], new: Sequence[AccessRule], listening: Mapping[str, Collection[int]]
+) -> list[str]:
+    """Describe the `listening` ports of each protocol that some node could reach until now, and then none can."""
+
+    def is_open(rules: Sequence[AccessRule], port: int) -> bool:
+        return not rules or any(rule.covers(port) for rule in rules)
+
+    ports = sorted((port, protocol) for protocol, numbers in listening.items() for port in numbers)
+    return [f"{port}/{protocol}" for port, protocol in ports if is_open(old, port) and not is_open(new, port)]
 
 
 def describe_forbidden(
@@ -32,7 +44,7 @@ def describe_forbidden(
         member = by_address.get(client.address)
         if member is None:  # a host in a subnet or on the LAN, which no rule can name
             found.append(f"{client.address} to port {client.port}")
-        elif not any(_is_named(rule, member) and rule.covers(client.port) for rule in rules):
+        elif not any(is_named(rule, member) and rule.covers(client.port) for rule in rules):
             found.append(f"{member.name} to port {client.port}")
     return [*dict.fromkeys(found)]
 
@@ -59,5 +71,5 @@ def _is_subject_to_rules(client: Client, guest: Guest, overlay_addr: Address) ->
     return any(client.local in one for one in guest.reach) and find_source_address(client.local) != overlay_addr
 
 
-def _is_named(rule: AccessRule, member: ListedMember) -> bool:
+def is_named(rule: AccessRule, member: ListedMember) -> bool:
     return matches_name([rule.pattern], member.name.raw, len(member.token.raw) - 1 if member.token else 0)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Any, Final
 
@@ -38,36 +38,74 @@ _TAILSCALE_NAMES: Final = {"advertise-routes": "routes", "hostname": "node-name"
 _PLAIN_VALUE: Final = re.compile(r"[\w%*+,./:=@\[\]-]*", re.ASCII)
 """What systemd, a shell and `docker run --env-file` all read the same way without quotes."""
 
+_FILE_MARK: Final = "# Set by a mesh file:"
+"""Starts the comment that lists the variables which go back to their defaults once the mesh file lacks them. It is in
+the settings file itself, so that a rollback covers it."""
 
-def parse_changes(words: Iterable[str], settings: Mapping[str, str] = {}) -> dict[str, str]:
-    """Return the changes that NAME=VALUE words ask for. NAME+=VALUE adds to a list in `settings`. Raises ValueError,
-    but leaves values to `check_settings`."""
+
+def parse_changes(words: Sequence[str], settings: Mapping[str, str] = {}) -> dict[str, str]:
+    """Return the changes that NAME=VALUE words ask for. NAME+=VALUE adds to a list in `settings`, and NAME-=VALUE
+    removes from it. Raises ValueError, but leaves values to `check_settings`."""
     changes: dict[str, str] = {}
     for left, equals, value in (word.partition("=") for word in words):
-        name = left.removesuffix("+")
-        if name in _REFUSALS:
-            raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
-        if name not in SETTABLE:
-            spelling = name.lower().removeprefix("wesher_").replace("_", "-")
-            similar = get_close_matches(_TAILSCALE_NAMES.get(spelling, spelling), SETTABLE, 1)
-            fix = f"did you mean {similar[0]}?" if similar else "`wesher set --help` lists them"
-            raise ValueError(f"there is no setting {name!r}; {fix}")
-        option = SETTABLE[name]
+        name, operator = (left[:-1], left[-1]) if left.endswith(("+", "-")) else (left, "")
+        option = find_setting(name)
         if not equals:
             raise ValueError(f"{name} needs a value; write {name}={option.metavar or 1}, or {name}= for the default")
-        if not _PLAIN_VALUE.fullmatch(value):
-            raise ValueError(f"{name} cannot be {value!r}; leave out spaces, quotes and other special characters")
-        text = value if name == left else _add_items(option, settings.get(option.env_var, ""), value)
-        if changes.setdefault(option.env_var, text) != text:
+        _check_characters(option, value)
+        if operator and not is_list(option):
+            raise ValueError(f"{name} is not a list; write {name}={option.metavar or 1}")
+        if operator:
+            old = {**settings, **changes}.get(option.env_var, "")
+            changes[option.env_var] = add_items(old, value) if operator == "+" else _remove_items(option, old, value)
+        elif changes.setdefault(option.env_var, value) != value:
             raise ValueError(f"{name} is given twice; separate the items of a list with commas")
+    if changes.get("WESHER_ALLOW") == "" and "allow=" not in words:
+        raise ValueError("without any rule, every node can reach every port; if you want that, write allow=")
     return changes
 
 
-def _add_items(option: Option, old: str, new: str) -> str:
-    if not (option.metavar or "").endswith(",..."):
-        raise ValueError(f"{option.name} is not a list; write {option.name}={option.metavar or 1}")
-    items = f"{old},{new}".replace(" ", "").split(",")
-    return ",".join(dict.fromkeys(filter(None, items)))
+def find_setting(name: str) -> Option:
+    """Raises ValueError unless `wesher set` can change it."""
+    if name in _REFUSALS:
+        raise ValueError(f"{name} cannot be set with this command, because {_REFUSALS[name]}")
+    if name not in SETTABLE:
+        spelling = name.lower().removeprefix("wesher_").replace("_", "-")
+        similar = get_close_matches(_TAILSCALE_NAMES.get(spelling, spelling), SETTABLE, 1)
+        fix = f"did you mean {similar[0]}?" if similar else "`wesher set --help` lists them"
+        raise ValueError(f"there is no setting {name!r}; {fix}")
+    return SETTABLE[name]
+
+
+def is_list(option: Option) -> bool:
+    return (option.metavar or "").endswith(",...")
+
+
+def add_items(old: str, new: str) -> str:
+    return ",".join(dict.fromkeys((*_split(old), *_split(new))))
+
+
+def _remove_items(option: Option, old: str, unwanted: str) -> str:
+    """A misspelled item is an error, or a rule that was meant to go would stay."""
+    if missing := [item for item in _split(unwanted) if item not in _split(old)]:
+        raise ValueError(f"{option.name} has no item {missing[0]}; it is {old or 'empty'}")
+    return ",".join(item for item in _split(old) if item not in _split(unwanted))
+
+
+def _split(items: str) -> list[str]:
+    return [item for item in items.replace(" ", "").split(",") if item]
+
+
+def _check_characters(option: Option, value: str) -> None:
+    if not _PLAIN_VALUE.fullmatch(value):
+        raise ValueError(f"{option.name} cannot be {value!r}; leave out spaces, quotes and other special characters")
+
+
+def check_value(option: Option, value: str) -> None:
+    """Raise ValueError if `value` is wrong whatever the other settings are."""
+    _check_characters(option, value)
+    parsed = {one.field_name: _parse(one, value if one is option else "") for one in SETTABLE.values()}
+    refuse_mistakes(StartOptions.from_values(parsed), [option.name] if value else [])
 
 
 def check_settings(settings: Mapping[str, str]) -> StartOptions:
@@ -135,3 +173,15 @@ def apply_changes(text: str, changes: Mapping[str, str]) -> str:
             gap = "\n" if f"{text}{ending}".endswith("\\\n") else ""  # or the last line would swallow ours
             text += f"{ending}{gap}{variable}={value}\n"
     return text
+
+
+def list_marked(text: str) -> list[str]:
+    """Return the variables that the settings file `text` has taken from a mesh file."""
+    marked = " ".join(re.findall(rf"(?m)^{_FILE_MARK}(.*)$", text)).split()
+    return [option.env_var for option in SETTABLE.values() if option.env_var in marked]
+
+
+def mark(text: str, variables: Collection[str]) -> str:
+    """Return the settings file `text` with the comment that `list_marked` reads."""
+    rest = re.sub(rf"(?m)^{_FILE_MARK}.*\n?", "", text)
+    return f"{_FILE_MARK} {' '.join(sorted(variables))}\n{rest}" if variables else rest

@@ -22,6 +22,8 @@ from wesher.launcher.wireguard.trusted_links import is_trusted
 
 _ESTABLISHED: Final = "01"
 _LISTEN: Final = "0A"
+_UNCONNECTED: Final = "07"
+_FIRST_CLIENT_PORT: Final = 32768
 
 _GET_CONNECTIONS: Final = 0x101
 _TRACKED_AS_ESTABLISHED: Final = b"\3"
@@ -40,6 +42,17 @@ class Client(NamedTuple):
 
 def list_clients() -> list[Client]:
     return parse_clients(read_text("/proc/net/tcp") + read_text("/proc/net/tcp6"))
+
+
+def list_listening_ports(address: Address) -> dict[str, set[int]]:
+    """Return the ports that take packets for `address`, for tcp and udp. A UDP client looks like a server, so its range
+    of ports is left out."""
+    ports = {}
+    for protocol, waiting, limit in (("tcp", _LISTEN, 1 << 16), ("udp", _UNCONNECTED, _FIRST_CLIENT_PORT)):
+        sockets = _parse_sockets(read_text(f"/proc/net/{protocol}") + read_text(f"/proc/net/{protocol}6"))
+        bound = (one for state, one in sockets if state == waiting and one.port < limit)
+        ports[protocol] = {one.port for one in bound if one.local == address or one.local.is_unspecified}
+    return ports
 
 
 def list_tracked_clients() -> list[Client]:

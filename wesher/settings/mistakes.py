@@ -14,7 +14,7 @@ from typing import Final
 from privhelper.rules import HostsVerdict, judge_host_name
 from wesher.launcher.start_options import StartOptions
 
-_NAME_PATTERN: Final = re.compile(r"[\w.*-]+", re.ASCII)
+NAME_PATTERN: Final = re.compile(r"[\w.*-]+", re.ASCII)
 _BROADCAST: Final = IPv4Address("255.255.255.255")
 
 
@@ -77,7 +77,7 @@ def _check_unsigned(options: StartOptions) -> Iterator[str]:
 
 def _check_access_rules(options: StartOptions) -> Iterator[str]:
     for pattern, _ in options.allow:
-        if not _NAME_PATTERN.fullmatch(pattern):
+        if not NAME_PATTERN.fullmatch(pattern):
             yield f"'{pattern}' is not the name of a node; use NAME or NAME:PORT, as in web*:80+443"
 
 

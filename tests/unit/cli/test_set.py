@@ -46,3 +46,36 @@ def test_a_stopped_service_gets_its_file_unless_its_command_line_would_win(
     assert ask_daemon("set")[1] == "no-relay=1\nprofile=wan\n"
     assert "wesher.service is not running" in ask_daemon("set", "mtu=1300")[1]
     assert read_variables(path.read_text()) == {"WESHER_MTU": "1300"}
+
+
+def test_a_setting_goes_back_to_its_default_only_if_it_has_come_from_the_file(ask_daemon: Run, path: Path) -> None:
+    mesh_file = path.parent.with_name("mesh.toml")
+    ask_daemon("set", "node-name=db1", "keepalive=25", "mtu=1380", "profile=wan")
+    for content, expected in (
+        ('["db*"]\nmtu = 1380', "keepalive=25 mtu=1380 node-name=db1 profile=wan"),  # it only takes the setting over
+        ('["*"]\nno-relay = true\nkeepalive = 9', "keepalive=9 no-relay=1 node-name=db1 profile=wan"),
+        ('["web*"]\nno-relay = true', "node-name=db1 profile=wan"),
+    ):
+        mesh_file.write_text(content)
+        before = path.read_text()
+        assert (ask_daemon("set", "--check", "--file", str(mesh_file))[0], path.read_text()) == (4, before)
+        assert ask_daemon("set", "--file", str(mesh_file))[0] == 0
+        assert ask_daemon("set")[1].split() == expected.split()
+        assert ask_daemon("set", "--check", "--file", str(mesh_file))[:2] == (0, "nothing has changed\n")
+
+
+def test_a_mistake_in_another_nodes_section_changes_nothing(ask_daemon: Run, path: Path) -> None:
+    mesh_file = path.parent.with_name("mesh.toml")
+    mesh_file.write_text('["*"]\nmtu = 1380\n["another"]\nmtu = 9')
+    code, _, err = ask_daemon("set", "--file", str(mesh_file))
+    assert (code, f"{mesh_file}: line 4: " in err, path.exists()) == (1, True, False)
+
+
+def test_a_container_names_the_variables_that_it_lacks(
+    ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(command, "is_in_container", lambda: True)
+    monkeypatch.setenv("WESHER_MTU", "1380")
+    code, _, err = ask_daemon("set", "mtu=1380", "keepalive=25")
+    assert (code, "WESHER_KEEPALIVE=25" in err, "WESHER_MTU" in err) == (5, True, False)
+    assert (ask_daemon("set", "mtu=1380", "keepalive=0")[0], path.exists()) == (0, False)

@@ -139,3 +139,12 @@ def test_a_plus_adds_to_a_list_without_repeating_an_item() -> None:
     assert parse_changes(["join+=a"], settings) == {"WESHER_JOIN": "a"}
     with pytest.raises(ValueError, match="mtu is not a list"):
         parse_changes(["mtu+=1"], settings)
+
+
+def test_an_item_is_removed_only_if_it_is_there_and_that_opens_nothing() -> None:
+    settings = {"WESHER_ALLOW": "web*:80+443, db1", "WESHER_JOIN": "a"}
+    changes = parse_changes(["allow-=db1", "allow+=ci", "join-=a"], settings)
+    assert changes == {"WESHER_ALLOW": "web*:80+443,ci", "WESHER_JOIN": ""}
+    for word, reason in ("allow-=web*:80", "has no item"), ("allow-=db1,web*:80+443", "every port"), ("mtu-=1", "list"):
+        with pytest.raises(ValueError, match=reason):
+            parse_changes([word], settings)
