@@ -16,6 +16,7 @@ from privhelper.addressing import Address, Network, derive, is_derived
 from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
+from wesher.host.release import is_in_container
 from wesher.host.running_helper import find_helper_service
 from wesher.options import parse_overlay_net
 from wesher.text import Name
@@ -40,6 +41,8 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
     node, net = status.node, parse_overlay_net(settings.get_text("overlay-net"))
     name, key, gossip_key = (settings.find(one) for one in ("node-name", "public-key", "gossip-key"))
     if name is None or key is None or gossip_key is None:
+        if is_in_container():  # the images have no `wg` to check the agent's answer with
+            return Fault.NOT_SIGNED_UNSEEN()
         address = describe_given_address(net, node.name, node.overlay_addr)
         command = make_approve_command(node.name, join_keys(node.public_key, node.gossip_key or ""), address)
         return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)

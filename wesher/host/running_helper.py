@@ -27,6 +27,7 @@ from wesher import messages
 from wesher.bounded_json import parse_json
 from wesher.host.files import find_lock_holder, umask, write_file
 from wesher.host.instance import Settings
+from wesher.host.release import is_in_container
 from wesher.messages import CommandError
 from wesher.options import OPTIONS_BY_NAME
 
@@ -179,10 +180,13 @@ def _open_trusted(path: str) -> int:
     """Open the file. Raises OSError, including when its directory isn't reserved for root or a helper.
 
     Only root can create /run/wesher-priv, so whoever owns it or a directory in it was chosen by root. The exception is
-    a container's volume, which everyone can write.
+    a container's volume, which everyone can write, unless this is the agent's container and mounts it read-only.
     """
     directory, name = os.path.split(path)
-    is_shared = _can_others_write(os.stat(os.path.dirname(directory)))
+    volume = os.path.dirname(directory)
+    is_shared = _can_others_write(os.stat(volume))
+    if is_shared and is_in_container():
+        is_shared = not os.statvfs(volume).f_flag & os.ST_RDONLY
     directory_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         info = os.fstat(directory_fd)
