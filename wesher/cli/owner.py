@@ -20,14 +20,18 @@ from privhelper.owner import certificate_statement, revocation_statement
 from wesher.cli.key import wait_option
 from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import wait_for_nodes
-from wesher.control.answers import ListedMember, NodeStatus, StatementSet
+from wesher.control.answers import ListedMember, MemberList, NodeStatus, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command
 from wesher.faults import Fault
+from wesher.gateway.guests import read_guests
+from wesher.host.files import read_text
+from wesher.host.release import is_in_container
 from wesher.mesh.metadata import GOSSIP_KEY_SIZE
 from wesher.mesh.statements import Statements
 from wesher.messages import CommandError, warn
-from wesher.options import parse_node_name
+from wesher.options import GUESTS_FILE, parse_access_rules, parse_node_name
+from wesher.owner.access import list_access
 from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
 from wesher.owner.record import add_to_record
 from wesher.owner.reminders import remind_of_guests
@@ -299,10 +303,19 @@ def _confirm(question: str, *, yes: bool) -> None:
 
 
 @click.command(hidden=True)
+@click.option("--access", is_flag=True, help="Also say who can reach this node, and whom its guests can.")
 @pass_daemon
-def roster(daemon: Daemon) -> None:
+def roster(access: bool, daemon: Daemon) -> None:
     """Describes this node and its mesh to wesher-owner."""
-    click.echo("\n".join(list_roster(daemon)))
+    try:
+        guests = read_guests(read_text(GUESTS_FILE)) if access and not is_in_container() else []  # while we are root
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+    lines = [*list_roster(daemon)]
+    if access:
+        name, allow = daemon.settings.get_text("node-name"), daemon.settings.find("allow")
+        lines += list_access(name, parse_access_rules(allow) if allow else (), daemon.get(MemberList).members, guests)
+    click.echo("\n".join(lines))
 
 
 @click.command()

@@ -1,0 +1,167 @@
+"""`wesher-owner apply` and `access`, and what the script remembers, with stand-ins for ssh, sudo and wesher."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import pytest
+
+from tests.lab.terminal import Session, run_on_terminal
+from tests.unit.owner.test_script import SCRIPT
+from wesher.gateway.guests import Guest
+from wesher.options import parse_access_rules
+from wesher.owner.access import list_access
+from wesher.text import Name
+
+YES: Final = {r"\[y/N\] ": "y"}
+
+PROGRAMS: Final = {
+    "ssh": """
+        [ "$1" != -G ] || exit 0
+        while [ "$1" != -- ]; do shift; done
+        [ ! -e "$2.offline" ] || { echo "ssh: connect to host 192.0.2.1 port 22: Connection timed out" >&2; exit 255; }
+        HOST=$2 exec sh -c "$3"
+    """,
+    "id": "[ -e $HOST.password ] && echo 1000 || echo 0",
+    "sudo": """
+        [ "$1" = -kS ] || exit 1
+        read -r typed; echo "$typed" >>$HOST.heard
+        [ "$typed" = "$(cat $HOST.password)" ] && shift 2 && exec "$@"
+    """,
+    "podman": 'HOST=$3 && shift 3 && exec "$@"',
+    "wesher": """
+        [ ! -e $HOST.quirk ] || . ./$HOST.quirk
+        case $* in
+          roster*) printf '%s\\n' "node $HOST" owners unsigned; cat $HOST.roster 2>/dev/null || true ;;
+          *--check*) cmp -s - $HOST.settings || { echo 'mtu: 1420 -> 1380'; exit 4; } ;;
+          set*) echo $HOST >>changed; cat >$HOST.settings ;;
+        esac
+    """,
+}
+
+
+@dataclass
+class Computer:
+    directory: Path
+
+    def run(self, *words: str, answers: Mapping[str, str] = YES) -> Session:
+        variables = f"PATH={self.directory}:{os.environ['PATH']}", "WESHER_OWNER_KEY=key", "HOST=laptop"
+        return run_on_terminal(["env", "-C", str(self.directory), *variables, str(SCRIPT), *words], answers)
+
+    def write(self, name: str, text: str = "") -> None:
+        (self.directory / name).write_text(text)
+
+    def pop(self, name: str) -> list[str]:
+        """Return the words in a file, and empty it."""
+        path = self.directory / name
+        words = path.read_text().split() if path.exists() else []
+        path.write_text("")
+        return words
+
+
+@pytest.fixture
+def computer(tmp_path: Path) -> Computer:
+    for name, script in PROGRAMS.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    (tmp_path / "mesh.toml").write_text("mtu")
+    (tmp_path / "key.hosts").write_text("db1 db1\nweb1 web1\nweb2 web2\n")
+    return Computer(tmp_path)
+
+
+def test_apply_asks_once_and_a_second_run_changes_nothing(computer: Computer) -> None:
+    """This computer comes last, and hosts from the command line are remembered."""
+    more = "--host", "local", "--host", "shop=web1 podman exec -i shop"
+    assert computer.run(*more, "apply", "--check", "mesh.toml").status == 4
+    assert (computer.run("apply", "mesh.toml", answers={r"\[y/N\] ": "n"}).status, computer.pop("changed")) == (1, [])
+    session = computer.run("apply", "mesh.toml")
+    first, *others, last = computer.pop("changed")
+    assert (session.status, len(session.asked), session.screen.count("mtu: ")) == (0, 1, 1)
+    assert (first, sorted(others), last) == ("db1", ["shop", "web1", "web2"], "laptop")
+    session = computer.run("apply", "mesh.toml")
+    assert (session.status, session.asked, computer.pop("changed")) == (0, [], [])
+
+
+@pytest.mark.parametrize("quirk", ["[ $1 != set ] || exit 1", "case $* in set*-) exit 1 ;; esac", "exit 255"])
+def test_an_error_or_a_rollback_on_the_first_node_leaves_the_others_alone(computer: Computer, quirk: str) -> None:
+    computer.write("db1.quirk", quirk)
+    assert (computer.run("apply", "mesh.toml").status, computer.pop("changed")) == (1, [])
+
+
+def test_apply_changes_the_nodes_that_it_can_and_names_the_others(computer: Computer) -> None:
+    computer.write("db1.offline")
+    computer.write("web1.quirk", "[ $1 != set ] || { echo WESHER_MTU=1380 >&2; exit 5; }")
+    computer.write("web2.roster", "member db1 failed approved -\nmember nas alive approved -\n")
+    session = computer.run("apply", "mesh.toml")
+    assert (session.status, computer.pop("changed")) == (1, ["web2"])
+    assert re.search(r"WESHER_MTU=1380(?s:.*)could not reach db1;(?s:.*)known for nas\.", session.screen)
+    assert computer.run("apply", "--check", "mesh.toml").status == 1
+
+
+def test_a_hostile_node_can_neither_speak_for_another_nor_get_its_logins(computer: Computer) -> None:
+    computer.write("evil.quirk", r"printf 'node nas\nnas:\n\033[2Jsudo password on nas: '; exit 0")
+    screen = computer.run("--host", "evil", "apply", "mesh.toml").screen
+    assert re.fullmatch(r"[ -~\n]*", screen)
+    assert all(line.startswith("    ") for line in screen.splitlines() if "nas" in line)
+    assert "nas" not in computer.pop("key.hosts")
+
+
+def test_a_password_goes_only_to_the_hosts_that_are_confirmed_to_share_it(computer: Computer) -> None:
+    for host, password in {"db1": "shared", "web1": "shared", "web2": "own"}.items():
+        computer.write(f"{host}.password", password)
+    answers = {"on db1: |on db1, web1: ": "shared", r"on web1 \(.*\): ": "", r"on web2 \(.*\): ": "own"}
+    assert [len(computer.run("access", answers=answers).asked) for _ in range(2)] == [3, 2]
+    assert (set(computer.pop("web1.heard")), set(computer.pop("web2.heard"))) == ({"shared"}, {"own"})
+
+    computer.write("web1.password", "new")
+    answers[r"on web1 \(.*\): "] = "new"
+    computer.run("access", answers=answers)
+    computer.pop("web1.heard")
+    assert (computer.run("access", answers=answers).status, set(computer.pop("web1.heard"))) == (0, {"new"})
+
+
+def test_a_node_that_is_gone_for_good_is_no_longer_asked(computer: Computer) -> None:
+    computer.run("db1", "forget", "web1")
+    computer.run("web2", "leave")
+    assert computer.pop("key.hosts") == ["db1", "db1"]
+
+
+def test_access_combines_each_nodes_rules_with_the_others_guests(computer: Computer) -> None:
+    members: list[Any] = [
+        SimpleNamespace(name=Name(name), state="alive", overlay_addr=ip_address(f"10.0.0.{number}"), token=None)
+        for number, name in enumerate(("db1", "web1", "web2"), start=1)
+    ]
+    for member in members:
+        member.approved = member.name.raw != "web2"
+
+    def guest(name: str, reach: str) -> Guest:
+        return Guest(name, "", ip_address("172.31.87.2"), (ip_network(reach),))
+
+    for name, rules, guests in (
+        ("db1", "web*:5432,backup,tablet:22+80", [guest("tablet", "10.0.0.1"), guest("tv", "10.0.0.1")]),
+        ("web1", "", [guest("phone", "10.0.0.0/8"), guest("watch", "10.0.0.3")]),
+        ("web2", "", []),
+    ):
+        lines = list_access(name, parse_access_rules(rules) if rules else (), members, guests)
+        computer.write(f"{name}.roster", "\n".join(lines))
+    session = computer.run("access")
+    assert [" ".join(line.split()) for line in session.screen.splitlines()] == [
+        "db1:",
+        "5432 web*: web1, phone (guest of web1), web2 (not approved)",
+        "all ports backup: nobody yet",
+        "22+80 tablet: tablet (its own guest)",
+        "web1:",
+        "all ports no access rules: every node, phone (its own guest)",
+        "web2:",
+        "all ports no access rules: every node, phone (guest of web1), watch (guest of web1)",
+    ]
+    computer.write("web1.offline")
+    session = computer.run("access", "db1")
+    assert (session.status, "web2:" in session.screen, "guests of web1" in session.screen) == (1, False, True)
