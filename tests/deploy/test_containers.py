@@ -5,11 +5,14 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import signal
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -33,6 +36,7 @@ from tests.e2e.mesh import (
 )
 from tests.lab import Lab, Node, Pinging, pages, until
 from tests.lab.owner import Owner
+from tests.lab.terminal import Session, run_on_terminal
 from tests.lab.until import bound
 
 pytestmark = pytest.mark.timeout(1800)  # the first test may have to build the images
@@ -746,3 +750,51 @@ def test_the_documented_container_makes_the_machine_forward_packets(machines: Ca
     assert is_forwarding() == (True, True)
     machine.podman(*words[:-2], "--remove")
     assert is_forwarding() == (False, False)
+
+
+def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int], list[Machine]]) -> None:
+    """The script runs outside the lab, and a wrapper takes it into the containers of both. The second helper is
+    not root, so its files belong to another user than the agent's."""
+    pair = first, second = machines(2)
+    forms = {first: LIKE_DOCKER, second: LIKE_PODMAN}
+    variables: dict[Machine, dict[str, str]] = {first: {}, second: {}}
+
+    def create(machine: Machine) -> None:
+        options = [f"--env={name}={value}" for name, value in variables[machine].items()]
+        start_helper(machine, forms[machine], "--volume=keys:/var/lib/wesher-priv", *options)
+        start_agent(machine, *options, command=("--join", first.node.address) if machine is second else ())
+
+    with tempfile.TemporaryDirectory() as directory:
+        hosts = []
+        for machine in pair:
+            start_wireguard(machine, forms[machine].user)
+            create(machine)
+            enter = Path(directory, machine.node.name)
+            enter.write_text(f'#!/bin/sh\nexec {shlex.join(machine.node.command("env", "TMPDIR=/tmp"))} "$@"\n')
+            enter.chmod(0o755)
+            hosts.append(f"{machine.node.name}=local {enter} podman exec -i agent")
+        await_mesh(*pair)
+
+        def run_script(*words: str) -> Session:
+            command = ["env", f"WESHER_OWNER_KEY={directory}/key", str(pages.ROOT / "dist/wesher-owner"), *words]
+            return run_on_terminal(command, {r"\[y/N\] ": "y", r"Enter (same )?passphrase.*: ": ""}, 120)
+
+        def recreate_as_told(session: Session) -> None:
+            assert session.status == 1
+            for machine in pair:
+                (line,) = re.findall(rf"(?ms)^{machine.node.name}:\s.*? with (WESHER_[^\n]*)", session.screen)
+                variables[machine] |= dict(word.split("=", 1) for word in shlex.split(line))
+                machine.podman("stop", "helper")
+                machine.podman("rm", "--force", "helper", "agent", "wireguard-go")
+                start_wireguard(machine, forms[machine].user)
+                create(machine)
+                await_mesh(*pair)
+
+        for _ in ("the owner", "no more unapproved nodes"):
+            recreate_as_told(run_script("init", *hosts))
+        assert run_script("init", *hosts).status == 0
+        assert [machine.inside("agent", "wesher", "status", "--check").returncode for machine in pair] == [0, 0]
+
+        Path(directory, "mesh.toml").write_text(f'["{first.node.name}"]\nallow = ["NODE*:80"]')
+        assert "WESHER_ALLOW=" in run_script("apply", f"{directory}/mesh.toml").screen
+        assert run_script("access").screen.count("no access rules") == 2
