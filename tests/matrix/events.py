@@ -16,6 +16,7 @@ from tests.lab import pages, until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
 from tests.matrix.guides import issue_token, localize_owner_command
+from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
 from tests.matrix.sites import DYNAMIC_NAME
 from tests.matrix.world import World
 
@@ -195,6 +196,9 @@ GUIDE_EVENTS: Final[dict[str, Event]] = {
     "new-host-name": rename_host,
     "helper-crash": crash_helper,
     "saved-ruleset": save_ruleset,
+    "apply-offline": apply_with_node_off,
+    "apply-interrupted": interrupt_apply,
+    "apply-lockout": apply_lockout,
 }
 """These happen only where a guide lists them. Most need an owner."""
 

@@ -152,7 +152,13 @@ GUIDES: Final = {
     "access-rules": Guide(
         follow_access_rules_page,
         {("db1",): CloudRegion, ("web1",): Home, ("admin1",): Cafe},
-        {"helper-crash": ["db1"], "saved-ruleset": ["db1"]},
+        {
+            "helper-crash": ["db1"],
+            "saved-ruleset": ["db1"],
+            "apply-offline": ["web1"],
+            "apply-interrupted": ["web1"],
+            "apply-lockout": ["db1", "web1"],
+        },
     ),
     "phone": Guide(follow_phone_page, {("server",): CloudRegion, ("desktop",): Home}, {"late-opt": ["server"]}),
 }

@@ -1,0 +1,89 @@
+"""`wesher-owner apply`, from the last machine. It is a node itself, and its only path to the others' sshd is the mesh.
+
+Each event ends with an empty file, which restores the settings that the other rows count on.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from tests.lab import until
+from tests.lab.terminal import CTRL_C, Session, run_on_terminal
+from tests.matrix.checks import Checks
+from tests.matrix.computer import Computer
+from tests.matrix.logins import SCRIPT, open_logins
+from tests.matrix.world import World
+
+_SETTING: Final = "max-peers=900"
+_HARMLESS: Final = f'["*"]\n{_SETTING}\n'
+_YES: Final = {r"\[y/N\] ": "y"}
+_TRIAL_S: Final = 200.0
+
+_FREEZE_TRIAL: Final = """
+until [ -e /etc/default/wesher.before-set ] && grep -q MAX_PEERS /etc/default/wesher; do sleep 0.1; done
+pkill --signal STOP --full 'wesher set --fil[e]'
+"""
+
+
+def apply_with_node_off(world: World, computer: Computer, checks: Checks) -> float:
+    """The node catches up in the second run, and the third changes nothing."""
+    laptop = open_logins(world)
+    assert _apply(world, laptop, _HARMLESS, "--check").status == 4
+    computer.cut_power()
+    session = _apply(world, laptop, _HARMLESS)
+    assert (session.status, f"could not reach {computer.name};" in session.screen) == (1, True)
+    computer.boot()
+    checks.check_recovery(computer.linked_at)
+    assert _list_changed(world) == world.computers.keys() - {computer.name}
+    assert [len(_apply(world, laptop, _HARMLESS).asked) for _ in range(2)] == [1, 0]
+    assert _list_changed(world) == world.computers.keys()
+    return _restore(world, laptop)
+
+
+def interrupt_apply(world: World, computer: Computer, checks: Checks) -> float:
+    """Ctrl-C comes as a turn begins. The next time, the node's power fails while it tries its new settings."""
+    laptop = open_logins(world)
+    assert _apply(world, laptop, _HARMLESS, answers={**_YES, "changing .*\n": CTRL_C}).status == 1
+    with ThreadPoolExecutor() as pool:
+        run = pool.submit(_apply, world, laptop, _HARMLESS)
+        computer.machine.run_ok("sh", "-c", _FREEZE_TRIAL, seconds=_TRIAL_S)
+        computer.cut_power()
+        computer.boot()
+        assert run.result().status == 1
+    checks.check_recovery(time.monotonic())
+    assert _list_changed(world) == {world.first.name}
+    assert _apply(world, laptop, _HARMLESS).status == 0
+    assert _list_changed(world) == world.computers.keys()
+    return _restore(world, laptop)
+
+
+def apply_lockout(world: World, computer: Computer, checks: Checks) -> float:
+    """A rule that forbids the owner's login is refused, and a port that ends the node's tunnels is rolled back."""
+    laptop = open_logins(world)
+    session = _apply(world, laptop, f'{_HARMLESS}["{computer.name}"]\nallow = ["nobody:22"]')
+    assert (session.status, session.asked, _list_changed(world)) == (1, [], set())
+    session = _apply(world, laptop, f'["{computer.name}"]\nwireguard-port = 51999\n["{laptop.name}"]\n{_SETTING}')
+    assert (session.status, len(session.asked), _list_changed(world)) == (1, 1, set())
+    until(lambda: "51999" not in computer.run("wesher set"), _TRIAL_S, "the previous settings are back")
+    checks.check_recovery(time.monotonic())
+    return _restore(world, laptop)
+
+
+def _apply(world: World, laptop: Computer, text: str, *options: str, answers: Mapping[str, str] = _YES) -> Session:
+    laptop.machine.write("/root/mesh.toml", text)
+    hosts = [word for name in world.computers for word in ("--host", f"{name}=local" if name == laptop.name else name)]
+    return run_on_terminal(
+        laptop.machine.command(SCRIPT, *hosts, "apply", *options, "/root/mesh.toml"), answers, _TRIAL_S
+    )
+
+
+def _list_changed(world: World) -> set[str]:
+    return {name for name, computer in world.computers.items() if _SETTING in computer.run("wesher set")}
+
+
+def _restore(world: World, laptop: Computer) -> float:
+    assert (_apply(world, laptop, "").status, _list_changed(world)) == (0, set())
+    return time.monotonic()
