@@ -138,7 +138,9 @@ class Fault(Enum):
         "tunnels",
         "set the clock")
     NOT_SIGNED_HERE = _NOT_APPROVED, "`sudo wesher status` shows the command that the owner needs to run"
-    NOT_SIGNED_YET = _NOT_APPROVED, f"{_ASK_OWNER}, or run this on a node that has their key: {{command}}"
+    NOT_SIGNED_YET = (_NOT_APPROVED,
+        "have the owner run `wesher-owner HOST {approval}`, where HOST is this host or a node that it has contacted, "
+        "or run this on a node that has their key: {command}")
     NOT_SIGNED_UNPROVEN = (_NOT_APPROVED,
         "if the key in this command starts with the output of `sudo wg show {interface} public-key` on this host, have "
         "the owner run it on a node in the mesh: {command}")

@@ -209,7 +209,9 @@ def test_a_machine_that_has_joined_waits_for_the_owner(machines: tuple[Machine, 
     assert done.out.startswith("server12 has reached the mesh and is waiting for approval. ")
     assert f"\nWESHER_OWNER={owner.option}\n" in second.run_ok("cat", SETTINGS)
     assert join(second, token) == done
-    approve(done.out)
+    (short,) = re.findall(r"wesher-owner HOST approve server12 \S+$", done.out, re.MULTILINE)
+    assert short in second.run_ok("wesher", "status")
+    approve(second.run_ok("wesher", "status"))
     until(lambda: join(second, token).out.startswith("server12 is in the mesh: 10.88."), 30, "it has a tunnel")
 
     former = public_key(second)

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from privhelper.addressing import derive
+from tests.e2e.diagnosis import findings
 from tests.e2e.mesh import await_mesh, managed_names, public_key, rename, start, status
 from tests.e2e.owned_mesh import find
-from tests.lab import Daemon, Lab, Node, until
+from tests.e2e.test_join_by_hand import SETTINGS, USERS, join
+from tests.lab import Daemon, Lab, Node, Router, make_public, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
 from tests.lab.terminal import SIGN, run_on_terminal
@@ -169,17 +171,48 @@ def test_a_key_under_another_name_is_replaced_as_approve_says(make_lab: Callable
         until(lambda n=node: n.wesher("status", "--check", check=False).returncode == 0, 20, f"{node.name} is well")
 
 
-def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:
-    """A stand-in for ssh enters the nodes. tests/deploy has the real one, and the commands that need systemd."""
-    first, second = nodes = make_lab(2).nodes
-    start_unsigned(*nodes)
+def prepare_script(tmp_path: Path, *nodes: Node) -> tuple[str, ...]:
+    """Return the command that runs wesher-owner with the first node's key. A stand-in for ssh enters the nodes.
+    tests/deploy has the real one, and the commands that need systemd."""
     logins = "".join(f'{node.name}) exec {shlex.join(node.inside.enter("sh", "-c"))} "$line" ;;\n' for node in nodes)
     (tmp_path / "ssh").write_text(SSH.format(path=Path(wesher_command()).parent, logins=logins))
     for name in ("owner", "owner.pub"):
-        (tmp_path / name).write_bytes(first.read(f"/run/{name}"))
+        (tmp_path / name).write_bytes(nodes[0].read(f"/run/{name}"))
     for name in ("owner", "ssh"):
         (tmp_path / name).chmod(0o700)
-    script = "env", f"PATH={tmp_path}:/usr/sbin:/usr/bin", f"WESHER_OWNER_KEY={tmp_path}/owner", str(SCRIPT)
+    return "env", f"PATH={tmp_path}:/usr/sbin:/usr/bin", f"WESHER_OWNER_KEY={tmp_path}/owner", str(SCRIPT)
+
+
+@pytest.mark.hosts("plain", because="it makes its own networks")
+def test_a_node_behind_nat_is_listed_as_waiting_and_approved_by_its_fingerprint(
+    make_lab: Callable[[int], Lab], tmp_path: Path
+) -> None:
+    """The owner has no login on it."""
+    lab = make_lab(2)
+    public, laptop = lab.nodes
+    make_public(public)
+    Router(lab, [laptop])
+    start_unsigned(public)
+    assert sign(public, "approve")[0] == 0
+    token = public.wesher("invite").stdout.splitlines()[-1]
+    laptop.write(SETTINGS, f"WESHER_USER={USERS}\n".encode())
+    laptop.start_program(*shlex.split(join(laptop, token).stdout.splitlines()[-1])[1:])
+    find(public, laptop.name, "status")
+    assert findings(public) == []
+    assert sign(public, "approve", "--all", "--yes")[0] == 0
+
+    (words,) = re.findall(r"^ +wesher-owner HOST (.+)", join(laptop, token).stdout, re.MULTILINE)
+    assert (f"`wesher-owner HOST {words}`" in laptop.wesher("status").stdout, len(words) < 50) == (True, True)
+    session = run_on_terminal([*prepare_script(tmp_path, public), public.name, *words.split()], {SIGN: "y"})
+    assert session.status == 0, session.screen
+    await_mesh(lab.nodes)
+    assert status(public)["waiting"] == []
+
+
+def test_wesher_owner_approves_and_revokes(make_lab: Callable[[int], Lab], tmp_path: Path) -> None:
+    first, second = nodes = make_lab(2).nodes
+    start_unsigned(*nodes)
+    script = prepare_script(tmp_path, *nodes)
 
     for node in nodes:
         session = run_on_terminal([*script, node.name, "approve"], {SIGN: "y"})

@@ -257,13 +257,19 @@ def _report_if_awaiting_approval(service: InstalledService) -> bool:
     if status is None or any(problem.fault in _NO_CONTACT for problem in status.problems):
         return False  # a contact may yet hand this node a certificate that it was given earlier
     status = complete_remedies(status, service.daemon)
-    commands = [one.values["command"] for one in status.problems if "command" in one.values]
-    if commands:
-        click.echo(
-            f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run "
-            f"`wesher-owner HOST approve` for this host, or this on a node that has their key:\n    {commands[0]}"
+    values = next((one.values for one in status.problems if "command" in one.values), None)
+    if values is None:
+        return False
+    if "approval" in values:
+        how = (
+            "this, where HOST is this host or a node whose `wesher status` lists it as waiting:\n"
+            f"    wesher-owner HOST {values['approval']}\n"
+            f"If their key is on such a node, they can run this there instead:\n    sudo wesher {values['approval']}"
         )
-    return bool(commands)
+    else:
+        how = f"`wesher-owner HOST approve` for this host, or this where their key is:\n    {values['command']}"
+    click.echo(f"{status.node.name} has reached the mesh and is waiting for approval. The owner must run {how}")
+    return True
 
 
 def _test_tunnels_and_report_success(service: InstalledService) -> bool:

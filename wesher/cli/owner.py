@@ -32,6 +32,7 @@ from wesher.mesh.statements import Statements
 from wesher.messages import CommandError, warn
 from wesher.options import GUESTS_FILE, parse_access_rules, parse_node_name
 from wesher.owner.access import list_access
+from wesher.owner.fingerprint import drop_address, make_fingerprint, read_fingerprint
 from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
 from wesher.owner.record import add_to_record
 from wesher.owner.reminders import remind_of_guests
@@ -53,12 +54,13 @@ owner_key_option: Final = click.option(
 
 
 class Candidate(NamedTuple):
-    """A node to approve."""
+    """A node to approve. `fingerprint` is set if the owner has named it by that."""
 
     name: Name
     public_key: bytes
     gossip_key: bytes
     address: Address
+    fingerprint: str = ""
 
     @property
     def keys(self) -> str:
@@ -88,21 +90,29 @@ def approve(
     owner_key: str | None,
     daemon: Daemon,
 ) -> None:
-    """Signs the node's NAME, public KEY and overlay ADDRESS with the owner's key. `wesher status` on that node shows
-    the full command to run. ADDRESS defaults to the one derived from the name.
+    """Signs the node's NAME, public KEY and overlay ADDRESS with the owner's key. `wesher join` and `wesher status`
+    on that node show the full command to run. ADDRESS defaults to the one derived from the name.
+
+    If `wesher status` here lists the node as waiting, KEY can be its fingerprint, which is much shorter. Take that from
+    the node itself, because anyone with the cluster key can wait under any name.
 
     Without arguments, approves this node itself, at the next free address if its own was approved for another.
 
-    With --all, lists the names and keys of the unapproved nodes, and asks before signing them.
+    With --all, lists the names and keys of the unapproved nodes that --unsigned has let into the mesh, and asks before
+    signing them. It never includes the nodes that are waiting.
     """
     if (is_all and name is not None) or (name is None) != (key is None):
-        raise click.UsageError("pass the NAME and KEY of a node, or --all, or nothing to approve this node")
+        raise click.UsageError(
+            "pass the NAME and the fingerprint or KEY of a node, or --all, or nothing to approve this node"
+        )
     mesh = open_mesh(owner_key, daemon)
     statements, yes = mesh.read_statements(), yes or isinstance(mesh.key, RemoteKey)  # wesher-owner asks by itself
     if is_all:
         candidates, replaced = _show_approval_candidates(mesh, statements), set[str]()
+        if waiting := sorted({str(one.name) for one in daemon.get(NodeStatus).waiting}):
+            click.echo(f"skipped {abbreviate_list(waiting)}: a waiting node is only approved by name and fingerprint")
         if not candidates:
-            click.echo("no live node is waiting for approval")
+            click.echo("nothing was signed" if waiting else "no live node is waiting for approval")
             return
         _confirm(f"Approve {'this node' if len(candidates) == 1 else f'these {len(candidates)} nodes'}?", yes=yes)
     else:
@@ -110,7 +120,7 @@ def approve(
             statements = _select_for_this_node(mesh, statements)
             candidates = [_read_this_node(mesh, statements)]
         else:
-            candidates = [_parse_candidate(mesh.net, name, key, address)]
+            candidates = [_find_candidate(mesh, statements, name, key, address)]
         _check_candidate(mesh, statements, candidates[0])
         replaced = _find_former_keys(mesh, statements, candidates[0])
         if replaced:
@@ -174,6 +184,45 @@ def _is_done(mesh: OwnedMesh, statement: bytes) -> bool:
     return any(one.statement == statement and mesh.has_signed(one) for one in held)
 
 
+def _find_candidate(mesh: OwnedMesh, statements: Statements, name: str, key: str, address: str | None) -> Candidate:
+    """Return the node that the arguments describe. If `key` is a fingerprint, the keys may come from anybody, because
+    only the right ones match it. Raises CommandError."""
+    fingerprint = read_fingerprint(key)
+    if fingerprint is None:
+        return _parse_candidate(mesh.net, name, key, address)
+    offered = _list_offered_keys(mesh, statements, name)
+    if not offered:
+        raise CommandError(
+            f"no node named {Name(name)} is waiting here; run this on a node whose `wesher status` lists it, or use "
+            "the longer command from `sudo wesher status` on the node itself"
+        )
+    for keys in offered:
+        one = _parse_candidate(mesh.net, name, keys, address)
+        actual = make_fingerprint(name, one.public_key, one.gossip_key, one.address)
+        if actual.startswith(fingerprint):
+            return one._replace(fingerprint=fingerprint)
+        if drop_address(actual) == drop_address(fingerprint):
+            raise CommandError(
+                f"the last group of this fingerprint does not match the address {one.address}; check it, and pass the "
+                f"ADDRESS if {one.name} has printed one"
+            )
+    raise CommandError(
+        f"no node named {Name(name)} with this fingerprint is waiting here; compare it with `sudo wesher status` on "
+        "that node, and if it is right, use the longer command shown there"
+    )
+
+
+def _list_offered_keys(mesh: OwnedMesh, statements: Statements, name: str) -> list[str]:
+    """Return the KEY of this node, and of each that waits or has been approved, if it has this name."""
+    status = mesh.daemon.get(NodeStatus)
+    pairs = [(one.public_key, one.gossip_key) for one in status.waiting if one.name.raw == name]
+    pairs += [(one.public_key, one.gossip_key) for one in statements.certificates if one.name == name]
+    keys = [join_keys(*map(encode_key, pair)) for pair in pairs]
+    if status.node.name.raw == name and status.node.gossip_key:
+        keys.append(join_keys(status.node.public_key, status.node.gossip_key))
+    return keys
+
+
 def _parse_candidate(net: Network, name: str, key: str, address: str | None) -> Candidate:
     """Return the node to approve. Without `address`, its overlay address follows from `name`. Raises CommandError."""
     try:
@@ -234,9 +283,11 @@ def _find_free_address(net: Network, name: str, taken: Container[Address]) -> Ad
 
 
 def _suggest(mesh: OwnedMesh, candidate: Candidate) -> str:
-    """Return the command that approves the candidate, for the place where the user has typed this one."""
+    """Return the command that approves the candidate, for the place where the user has typed this one. It repeats
+    their fingerprint, so that they have no reason to accept keys from this host."""
+    keys = drop_address(candidate.fingerprint) or candidate.keys
     command = make_approve_command(
-        candidate.name, candidate.keys, describe_given_address(mesh.net, candidate.name, candidate.address)
+        candidate.name, keys, describe_given_address(mesh.net, candidate.name, candidate.address)
     )
     if isinstance(mesh.key, RemoteKey):
         return f"wesher-owner {Name(mesh.own_name)}{command.partition('wesher')[2]}"

@@ -72,6 +72,7 @@ _MEMBERS_PRIORITY: Final = ("NAME", "STATE", "OWNER", "VERSION", "SEEN", "OVERLA
 
 _SUBNETS_COLUMNS: Final = ("SUBNET", "GATEWAY", "OTHER GATEWAYS")
 _ROUTES_COLUMNS: Final = ("ADVERTISED SUBNET", "HEALTH CHECK", "RESULT")
+_WAITING_COLUMNS: Final = ("WAITING FOR APPROVAL", "FROM", "SINCE")
 _GUESTS_PRIORITY: Final = ("GUEST", "HANDSHAKE", "ADDRESS", "MAY REACH", "ENDPOINT")
 
 _MAX_NAME_CHARS: Final = 32
@@ -97,7 +98,8 @@ _COLOURS: Final = {0: Colour.WRONG, 1: Colour.DOUBTFUL, _DEGRADED_URGENCY: Colou
 @click.option("--watch", is_flag=True, help="Refresh every two seconds until you press Ctrl-C.")
 @pass_daemon
 def status(as_json: bool, check: bool, watch: bool, daemon: Daemon) -> None:
-    """Problems and refused nodes are listed first, followed by subnet routes, peers and, for root, guests.
+    """Problems and refused nodes are listed first, followed by subnet routes, peers, nodes that wait for
+    approval and, for root, guests.
 
     STATE and RTT come from gossip, so a tunnel may still work when its node has failed. Under HANDSHAKE, `idle` means
     that the tunnel is ready but unused, and `never` that the peer has not answered. A narrow terminal drops columns.
@@ -161,8 +163,23 @@ def _find_local_overlaps(status: NodeStatus) -> Iterator[Diagnosis]:
             yield from find_local_overlaps([accepted.subnet], endpoints)
 
 
+def _format_waiting(status: NodeStatus, max_width: int | None) -> Iterator[Line]:
+    """The fingerprints are left out on purpose. One that was copied from here would approve whoever has asked."""
+    if not status.waiting:
+        return
+    cells = ((str(one.name), str(one.source), format_duration(one.since_s)) for one in status.waiting)
+    rows = [(_URGENCY["alive"], row) for row in cells]
+    yield from _format_ranked_table(_WAITING_COLUMNS, _WAITING_COLUMNS, rows, max_width)
+    hint = (
+        "anyone with the cluster key can ask; to approve a node, get its fingerprint from `wesher join` or `wesher "
+        "status` on that node, and run: wesher-owner HOST approve NAME FINGERPRINT"
+    )
+    yield from fold(_split_words(hint), max_width)
+
+
 def _format_status_with_guests(status: NodeStatus, max_width: int | None, *, access_rules: str) -> Iterator[Line]:
     yield from format_status(status, max_width, access_rules=access_rules)
+    yield from _format_waiting(status, max_width)
     for overlap in _find_local_overlaps(status):
         yield from fold(_split_words(f"warning: {overlap}"), max_width)
     table, problem = _tabulate_guests()

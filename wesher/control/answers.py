@@ -229,6 +229,17 @@ class ListedRoute:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ListedRequest:
+    """A request for approval, which anybody with the cluster key may have sent from `source`."""
+
+    name: MemberName
+    public_key: Base64
+    gossip_key: Base64
+    source: Address
+    since_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
     """The answer to `wesher status`."""
 
@@ -242,6 +253,7 @@ class NodeStatus:
     subnets: tuple[ListedSubnet, ...]
     routes: tuple[ListedRoute, ...]
     peers: tuple[ListedPeer, ...]
+    waiting: tuple[ListedRequest, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

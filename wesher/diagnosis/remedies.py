@@ -10,7 +10,9 @@ the fix tells the user to compare the key with the interface's.
 from __future__ import annotations
 
 import shlex
+from base64 import b64decode
 from dataclasses import replace
+from ipaddress import ip_address
 
 from privhelper.addressing import Address, Network, derive, is_derived
 from wesher.control.answers import NodeStatus
@@ -19,6 +21,7 @@ from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.host.release import is_in_container
 from wesher.host.running_helper import find_helper_service
 from wesher.options import parse_overlay_net
+from wesher.owner.fingerprint import make_fingerprint
 from wesher.text import Name
 
 
@@ -49,7 +52,12 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
     address = settings.find("address") or ""
     if not address and is_derived(net, name.encode(), node.overlay_addr):  # the agent picks one of these, and no other
         address = describe_given_address(net, Name(name), node.overlay_addr)
-    return Fault.NOT_SIGNED_YET(command=make_approve_command(Name(name), join_keys(key, gossip_key), address))
+    signed_address = ip_address(address) if address else derive(net, name.encode(), 0)
+    fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
+    return Fault.NOT_SIGNED_YET(
+        approval=make_approve_command(Name(name), fingerprint, address).partition("wesher ")[2],
+        command=make_approve_command(Name(name), join_keys(key, gossip_key), address),
+    )
 
 
 def join_keys(public_key: str, gossip_key: str) -> str:
@@ -63,5 +71,5 @@ def describe_given_address(net: Network, name: Name, address: Address) -> str:
 
 
 def make_approve_command(name: Name, keys: str, address: str) -> str:
-    """Return the command with which the owner approves a node. `address` may be empty."""
+    """Return the command with which the owner approves a node. `keys` may be a fingerprint, and `address` empty."""
     return qualify_commands(" ".join(filter(None, ("sudo wesher approve", name.argument, keys, address))))

@@ -41,6 +41,7 @@ from wesher.wire.extensions import (
     StatementList,
     make_statement_lists,
 )
+from wesher.wire.knock import ApprovalRequest
 from wesher.wire.limits import MAX_SENT_STATEMENTS
 
 MAX_WRONG_SIGNATURES: Final = 100
@@ -141,6 +142,13 @@ class Ownership:
     def is_refused(self) -> bool:
         """Whether the other members ignore this node."""
         return self.is_evicted or self.needs_approval
+
+    @property
+    def approval_request(self) -> ApprovalRequest | None:
+        """What this node asks the owner to sign, unless it needs nothing or has been revoked."""
+        if not self.needs_approval or self.is_evicted:
+            return None
+        return ApprovalRequest(self._pinned.node_name, self.public_key, self.gossip_key)
 
     def find_other_name(self) -> str:
         """Return the name for which this node's key was approved, if that isn't the node's present name."""

@@ -153,5 +153,5 @@ def parse_node_keys(text: str) -> tuple[bytes, bytes]:
         return parse_public_key(text[:_PUBLIC_KEY_CHARS]), parse_public_key(text[_PUBLIC_KEY_CHARS:])
     except ValueError:
         raise ValueError(
-            f"'{text}' is not a node's KEY; `sudo wesher status` on that node shows the right one"
+            f"'{text}' is not a node's KEY or fingerprint; `sudo wesher status` on that node shows both"
         ) from None

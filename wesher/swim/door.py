@@ -1,11 +1,13 @@
 """The door, which in a mesh with an owner stands between the cluster key's encryption and gossip.
 
 A member's message comes in an envelope (wire/envelope.py) that proves who sent it. Everybody else who has the cluster
-key is a stranger, be it a node that waits for approval or one that has been revoked, and changes nothing in this node:
+key is a stranger, be it a node that waits for approval or one that has been revoked, and changes nothing that this node
+acts on:
 
     a stranger sends                   and gets
     a ping                             an ack, at the address that the ping came from
     an address request                 the report (view_query.py)
+    a request for approval             the door's answer, and an entry in the waiting list (waiting_list.py)
     anything else on a stream          the door's answer (wire/knock.py), which says who this node is and who is revoked
     anything else in a datagram        nothing, though this node may knock at that address in turn (node.py)
 
@@ -17,11 +19,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from wesher.swim.waiting_list import WaitingList
 from wesher.wire import envelope as envelopes
 from wesher.wire.envelope import Envelope, GossipKey
 from wesher.wire.errors import WireError
 from wesher.wire.extensions import Chain, ExtensionMessage, SignedStatement
-from wesher.wire.knock import DoorAnswer, encode_knock, read_knock
+from wesher.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request, read_knock
 from wesher.wire.messages import MessageType
 
 MAX_CHECKS_PER_S: Final = 100
@@ -37,6 +40,8 @@ class Authority(Protocol):
     def public_key(self) -> bytes: ...
     @property
     def chain(self) -> Chain: ...
+    @property
+    def approval_request(self) -> ApprovalRequest | None: ...
     @property
     def admits_unsigned(self) -> bool: ...
     @property
@@ -64,6 +69,7 @@ class Door:
 
     def __init__(self, authority: Authority, key: GossipKey, nonce: Callable[[], bytes]) -> None:
         self.authority = authority
+        self.waiting = WaitingList()
         self._key = key
         self._nonce = nonce
         self._checks_second = 0
@@ -85,7 +91,8 @@ class Door:
         return self._key.seal(message, self.authority.chain, gossip_key, nonce, request_nonce)
 
     def knock(self) -> bytes:
-        return encode_knock(self.authority.public_key)
+        request = self.authority.approval_request
+        return encode_knock(self.authority.public_key) if request is None else encode_request(request)
 
     def answer(self, request: bytes) -> bytes:
         """Return the answer to a stranger's `request`. If that is a knock, it includes the stranger's certificate."""

@@ -93,6 +93,7 @@ if TYPE_CHECKING:
     from random import Random
 
     from wesher.swim.door import Door
+    from wesher.swim.waiting_list import WaitingNode
 
 MAX_PINGS_PER_PACKET: Final = 4
 """Further pings in a packet are ignored, because each answer costs a packet. Honest nodes send only one."""
@@ -301,6 +302,10 @@ class Node:
         for contact in contacts:
             to = self._guess_correspondent(contact)
             self._on_stream_results(self._streams.start_push_pull(to, now, join=True, key=key), now)
+
+    def list_waiting(self, now: float) -> list[WaitingNode]:
+        """Return the strangers that have recently asked this node for an owner's approval."""
+        return [] if self._door is None else self._door.waiting.list_nodes(now)
 
     def visit(self, door: Endpoint, now: float) -> None:
         """Ask the node at this very address for the owners' revocations, whatever gossip says about that address. If no

@@ -40,7 +40,7 @@ from wesher.wire.extensions import (
     MemberDigest,
     encode_extensions,
 )
-from wesher.wire.knock import decode_short_message, read_knock
+from wesher.wire.knock import decode_short_message, read_knock, read_request
 from wesher.wire.messages import (
     RATE_LIMIT_ERROR_TEXT,
     Ack,
@@ -148,6 +148,8 @@ class StreamServer:
             return []
         if read_knock(plain) is None:
             self._counters["not a member"] += 1
+        elif (approval := read_request(plain)) is not None and exchange.source is not None:
+            door.waiting.record(approval, exchange.source, now)
         self._reply(stream, exchange, door.answer(plain))
         self._close(stream)
         return [StrangerAnswered(exchange.source)]

@@ -1,10 +1,12 @@
 """What nodes of a mesh with an owner exchange outside envelopes, protected only by the cluster key.
 
     knock           f1 | the WireGuard key of the node that knocks, 32
+    request         the same, followed by | its gossip key, 32 | its name      a knock that also asks for approval
     door's answer   f2 | extension messages of kind 5: first the sender's own certificate, then other statements
 
-Anybody with the cluster key can read and forge both, which does no harm because each statement is signed. The only
-other messages that count without an envelope are short, and `decode_short_message` and `read_ping` decode them.
+Anybody with the cluster key can read and forge these, which does no harm because each statement is signed, and a
+request is merely listed. The only other messages that count without an envelope are short, and `decode_short_message`
+and `read_ping` decode them.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ import re
 from contextlib import suppress
 from dataclasses import dataclass
 from math import ceil
-from typing import Final
+from typing import Final, NamedTuple
 
 from wesher.wire.codec import decode_packet_message, decode_stream_message
 from wesher.wire.errors import Reason, WireError
@@ -35,7 +37,9 @@ _PADDED_PING: Final = re.compile(rb"(\0\x83\xa7Ballast)\xda..\0*", re.DOTALL)
 """The start of a ping that measures the MTU (diagnosis/probes.py). It counts as short, because the padding is cut off
 before decoding. Other long pings aren't decoded at all: nine kilobytes of nested arrays would take milliseconds."""
 
-_KNOCK_BYTES: Final = 33
+_KNOCK: Final = re.compile(bytes([MessageType.KNOCK]) + rb"(.{32})(?:(.{32})([!-~]{1,64}))?", re.DOTALL)
+"""The name in a request has to be one that an owner could sign."""
+
 _MAX_ANSWER_MESSAGES: Final = 1 + ceil(MAX_SENT_STATEMENTS / MAX_STATEMENTS)
 
 
@@ -44,8 +48,26 @@ def encode_knock(public_key: bytes) -> bytes:
 
 
 def read_knock(data: bytes) -> bytes | None:
-    """Return the WireGuard key in a knock, or None if `data` is something else."""
-    return data[1:] if len(data) == _KNOCK_BYTES and data[0] == MessageType.KNOCK else None
+    """Return the WireGuard key in a knock or a request, or None if `data` is something else."""
+    found = _KNOCK.fullmatch(data)
+    return found[1] if found else None
+
+
+class ApprovalRequest(NamedTuple):
+    """What a node without a certificate says about itself. Nothing proves any of it."""
+
+    name: str
+    public_key: bytes
+    gossip_key: bytes
+
+
+def encode_request(request: ApprovalRequest) -> bytes:
+    return encode_knock(request.public_key) + request.gossip_key + request.name.encode()
+
+
+def read_request(data: bytes) -> ApprovalRequest | None:
+    found = _KNOCK.fullmatch(data)
+    return ApprovalRequest(found[3].decode("ascii"), found[1], found[2]) if found and found[3] else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ Promises:
 
 - The node raises nothing, and decompresses nothing.
 - Its members, statements, broadcasts and what it knows about its own address stay as they were.
+- Its waiting list holds only names that an owner could sign.
 - The agent hears only of statements to check and of failed requests. A node that awaits approval also believes the
   answer to its own address request, having nobody better to ask.
 - Nothing that the attacker can read names the third node, and he can open no envelope.
@@ -24,6 +25,7 @@ from security.fuzz.tape import Tape
 from tests.lab.compression import compress_message
 from tests.lab.owned_nodes import OUTSIDE, OWNER, PORT, Machine, Network, make_keys
 from tests.lab.owner import Owner
+from wesher.options import parse_node_name
 from wesher.swim.event import Event, PushPullFinished, StatementsReceived, ViewQueryFinished
 from wesher.swim.io import ALL_ON_LINK
 from wesher.swim.member import Member
@@ -41,7 +43,7 @@ from wesher.wire.extensions import (
     StatementList,
     encode_extensions,
 )
-from wesher.wire.knock import DoorAnswer, encode_knock
+from wesher.wire.knock import ApprovalRequest, DoorAnswer, encode_knock, encode_request
 from wesher.wire.messages import Ack, Dead, ErrorReply, IndirectPing, Ping, PushPull, Suspect, UserMessage
 
 _TOKEN, _FORGER = Owner(b"t" * 32), Owner(b"f" * 32)
@@ -81,6 +83,7 @@ MESSAGES: Final = (
     *(encode(PushPull(False, (), encode_extensions([one]))) for one in _EXTENSIONS),
     encode_knock(_THIEF.public_key),
     *(bytes(DoorAnswer(keys.chain, _FORGERIES)) for keys in _DISGUISES[:4]),
+    encode_request(ApprovalRequest("known", _THIEF.public_key, _THIEF.gossip.public_key)),
 )
 """What the attacker says, unless the tape spells it out. A fuzzer would take long to find these."""
 
@@ -104,6 +107,8 @@ def check(data: bytes) -> None:
             if tape:
                 _move(network, victim, tape)
     assert _look_at(victim) == before
+    for waiting in victim.node.list_waiting(network.now):
+        parse_node_name(waiting.request.name)
     assert all(_is_harmless(event, is_waiting=is_waiting) for event in victim.events), victim.events
     is_third_known = b"third-node" in data or _THIRD.public_key in data  # a knock gets the certificate for its key
     for sent in network.sent:

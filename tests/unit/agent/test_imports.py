@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-OWNERS_ONLY = {"nacl", "wesher.swim.door", "wesher.wire.envelope"}
+OWNERS_ONLY = {"nacl", "wesher.swim.door", "wesher.swim.waiting_list", "wesher.wire.envelope"}
 
 SCRIPT = """
 import asyncio, ipaddress, sys

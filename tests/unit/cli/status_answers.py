@@ -74,6 +74,7 @@ def status(
         "refused": list(refused),
         "subnets": list(subnets),
         "routes": list(routes),
+        "waiting": [],
         "peers": list(peers),
     }
 

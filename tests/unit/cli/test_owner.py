@@ -20,7 +20,9 @@ from tests.unit.command_line import Run
 from wesher.host import running_helper
 from wesher.mesh.statements import Certificate, Revocation, Token, read_statement
 from wesher.options import describe_value
+from wesher.owner.fingerprint import make_fingerprint
 from wesher.owner.key import OwnerKey, find_owner_key
+from wesher.owner.mesh import parse_node_keys
 from wesher.owner.record import add_to_record, parse_record, read_record
 from wesher.wire.extensions import SignedStatement
 
@@ -37,6 +39,7 @@ class OwnersDaemon:
     def __init__(self, key: OwnerKey) -> None:
         self.key = key
         self.members: list[dict[str, Any]] = []
+        self.waiting: list[dict[str, Any]] = []
         self.statements: list[str] = []
         self.received: list[Certificate | Revocation | Token | None] = []
 
@@ -56,6 +59,12 @@ class OwnersDaemon:
         }
         self.members.append(member | changes)
         return self.members[-1]
+
+    def add_waiting(self, name: str, keys: str) -> str:
+        """Add a request for approval, and return the fingerprint that its node prints."""
+        request = {"name": name, "public_key": keys[:44], "gossip_key": keys[44:]}
+        self.waiting.append(request | {"source": "192.0.2.9", "since_s": 1.0})
+        return make_fingerprint(name, *parse_node_keys(keys), derive(NET, name.encode(), 0))
 
     def add_token(self, prefix: str, public_key: str) -> None:
         statement = token_statement(base64.b64decode(public_key), prefix)
@@ -83,7 +92,7 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ask_daemon: Run) -> 
     answers = {
         "/members": {"members": made.members},
         "/signed": {"statements": made.statements},
-        "/status": status_answers.status(name="node1"),
+        "/status": status_answers.status(name="node1") | {"waiting": made.waiting},
         "/invitation": invitation | {"wireguard_port": 51820, "hosts_suffix": ""},
     }
     with serving(tmp_path, answers, {"/statements": made.take}):
@@ -125,6 +134,37 @@ def test_the_owner_signs_exactly_what_the_user_has_typed(run: Run, daemon: Owner
     assert "[0/1] approved, waiting for web3\noffline: web3" in out
 
 
+def test_a_fingerprint_picks_one_request_among_namesakes(run: Run, daemon: OwnersDaemon) -> None:
+    """The impostors have asked first, each with one of the right keys."""
+    fingerprint = make_fingerprint("web3", *parse_node_keys(BOTH[2]), derive(NET, b"web3", 0))
+    for name, keys in (("web3", BOTH[1]), ("web3", KEYS[2] + KEYS[5]), ("web4", BOTH[2])):
+        daemon.add_waiting(name, keys)
+    for words in (("web3", fingerprint), ("web4", fingerprint), ("web5", fingerprint), ("web3", fingerprint[:19])):
+        assert (run("approve", *words)[0], daemon.received) == (1, [])
+    daemon.add_waiting("web3", BOTH[2])
+    assert (run("approve", "web3", fingerprint, "10.1.1.1")[0], daemon.received) == (1, [])
+    assert run("approve", "web3", fingerprint.upper().replace("-", ""))[0] == 0
+    (signed,) = daemon.received
+    assert isinstance(signed, Certificate)
+    assert (signed.name, signed.public_key, signed.gossip_key) == ("web3", *parse_node_keys(BOTH[2]))
+    daemon.waiting.clear()
+    assert run("approve", "web3", fingerprint)[0] == 0
+
+
+def test_the_fix_for_a_taken_address_keeps_the_fingerprint(run: Run, daemon: OwnersDaemon) -> None:
+    daemon.add("web1", KEYS[1], overlay_addr=str(derive(NET, b"web3", 0)))
+    fingerprint = daemon.add_waiting("web3", BOTH[2])
+    fix = run("approve", "web3", fingerprint)[2].partition("sudo wesher ")[2].split()
+    assert fingerprint.startswith(fix[2])
+    assert (run(*fix)[0], get_certificates(daemon)) == (0, [("web3", KEYS[2])])
+
+
+def test_approving_all_leaves_out_the_nodes_that_wait(run: Run, daemon: OwnersDaemon) -> None:
+    daemon.add_waiting("web3", BOTH[2])
+    code, out, _ = run("approve", "--all", "--yes")
+    assert (code, "web3" in out, daemon.received) == (0, True, [])
+
+
 def test_a_given_address_is_signed_too(run: Run, daemon: OwnersDaemon) -> None:
     """It does not follow from the name."""
     assert run("approve", "web3", BOTH[2], "10.1.1.1")[0] == 0
@@ -142,9 +182,9 @@ def test_a_given_address_is_signed_too(run: Run, daemon: OwnersDaemon) -> None:
         (["web-*", BOTH[2]], "for a key or a token; rename the node"),
         (["web3", BOTH[2], "11.1.1.1"], "11.1.1.1 is outside the overlay net 10.0.0.0/8"),
         (["web3", BOTH[2], "here"], "'here' does not appear to be an IPv4 or IPv6 address"),
-        (["web3"], "pass the NAME and KEY of a node, or --all"),
+        (["web3"], "pass the NAME and the fingerprint or KEY of a node, or --all"),
         ([], "cannot read this node's keys from the helper"),
-        (["web3", BOTH[2], "--all"], "pass the NAME and KEY of a node, or --all"),
+        (["web3", BOTH[2], "--all"], "pass the NAME and the fingerprint or KEY of a node, or --all"),
     ],
 )
 def test_a_wrong_argument_is_refused(run: Run, daemon: OwnersDaemon, words: list[str], text: str) -> None:

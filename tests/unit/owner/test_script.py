@@ -17,6 +17,7 @@ import pytest
 
 from privhelper.owner import certificate_statement, is_signed, revocation_statement, token_statement
 from tests.lab.terminal import SIGN, Session, run_on_terminal
+from wesher.owner.fingerprint import drop_address, make_fingerprint
 from wesher.owner.key import find_owner_key
 from wesher.owner.mesh import encode_key
 from wesher.owner.record import parse_record
@@ -122,6 +123,40 @@ def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> 
     }.items():
         screen = server.run(ask(token_statement(KEYS[2], prefix)), {SIGN: "n"}, INVITE).screen
         assert re.findall("WARNING: (.*)", screen) == warnings
+
+
+def test_only_the_node_with_the_typed_fingerprint_can_be_approved(server: Server) -> None:
+    """The owner is not even asked about anything else."""
+    address = ip_address("10.0.0.3")
+    fingerprint = make_fingerprint("web3", KEYS[2], KEYS[3], address)
+    wanted = certificate_statement("web3", KEYS[2], KEYS[3], address)
+    elsewhere = certificate_statement("web3", KEYS[2], KEYS[3], ip_address("fd00::4"))
+    other_key = certificate_statement("web3", KEYS[2], KEYS[1], address)
+    full_key = encode_key(KEYS[2]) + encode_key(KEYS[3])
+    server.run(ask(DB1), {SIGN: "y"})
+    for words, statements in (
+        (f"web3 {fingerprint}", [other_key]),
+        (f"web3 {fingerprint}", [certificate_statement("web3", KEYS[1], KEYS[3], address)]),
+        (f"web3 {fingerprint}", [elsewhere]),
+        (f"web3 {fingerprint}", [wanted, other_key]),
+        (f"web3 {fingerprint}", [wanted, revocation_statement(KEYS[0])]),
+        (f"web3 {fingerprint}", [revocation_statement(KEYS[1])]),
+        (f"web4 {fingerprint}", [wanted]),
+        (f"web3 {fingerprint[:19]}", [wanted]),
+        (f"--wait 5 --yes -- web3 {drop_address(fingerprint)}", [other_key]),
+        (f"web3 {full_key}", [other_key]),
+        ("web3", [wanted]),
+    ):
+        session = server.run(ask(*statements), {SIGN: "y"}, f"db1 approve {words}")
+        assert (session.status, session.asked, server.signatures) == (1, [], []), (words, statements)
+    for words, statements in (
+        (f"web3 {fingerprint}", [wanted]),
+        (f"--wait 5 web3 --yes {fingerprint.upper()}", [revocation_statement(KEYS[1]), wanted]),
+        (f"web3 {drop_address(fingerprint)} fd00::4", [elsewhere]),
+        (f"web3 {full_key}", [wanted]),
+    ):
+        server.run(ask(*statements), {SIGN: "y"}, f"db1 approve {words}")
+        assert len(server.signatures) == len(statements), words
 
 
 def test_a_command_gets_only_the_kinds_of_statements_that_it_needs(server: Server) -> None:

@@ -21,7 +21,7 @@ from privhelper.addressing import Address
 from wesher.agent.api.metrics import MetricsPage, format_metrics
 from wesher.agent.api.public import build_public_view
 from wesher.agent.api.server import CommandHandler, QueryHandler
-from wesher.agent.api.status import build_members, build_status
+from wesher.agent.api.status import build_members, build_status, build_waiting
 from wesher.agent.api.topology import TopologyQuery, build_graph
 from wesher.agent.core import Core
 from wesher.agent.discovery.join import list_endpoints
@@ -127,7 +127,12 @@ class ControlApi:
             subnets=self._subnets.report.list_accepted(),
             routes=self._subnets.report.list_routes(),
             traversals=self._tunnels.puncher.explain(),
+            waiting=self._list_waiting(),
         )
+
+    def _list_waiting(self) -> list[dict[str, Any]]:
+        now, revoked = monotonic(), self._local_node.ownership.statements.revoked
+        return build_waiting(self._node.list_waiting(now), revoked, self._node.get_live_others(), now)
 
     async def get_members(self) -> dict[str, Any]:
         """Return the answer to `wesher members --json`."""

@@ -15,14 +15,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from privhelper.owner import get_prefix_length
 from privhelper.protocol import Peer
 from wesher.agent.tunnels.session import HelperSession
 from wesher.faults import Fault, read_fault
 from wesher.host.bind_address import is_private
-from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length
+from wesher.mesh.metadata import NodeMeta, decode_or_none, is_hidden, is_revoked, read_prefix_length, read_public_key
 from wesher.mesh.ownership import Ownership
 from wesher.mesh.peer_selection import Refusal
 from wesher.mesh.peer_status import PeerStatus
@@ -32,6 +32,9 @@ from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.member import Member
 from wesher.version import VERSION
 from wesher.wire.messages import NodeState
+
+if TYPE_CHECKING:
+    from wesher.swim.waiting_list import WaitingNode
 
 STATE_NAMES: Final[Mapping[NodeState, str]] = {
     NodeState.ALIVE: "alive",
@@ -79,6 +82,7 @@ def build_status(
     subnets: Sequence[Mapping[str, Any]] = (),
     routes: Sequence[Mapping[str, Any]] = (),
     traversals: Mapping[str, tuple[RelayReason, float | None]] = {},
+    waiting: Sequence[Mapping[str, Any]] = (),
 ) -> dict[str, Any]:
     """Return the answer to `wesher status`. Times are in seconds, except for `rtt_ms`.
 
@@ -90,6 +94,7 @@ def build_status(
     subnets          the accepted subnets, with their gateways
     routes           the subnets that this node is a gateway for
     traversals       the result of `HolePuncher.explain`
+    waiting          the result of `build_waiting`
     """
     gateways = {subnet["gateway"] for subnet in subnets}
     is_staying_out = any(read_fault(problem).fault in _NOT_TRYING for problem in problems)
@@ -138,6 +143,7 @@ def build_status(
         "refused": [asdict(refusal) for refusal in refused],
         "subnets": list(subnets),
         "routes": list(routes),
+        "waiting": list(waiting),
         "peers": [
             {name: entry[name] for name in _PEER_FIELDS}
             | build_tunnel_fields(entry)
@@ -150,6 +156,28 @@ def build_status(
             if entry["name"] != me.name
         ],
     }
+
+
+def build_waiting(
+    nodes: Iterable[WaitingNode], revoked: Collection[bytes], live_members: Sequence[Member], now: float
+) -> list[dict[str, Any]]:
+    """Return the requests for approval, except those of nodes that have since been admitted or `revoked`."""
+
+    def is_member(node: WaitingNode) -> bool:
+        namesakes = (one for one in live_members if one.name == node.request.name)
+        return any(read_public_key(one.meta) == node.request.public_key for one in namesakes)
+
+    return [
+        {
+            "name": node.request.name,
+            "public_key": _encode_base64(node.request.public_key),
+            "gossip_key": _encode_base64(node.request.gossip_key),
+            "source": str(node.source),
+            "since_s": round(now - node.first_at, 1),
+        }
+        for node in nodes
+        if node.request.public_key not in revoked and not is_member(node)
+    ]
 
 
 def build_members(
