@@ -137,11 +137,11 @@ def test_a_command_that_finds_no_daemon_names_the_stopped_service(machine: Machi
 def test_any_user_can_ask_the_service_for_its_status(machine: Machine) -> None:
     """Neither the unit's umask nor its sandbox gets in the way, and a restart replaces the public file."""
     as_nobody = ("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", "wesher")
-    for verb in ("start", "restart"):
-        machine.run_ok("systemctl", verb, "wesher")
-        assert "mesh of 1: 1 alive" in machine.run_ok(*as_nobody, "status")
-        assert machine.run_ok(*as_nobody, "ip") == machine.run_ok("wesher", "ip")
-    machine.run_ok("systemctl", "stop", "wesher")
+    start_pair(machine)
+    assert "mesh of 1: 1 alive" in machine.run_ok(*as_nobody, "status")
+    machine.run_ok("systemctl", "restart", AGENT)
+    assert machine.run_ok(*as_nobody, "ip") == f"{status(machine)['node']['overlay_addr']}\n"
+    machine.run_ok("systemctl", "stop", AGENT)
     assert machine.run(*as_nobody, "members").status == 3
 
 
