@@ -770,7 +770,7 @@ def test_nodes_in_containers_get_an_owner_in_three_runs(machines: Callable[[int]
             start_wireguard(machine, forms[machine].user)
             create(machine)
             enter = Path(directory, machine.node.name)
-            enter.write_text(f'#!/bin/sh\nexec {shlex.join(machine.node.command("env", "TMPDIR=/tmp"))} "$@"\n')
+            enter.write_text(f'#!/bin/sh\nexec {shlex.join(machine.node.inside.enter("env", "TMPDIR=/tmp"))} "$@"\n')
             enter.chmod(0o755)
             hosts.append(f"{machine.node.name}=local {enter} podman exec -i agent")
         await_mesh(*pair)

@@ -17,7 +17,6 @@ def open_logins(world: World) -> Computer:
     laptop.machine.write("/etc/ssh/ssh_config.d/matrix.conf", "StrictHostKeyChecking no\n")
     key = laptop.run("cat ~/.ssh/id_ed25519.pub")
     for server in servers:
-        server.run(
-            "mkdir -p ~/.ssh; cat >>~/.ssh/authorized_keys; ssh-keygen -A; systemctl enable --now ssh", piped=key
-        )
+        server.run("mkdir -p ~/.ssh; cat >>~/.ssh/authorized_keys", piped=key)
+        server.run("ssh-keygen -A; systemctl enable --now ssh")
     return laptop

@@ -49,7 +49,7 @@ def interrupt_apply(world: World, computer: Computer, checks: Checks) -> float:
     assert _apply(world, laptop, _HARMLESS, answers={**_YES, "changing .*\n": CTRL_C}).status == 1
     with ThreadPoolExecutor() as pool:
         run = pool.submit(_apply, world, laptop, _HARMLESS)
-        computer.machine.run_ok("sh", "-c", _FREEZE_TRIAL, seconds=_TRIAL_S)
+        assert computer.machine.run("sh", "-c", _FREEZE_TRIAL, seconds=_TRIAL_S).status == 0
         computer.cut_power()
         computer.boot()
         assert run.result().status == 1
@@ -75,9 +75,8 @@ def apply_lockout(world: World, computer: Computer, checks: Checks) -> float:
 def _apply(world: World, laptop: Computer, text: str, *options: str, answers: Mapping[str, str] = _YES) -> Session:
     laptop.machine.write("/root/mesh.toml", text)
     hosts = [word for name in world.computers for word in ("--host", f"{name}=local" if name == laptop.name else name)]
-    return run_on_terminal(
-        laptop.machine.command(SCRIPT, *hosts, "apply", *options, "/root/mesh.toml"), answers, _TRIAL_S
-    )
+    command = laptop.machine.command(SCRIPT, *hosts, "apply", *options, "/root/mesh.toml")
+    return run_on_terminal(command, answers, _TRIAL_S)
 
 
 def _list_changed(world: World) -> set[str]:
