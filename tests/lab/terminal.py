@@ -29,7 +29,8 @@ def run_on_terminal(command: Sequence[str], answers: Mapping[str, str], silence_
     """`answers` has a line to type for each pattern of a prompt. Fail if the command falls silent for too long."""
     terminal, other = pty.openpty()
     screen, asked, start = "", [], 0
-    with subprocess.Popen(["setsid", "--ctty", *command], stdin=other, stdout=other, stderr=other) as process:
+    start_session = "env", "--default-signal=INT", "setsid", "--ctty"  # a background job would ignore Ctrl-C
+    with subprocess.Popen([*start_session, *command], stdin=other, stdout=other, stderr=other) as process:
         os.close(other)
         try:
             with suppress(OSError):  # the command has closed the terminal
