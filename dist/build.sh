@@ -88,6 +88,7 @@ name_release() {
   : "${number:=1}" "${SOURCE_DATE_EPOCH:=$(stat -c %Y "$checkout/pyproject.toml")}"
   export SOURCE_DATE_EPOCH
   release=$version-$number home=/opt/wesher/$version-$number
+  ((${#release} <= 16)) || fail "$release is longer than the 16 characters that a node can advertise; lower --number"
 }
 
 # --- inputs
@@ -177,6 +178,7 @@ add_runtime() {
   for file in "$inputs/$1"/*.whl; do /usr/bin/python3 -I -m zipfile --extract "$file" "$tree/lib/packages"; done
   cp -r "$debian"/usr/lib/python3/dist-packages/*prctl* "$tree/lib/packages"
   (cd "$checkout" && find wesher privhelper -name '*.py' -exec cp --parents -t "$tree/lib/packages" {} +)
+  sed -i "s/^VERSION = .*/VERSION = \"$release\"/" "$tree/lib/packages/wesher/version.py"
   printf '%s\n' "../lib/$python" "../lib/$python/lib-dynload" ../lib/packages >"$tree/bin/python._pth" # all of sys.path
 }
 

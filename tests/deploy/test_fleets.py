@@ -136,5 +136,5 @@ def test_the_role_makes_a_mesh_and_a_second_run_changes_nothing(
     assert play(NOW)[1] == [1, 1, 1]
     assert all(":17947" in machine.run_ok("ss", "--listening", "--tcp", "--numeric") for machine in fleet.values())
     assert play(LATER)[1] == [2, 2, 2]  # the copy and the installation
-    assert {machine.run_ok("wesher", "--version").strip() for machine in fleet.values()} == {f"v{LATER}"}
+    assert {machine.run_ok("wesher", "--version").strip() for machine in fleet.values()} == {f"v{LATER}-1"}
     assert_mesh(fleet)

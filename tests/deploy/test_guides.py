@@ -70,7 +70,7 @@ def test_a_mesh_is_started_upgraded_and_left(machines: dict[str, Machine]) -> No
     assert run(db1, pages.GET_STARTED.find("sudo wesher status --check")) == ""
 
     db1.run_ok("sh", "-ec", f"cd /srv/{LATER}\n{pages.GET_STARTED.find('sudo sh wesher-')}")
-    assert status(db1)["version"] == LATER
+    assert status(db1)["version"] == f"{LATER}-1"
     await_mesh(machines)
 
     run(web1, pages.GET_STARTED.find("sudo wesher uninstall"))

@@ -44,7 +44,7 @@ def test_an_installation_starts_no_service_and_names_the_next_commands(fresh: Ma
     done = way.install(fresh, NOW)
     assert done.status == 0, done
     assert "systemctl enable --now wesher" in done.out + done.err
-    assert f"v{NOW}" == fresh.run_ok("wesher", "--version").strip()
+    assert f"v{NOW}-1" == fresh.run_ok("wesher", "--version").strip()
     for unit in (*PAIR, "wesher-privhelper.socket"):
         assert fresh.run("systemctl", "is-active", unit).out == "inactive\n"
         assert fresh.run("systemctl", "is-enabled", unit).out in ("disabled\n", "indirect\n")  # indirect: has Also=
@@ -125,7 +125,7 @@ def test_an_upgrade_and_a_downgrade_lose_no_packet(installed: Machine, way: Way)
         assert 0 == count_lost_packets(output)
         assert key == public_key(installed)
         assert not {agent, helper} & {main_pid(installed, unit) for unit in PAIR}
-        assert version == status(installed)["version"]
+        assert status(installed)["version"] == f"{version}-1"
         installed.run_ok("wesher", "ping", "peer")
 
 
@@ -176,7 +176,7 @@ def test_an_upgrade_does_not_restart_a_node_whose_settings_have_a_mistake(instal
     done = way.install(installed, LATER)
     assert done.status == (1 if way is RUN else 0)
     assert "wesher.service would not start again (mtu: " in done.err
-    assert status(installed)["version"] == NOW
+    assert status(installed)["version"] == f"{NOW}-1"
 
 
 def test_the_installer_says_how_to_rejoin_after_an_uninstall(machine: Machine) -> None:
@@ -184,7 +184,7 @@ def test_the_installer_says_how_to_rejoin_after_an_uninstall(machine: Machine) -
     assert "sudo" not in RUN.install(machine).out
     machine.run_ok("wesher", "uninstall")
     machine.run_ok("sh", "-c", RUN.install(machine).out.splitlines()[-1].partition(":")[2])
-    assert status(machine)["version"] == NOW
+    assert status(machine)["version"] == f"{NOW}-1"
 
 
 def test_the_release_files_refuse_to_replace_each_other(fresh: Machine) -> None:
@@ -221,4 +221,4 @@ def test_a_package_that_is_only_unpacked_starts_after_a_reboot(factory: MachineF
     fresh.run_ok("dpkg", "--unpack", DEB.locate(LATER))
     with factory.machine(fresh.srv, fresh.layer()) as rebooted:
         connect(rebooted)
-        until(lambda: status(rebooted)["version"] == LATER, 30, "the new version runs")
+        until(lambda: status(rebooted)["version"] == f"{LATER}-1", 30, "the new version runs")

@@ -100,7 +100,7 @@ def test_an_invitation_keeps_the_version_that_a_host_already_has(machines: list[
     output = run(first, add)
     assert f"Keeping the installed version of wesher, {LATER}-1" in output
     assert "web1 is in the mesh" in output
-    assert second.run_ok("wesher", "--version") == f"v{LATER}\n"
+    assert second.run_ok("wesher", "--version") == f"v{LATER}-1\n"
 
 
 def test_an_installer_that_nobody_reads_adds_no_error_of_its_own(machines: list[Machine]) -> None:

@@ -98,16 +98,16 @@ def test_a_killed_upgrade_leaves_a_working_version_and_the_next_run_completes_it
 ) -> None:
     start_pair(machine)
     interrupt_upgrade(machine, program)
-    assert status(machine)["version"] == NOW
+    assert status(machine)["version"] == f"{NOW}-1"
     machine.run_ok("wesher", "check", "--unit", "wesher")
     assert RUN.install(machine, LATER).status == 0
-    assert status(machine)["version"] == LATER
+    assert status(machine)["version"] == f"{LATER}-1"
     assert list_versions(machine) == [f"{ROOT}/{LATER}-1"]
 
 
 def test_a_half_deleted_version_can_be_installed_again(machine: Machine) -> None:
     machine.run_ok("mkdir", "-p", f"{ROOT}/{LATER}-1/lib")
-    assert RUN.install(machine, LATER, "--version").out.endswith(f"v{LATER}\n")
+    assert RUN.install(machine, LATER, "--version").out.endswith(f"v{LATER}-1\n")
 
 
 def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None:
@@ -117,7 +117,7 @@ def test_an_upgrade_that_does_not_start_is_rolled_back(machine: Machine) -> None
     done = RUN.install(machine, LATER)
     assert done.status == 1
     assert f"{AGENT} failed to start with wesher {LATER}-1. {NOW}-1 is running again" in done.err
-    assert status(machine)["version"] == NOW
+    assert status(machine)["version"] == f"{NOW}-1"
     assert {} == differences(before, machine.snapshot(*STATE))
 
 
@@ -127,7 +127,7 @@ def test_an_upgrade_is_also_rolled_back_when_it_is_repeated_after_an_interruptio
     interrupt_upgrade(machine, "systemd-tmpfiles")
     assert machine.run_ok("readlink", f"{ROOT}/current") == f"{LATER}-1\n"
     assert f"{NOW}-1 is running again" in RUN.install(machine, LATER).err
-    assert status(machine)["version"] == NOW
+    assert status(machine)["version"] == f"{NOW}-1"
 
 
 def test_an_upgrade_restarts_a_service_that_lies_about_its_program(machine: Machine) -> None:
@@ -207,7 +207,7 @@ def test_python_has_the_codecs_that_it_needs_to_start_in_an_east_asian_locale(ma
 def test_the_file_explains_itself_and_passes_arguments_on(fresh: Machine) -> None:
     assert "--take-over" in RUN.install(fresh, NOW, "--help").out
     assert fresh.run("test", "-e", ROOT).status == 1
-    assert RUN.install(fresh, NOW, "--version") == Result(0, f"wesher {NOW}-1 is installed.\nv{NOW}\n", "")
+    assert RUN.install(fresh, NOW, "--version") == Result(0, f"wesher {NOW}-1 is installed.\nv{NOW}-1\n", "")
 
 
 def test_a_restrictive_umask_does_not_keep_the_services_from_starting(fresh: Machine) -> None:

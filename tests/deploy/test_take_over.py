@@ -79,7 +79,7 @@ def test_a_unit_that_the_administrator_has_changed_is_not_mistaken_for_a_go_wesh
     start_pair(machine)
     done = RUN.install(machine, LATER)
     assert done.status == 0, done
-    assert LATER == status(machine)["version"]
+    assert status(machine)["version"] == f"{LATER}-1"
     assert RUN.uninstall(machine).status == 0
     assert "inactive" == machine.run("systemctl", "is-active", AGENT).out.strip()
     for name in ("wesher.service", "wesher.service.d/override.conf"):

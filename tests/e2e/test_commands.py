@@ -12,7 +12,6 @@ from tests.lab import Lab, Node, until
 from tests.lab.faults import expect, expect_cause
 from tests.lab.lab import wesher_command
 from wesher.faults import Fault
-from wesher.version import VERSION
 
 pytestmark = pytest.mark.root
 
@@ -37,7 +36,8 @@ def test_the_status_check_follows_the_state_of_the_mesh(lab: Lab) -> None:
     assert (0, []) == check(first)
     assert {"node1": "alive", "node2": "alive", "node3": "alive"} == states(first)
     heading, *rows = first.wesher("members").stdout.splitlines()
-    assert [row.split()[heading.split().index("VERSION")] for row in rows] == [VERSION] * 3
+    version = first.wesher("--version").stdout.strip().removeprefix("v")  # a release adds its build number
+    assert [row.split()[heading.split().index("VERSION")] for row in rows] == [version] * 3
 
     daemons[2].signal(signal.SIGTERM)
     assert daemons[2].wait(10) == 0

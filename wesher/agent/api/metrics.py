@@ -77,7 +77,7 @@ def format_metrics(
     tunnels = [peer for peer in peers if peer["name"] in active_names]
     # fmt: off
     metrics: tuple[_Metric, ...] = (
-        ("wesher_info", "gauge", "Name and version of this node.",
+        ("wesher_info", "gauge", "Name and version of this node, including the build number.",
             [({"node": status["node"]["name"], "version": status["version"]}, 1)]),
         ("wesher_members", "gauge", "Number of nodes in each gossip state, including this one.",
             [({"state": state}, mesh[state]) for state in STATE_NAMES.values()]),
