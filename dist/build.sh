@@ -10,6 +10,7 @@
 #   --inputs DIR    use the Debian packages and wheels in DIR; if it has none, download the newest
 #   --number N      the build number (default: the number of commits since the version last changed, plus one)
 #   --mirror URL    a Debian mirror (default: the one that this host's apt uses)
+#   --sign KEY      sign SHA256SUMS with this SSH key, or with the one in ssh-agent whose public key is in this file
 set -euo pipefail
 umask 022
 unset CDPATH
@@ -47,13 +48,14 @@ is_clone() { [[ -e $checkout/.git ]] && git rev-parse --quiet --verify HEAD >/de
 wants() { [[ " ${formats[*]} " == *" $1 "* ]]; }
 
 read_arguments() {
-  output=$checkout/dist/out inputs=$work/inputs number='' mirror='' architectures=() formats=()
+  output=$checkout/dist/out inputs=$work/inputs number='' mirror='' signing_key='' architectures=() formats=()
   while (($#)); do
     case $1 in
       --output | --inputs | --number | --mirror) printf -v "${1#--}" %s "${2-}" && shift ;;
+      --sign) signing_key=$(realpath -e -- "${2-}") && shift || fail "--sign needs the file of an SSH key" ;;
       amd64 | arm64) architectures+=("$1") ;;
       run | deb | rpm | sources | inputs) formats+=("$1") ;;
-      -h | --help) sed -n '2,12s/^# \?//p' "$0" && exit ;;
+      -h | --help) sed -n '2,13s/^# \?//p' "$0" && exit ;;
       *) fail "unknown argument $1; see $0 --help" ;;
     esac
     shift || fail "the last option needs a value; see $0 --help"
@@ -70,10 +72,12 @@ check_host() {
   command -v apt-get >/dev/null ||
     fail "building requires Debian or Ubuntu; to build in a container, see docs/reference/installation.md"
   ! wants rpm || needed+=(rpm)
+  [[ -z $signing_key ]] || needed+=(openssh-client)
   missing=$(missing_packages "${needed[@]}" | paste -sd ' ')
   [[ -z $missing ]] || fail "some packages are missing; as root, run: apt-get install $missing"
   host_architecture=$(dpkg --print-architecture)
   [[ ${machines[$host_architecture]-} ]] || fail "building requires an amd64 or arm64 host"
+  [[ -z $signing_key ]] || ssh-keygen -l -f "$signing_key" &>/dev/null || fail "$signing_key is not an SSH key"
 }
 
 name_release() {
@@ -372,6 +376,12 @@ pack_sources() {
   archive --mode=a+rX,u+w,go-w -C "$work" "${top##*/}" >"$1"
 }
 
+# The namespace keeps this signature apart from any other that the key makes, such as an owner's.
+sign_checksums() {
+  local command=(ssh-keygen -q -Y sign -n wesher-release -f "$signing_key" "$output/SHA256SUMS")
+  "${command[@]}" || fail "the files are built, but not signed; to try again, run: ${command[*]@Q}"
+}
+
 main() {
   local architecture format
   work=$(mktemp -d)
@@ -399,6 +409,8 @@ main() {
   cd "$work/out"
   install "$checkout/dist/wesher-owner" .
   sha256sum -- * | tee "$work/SHA256SUMS" # not here, where the glob could pick it up
+  rm -f "$output/SHA256SUMS.sig" # from an earlier build
   mv -- * "$work/SHA256SUMS" "$output"
+  [[ -z $signing_key ]] || sign_checksums
 }
 main "$@"

@@ -15,6 +15,7 @@ import pytest
 
 from tests.deploy.machine import CHECKOUT, MachineFactory
 from tests.deploy.releases import ARCHITECTURE, NOW, RUN, get_inputs
+from tests.lab import pages
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1200)]
 
@@ -41,6 +42,21 @@ def test_another_user_gets_the_same_bytes_from_the_archive_of_sources(factory: M
         again = (top / "wesher/dist/out/SHA256SUMS").read_text().splitlines()
         assert len(again) == 5
         assert again == (first / "SHA256SUMS").read_text().splitlines()
+
+
+def test_a_signed_release_passes_the_documented_check_and_a_forged_one_does_not(
+    factory: MachineFactory, tmp_path: Path
+) -> None:
+    def run(commands: str) -> int:
+        return subprocess.run(["sh", "-c", commands], cwd=tmp_path, check=False).returncode
+
+    verify = pages.INSTALLATION.find('echo "publisher')
+    assert run("ssh-keygen -qt ed25519 -N '' -f publisher && echo stale >SHA256SUMS.sig") == 0
+    build = f"{CHECKOUT}/dist/build.sh --inputs {get_inputs(factory)} --output . {ARCHITECTURE} run --sign"
+    assert (run(f"{build} SHA256SUMS.sig"), list(tmp_path.glob("*.run"))) == (1, [])
+    assert (run(f"{build} publisher"), run(verify)) == (0, 0)
+    for forgery in ("echo >>wesher-owner", "sha256sum wesher-* >SHA256SUMS"):
+        assert (run(forgery), run(verify) != 0) == (0, True)
 
 
 def test_every_bundled_file_comes_from_a_listed_package_with_a_license(factory: MachineFactory, releases: Path) -> None:

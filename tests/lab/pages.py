@@ -47,6 +47,7 @@ CONTAINERS: Final = Page("docs/guides/containers.md")
 FROM_GO: Final = Page("docs/guides/from-go-wesher.md")
 
 FORWARDING: Final = Page("docs/reference/forwarding.md")
+INSTALLATION: Final = Page("docs/reference/installation.md")
 KEYS: Final = Page("docs/reference/keys.md")
 NETWORKING: Final = Page("docs/reference/networking.md")
 SERVICES: Final = Page("docs/reference/services.md")
