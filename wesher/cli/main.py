@@ -92,6 +92,7 @@ _COMMANDS: Final = {
     **{name: entry for section in _SECTIONS.values() for name, entry in section.items()},
     "roster": _Entry("owner", ""),
     "service": _Entry("service", ""),
+    "upgrade": _Entry("upgrade", ""),
 }
 
 

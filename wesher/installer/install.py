@@ -58,6 +58,18 @@ def install(release: str, *, is_packaged: bool, take_over: bool, say: Callable[[
     say(f"wesher {os.path.basename(release)} is installed.")
 
 
+def install_on_trial(release: str) -> None:
+    """Like `install`, for a supervisor that holds the lock, and that goes back if this raises UserError or OSError."""
+    _check_location(release, is_packaged=False)
+    outdated = services.find_outdated(release)
+    if mistake := services.find_mistake_in_settings(outdated):
+        raise UserError(mistake)
+    _put_in_place(release, is_trial=True)
+    _load_system_files()
+    if failed := services.restart([*outdated]):
+        raise UserError(f"{failed[0]} failed to start; see: sudo journalctl -u {failed[0]}")
+
+
 def list_next_steps() -> list[str]:
     """Return the commands that put this node into a mesh, or nothing if it is running or enabled."""
     start = "sudo systemctl enable --now wesher"
@@ -114,23 +126,31 @@ def _check_for_others(release: str, *, is_packaged: bool, take_over: bool) -> li
     return go_files
 
 
-def _put_in_place(release: str, *, take_over: bool) -> None:
+def _put_in_place(release: str, *, take_over: bool = False, is_trial: bool = False) -> None:
     settings = read_text(SETTINGS_FILE if os.path.exists(SETTINGS_FILE) else f"{release}/default")
     lacks_landlock = landlock.get_abi_version() == 0 and "WESHER_SANDBOX" not in read_variables(settings)
     if lacks_landlock:
         settings += "\n# Added by the installer, because this kernel has no Landlock.\nWESHER_SANDBOX=available\n"
     os.makedirs(os.path.dirname(SETTINGS_FILE), exist_ok=True)
     selinux.restore_labels(ROOT)
-    with prepare_file(SETTINGS_FILE, settings) as write_settings, layout.prepare_switch(release) as switch:
+    with (
+        prepare_file(SETTINGS_FILE, settings) as write_settings,
+        layout.prepare_switch(release, is_trial=is_trial) as switch,
+    ):
         create_users(release)
         if take_over:
             run_take_over(release, "--aside")
         write_settings()
         switch()
     selinux.add_drop_ins(release)
-    selinux.restore_labels(SETTINGS_FILE, *layout.COMMANDS, *map(str, Path("/usr/lib/systemd/system").glob("wesher*")))
+    selinux.restore_labels(SETTINGS_FILE, *layout.list_system_files())
     if lacks_landlock:
         warn(f"this kernel has no Landlock, so {SETTINGS_FILE} now has WESHER_SANDBOX=available; seccomp still applies")
+
+
+def _load_system_files() -> None:
+    run_program("systemd-tmpfiles", "--create", "wesher.conf")
+    systemctl("daemon-reload")
 
 
 def _restart_services(
@@ -138,8 +158,7 @@ def _restart_services(
 ) -> None:
     """The previous version is the one that was running. After an interrupted upgrade, `current` no longer shows it."""
     units = list(outdated)
-    run_program("systemd-tmpfiles", "--create", "wesher.conf")
-    systemctl("daemon-reload")
+    _load_system_files()
     if units:
         say("Restarting wesher. This node's own tunnels stay up; any traffic that it relays for others pauses briefly.")
     failed = services.restart(units)

@@ -23,6 +23,9 @@ CURRENT: Final = f"{ROOT}/current"
 COMMANDS: Final = {f"/usr/bin/{name}": f"{CURRENT}/bin/{name}" for name in ("wesher", "wesher-privhelper")}
 """Links and their targets. They aren't in /usr/local/bin, because RHEL's sudo doesn't search there."""
 
+RELEASE_NAME: Final = r"[0-9]+\.[0-9]+\.[0-9a-z]+-[0-9]+"
+"""VERSION-N, as a regular expression."""
+
 _RECORD: Final = f"{ROOT}/installed"
 _PACKAGE_MARKER: Final = f"{ROOT}/package"
 _LOCK: Final = "/run/wesher-install.lock"
@@ -45,12 +48,13 @@ def lock() -> Iterator[None]:
 
 
 @contextmanager
-def prepare_switch(release: str) -> Iterator[Callable[[], None]]:
+def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable[[], None]]:
     """Write the release's files under temporary names, and yield a function that makes it the installed version.
 
-    That function needs no free space, so a full disk leaves the previous version as it was. Raises OSError.
+    That function needs no free space, so a full disk leaves the previous version as it was. A trial replaces even a
+    package's files, until `return_files_to_package`. Raises OSError.
     """
-    if get_package_format():
+    if get_package_format() and not is_trial:
         yield lambda: None  # the package manager has done it all
         return
     system = Path(release, "system")
@@ -90,6 +94,17 @@ def _prepare_link(path: str, target: str) -> Iterator[Callable[[], None]]:
         _remove([temporary])
 
 
+def return_files_to_package() -> None:
+    """If a package owns the installation, forget which of its files a trial has replaced."""
+    if get_package_format():
+        _remove([_RECORD])
+
+
+def list_system_files() -> list[str]:
+    """Return the commands and the units."""
+    return [*COMMANDS, *map(str, Path("/usr/lib/systemd/system").glob("wesher*"))]
+
+
 def remove_old_releases() -> None:
     """Delete every version but the installed one, unless a process still runs from it."""
     mapped = ""
@@ -98,25 +113,26 @@ def remove_old_releases() -> None:
             mapped += "".join(line for line in read_text(str(maps)).splitlines() if "/bin/python" in line)
     for release in _list_releases():
         if not os.path.samefile(release, CURRENT) and f"{os.path.realpath(release)}/" not in mapped:
-            _delete_release(release)
+            delete_release(release)
 
 
 def remove_files(kept: Iterable[str]) -> None:
     """Delete everything that the installer has created, except the paths in `kept`."""
     _remove(set(read_text(_RECORD).splitlines()) - set(kept))
     for release in _list_releases():
-        _delete_release(release)
+        delete_release(release)
     _remove([_RECORD, ROOT])
 
 
 def _list_releases() -> list[str]:
     """Return the directories named VERSION-N. Anything else in /opt/wesher may be the operator's."""
-    return [f"{ROOT}/{name}" for name in os.listdir(ROOT) if re.fullmatch(r"\d+\.\d+\.\w+-\d+", name)]
+    return [f"{ROOT}/{name}" for name in os.listdir(ROOT) if re.fullmatch(RELEASE_NAME, name)]
 
 
-def _delete_release(release: str) -> None:
+def delete_release(release: str) -> None:
     _remove([f"{release}/build-id"])  # first, so that a half-deleted directory is never taken for a complete one
-    shutil.rmtree(release)
+    with suppress(FileNotFoundError):
+        shutil.rmtree(release)
 
 
 def _remove(paths: Iterable[str]) -> None:

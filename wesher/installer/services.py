@@ -31,16 +31,25 @@ _OTHERS: Final = (
 )
 
 
+def find_running() -> dict[str, str]:
+    """Map each service that is running a release's Python to the directory of that release."""
+    return {unit: release for unit, (release, _) in _find_pythons().items()}
+
+
 def find_outdated(release: str) -> dict[str, str]:
-    """Map each service that is running another release's Python to the directory of that release.
+    """Like `find_running`, for the services that run anything but the present files of `release`.
 
     Asking the processes means that a second run finishes what an interrupted one began. It also leaves out a Go wesher,
     and wireguard-go, whose restart would interrupt every tunnel.
     """
+    current = os.path.realpath(f"{release}/bin/python")
+    return {unit: directory for unit, (directory, path) in _find_pythons().items() if path != current}
+
+
+def _find_pythons() -> dict[str, tuple[str, str]]:
     programs = {unit: _find_running_program(_show(unit, "MainPID")) for unit in _list_active("wesher*.service")}
     python = re.compile(rf"({re.escape(os.path.realpath(ROOT))}/[^/]+)/bin/python( \(deleted\))?")
-    current = os.path.realpath(f"{release}/bin/python")
-    return {unit: found[1] for unit, path in programs.items() if path != current and (found := python.fullmatch(path))}
+    return {unit: (found[1], path) for unit, path in programs.items() if (found := python.fullmatch(path))}
 
 
 def _find_running_program(pid: str) -> str:
@@ -61,6 +70,17 @@ def find_mistake_in_settings(units: Iterable[str]) -> str:
         except ValueError as error:
             return f"{unit} would not start again ({error}); correct that in {Instance.of_unit(unit).settings_file}"
     return ""
+
+
+def list_agents() -> list[str]:
+    """Return the agents' units that are running, or that systemd is trying to start."""
+    return [*filter(_AGENT.fullmatch, _list_active("wesher*.service"))]
+
+
+def identify_starts(units: Iterable[str]) -> dict[str, str]:
+    """Return a text for each unit that changes whenever it restarts, and is empty while it isn't active."""
+    shown = {unit: show_unit(unit, "ActiveState", "InvocationID") for unit in units}
+    return {unit: now["InvocationID"] if now["ActiveState"] == "active" else "" for unit, now in shown.items()}
 
 
 def is_in_use() -> bool:

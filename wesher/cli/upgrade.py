@@ -1,0 +1,127 @@
+"""`wesher upgrade`: the steps that dist/wesher-owner and its trial run on a node (wesher/installer/upgrade.py).
+
+They aren't meant to be typed, so --help leaves them out. The script, the previous release and the new one call each
+other's steps, so these must stay compatible. An answer is a line `upgrade WORD...`, and remarks go to standard error.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+
+import click
+
+from wesher.cli.options import pass_daemon
+from wesher.control.answers import NodeStatus
+from wesher.control.daemon import Daemon
+from wesher.diagnosis.health import list_expected_tunnels
+from wesher.diagnosis.proof import prove_tunnels
+from wesher.host.reader import keep_root
+from wesher.host.release import find_release, is_in_container
+from wesher.installer import layout, progress, release_file, supervisor
+from wesher.installer import upgrade as steps
+from wesher.installer.install import install_on_trial
+from wesher.installer.progress import Answer, Progress, Stage
+from wesher.messages import UserError
+
+
+def _check_release_name(_ctx: click.Context, _param: click.Parameter, name: str) -> str:
+    if not re.fullmatch(layout.RELEASE_NAME, name):
+        raise click.BadParameter("it must look like 1.2.3-1")
+    return name
+
+
+_release_argument = click.argument("release", callback=_check_release_name)
+
+
+@click.group(hidden=True)
+@click.pass_context
+def upgrade(ctx: click.Context) -> None:
+    """Run a step of `wesher-owner upgrade FILE...`. To upgrade only this node, install the new release file."""
+    if os.geteuid() != 0 and not is_in_container():
+        raise UserError("this needs root; use sudo")
+    if ctx.invoked_subcommand != "tunnels":
+        keep_root()
+
+
+@upgrade.command()
+@_release_argument
+def plan(release: str) -> None:
+    """Say which file of RELEASE this node needs, if any, and whether it is public."""
+    if other_way := steps.find_other_way():
+        click.echo(other_way, err=True)
+        click.echo("upgrade skip")
+        return
+    need = "current" if steps.is_current(release) else release_file.get_suffix()
+    click.echo(f"upgrade {need} {'public' if steps.is_public() else 'hidden'}")
+
+
+@upgrade.command()
+@_release_argument
+def start(release: str) -> None:
+    """Read the file of RELEASE from standard input, and start its trial."""
+    steps.start(release, click.get_binary_stream("stdin"), _get_release())
+
+
+@upgrade.command()
+def wait() -> None:
+    """Wait a while for the trial to pass or to end."""
+    _show(steps.await_stage([Stage.READY]))
+
+
+@upgrade.command()
+def keep() -> None:
+    """Confirm a trial that has passed, and wait a while for its end."""
+    if progress.read().stage is Stage.READY:
+        progress.give_answer(Answer.KEEP)
+    _show(steps.await_stage([]))
+
+
+@upgrade.command()
+def undo() -> None:
+    """Cancel the trial, if one is open, and wait a while for its end."""
+    if steps.find_other_way():
+        click.echo(f"upgrade {Stage.DONE}")
+        return
+    if supervisor.is_trial_open():
+        progress.give_answer(Answer.UNDO)
+    _show(steps.await_stage([]))
+
+
+@upgrade.command()
+@pass_daemon
+def tunnels(daemon: Daemon) -> None:
+    """List the nodes that answer through their tunnels."""
+    for name, proof in prove_tunnels(list_expected_tunnels(daemon.get(NodeStatus)).values(), daemon).items():
+        if proof.works:
+            click.echo(f"upgrade tunnel {name}")
+
+
+@upgrade.command()
+def supervise() -> None:
+    """Run the trial, or undo an interrupted one."""
+    supervisor.supervise()
+
+
+@upgrade.command()
+def install() -> None:
+    """Move the services over to this release for its trial."""
+    install_on_trial(_get_release())
+
+
+@upgrade.command()
+def finish() -> None:
+    """Replace the previous release for good."""
+    supervisor.finish()
+
+
+def _show(now: Progress) -> None:
+    if now.remark and now.stage in (Stage.DONE, Stage.FAILED):
+        click.echo(now.remark, err=True)
+    click.echo(f"upgrade {now.stage}")
+
+
+def _get_release() -> str:
+    if release := find_release():
+        return release
+    raise UserError(steps.find_other_way())
