@@ -52,7 +52,7 @@ read_arguments() {
   while (($#)); do
     case $1 in
       --output | --inputs | --number | --mirror) printf -v "${1#--}" %s "${2-}" && shift ;;
-      --sign) signing_key=$(realpath -e -- "${2-}") && shift || fail "--sign needs the file of an SSH key" ;;
+      --sign) signing_key=$(realpath -m -- "${2:-.}") && shift ;;
       amd64 | arm64) architectures+=("$1") ;;
       run | deb | rpm | sources | inputs) formats+=("$1") ;;
       -h | --help) sed -n '2,13s/^# \?//p' "$0" && exit ;;

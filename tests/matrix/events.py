@@ -18,6 +18,7 @@ from tests.matrix.computer import Computer
 from tests.matrix.guides import issue_token, localize_owner_command
 from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
 from tests.matrix.sites import DYNAMIC_NAME
+from tests.matrix.upgrades import interrupt_upgrade, upgrade_to_lockout, upgrade_without
 from tests.matrix.world import World
 
 LINK_DELAY_S: Final = 15.0
@@ -199,6 +200,9 @@ GUIDE_EVENTS: Final[dict[str, Event]] = {
     "apply-offline": apply_with_node_off,
     "apply-interrupted": interrupt_apply,
     "apply-lockout": apply_lockout,
+    "upgrade-offline": upgrade_without,
+    "upgrade-interrupted": interrupt_upgrade,
+    "upgrade-lockout": upgrade_to_lockout,
 }
 """These happen only where a guide lists them. Most need an owner."""
 

@@ -141,7 +141,14 @@ GUIDES: Final = {
     "owner": Guide(
         follow_owner_page,
         {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office},
-        {"revocation": ["web1", "web2"], "missed-revocation": ["web2"], "new-host-name": ["db1", "web1"]},
+        {
+            "revocation": ["web1", "web2"],
+            "missed-revocation": ["web2"],
+            "new-host-name": ["db1", "web1"],
+            "upgrade-offline": ["web1"],
+            "upgrade-interrupted": ["db1"],
+            "upgrade-lockout": ["web1"],
+        },
         direct_pair=("web1", "web2"),
     ),
     "autoscaling": Guide(

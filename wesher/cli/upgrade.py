@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 
 import click
 
@@ -37,7 +38,7 @@ _release_argument = click.argument("release", callback=_check_release_name)
 @click.group(hidden=True)
 @click.pass_context
 def upgrade(ctx: click.Context) -> None:
-    """Run a step of `wesher-owner upgrade FILE...`. To upgrade only this node, install the new release file."""
+    """Run a step of `wesher-owner upgrade`. To upgrade only this node, install the new release file."""
     if os.geteuid() != 0 and not is_in_container():
         raise UserError("this needs root; use sudo")
     if ctx.invoked_subcommand != "tunnels":
@@ -47,7 +48,7 @@ def upgrade(ctx: click.Context) -> None:
 @upgrade.command()
 @_release_argument
 def plan(release: str) -> None:
-    """Say which file of RELEASE this node needs, if any, and whether it is public."""
+    """Name the file that this node needs, and its role."""
     if other_way := steps.find_other_way():
         click.echo(other_way, err=True)
         click.echo("upgrade skip")
@@ -59,8 +60,8 @@ def plan(release: str) -> None:
 @upgrade.command()
 @_release_argument
 def start(release: str) -> None:
-    """Read the file of RELEASE from standard input, and start its trial."""
-    steps.start(release, click.get_binary_stream("stdin"), _get_release())
+    """Start a trial of the file on standard input."""
+    steps.start(release, sys.stdin.buffer, _get_release())
 
 
 @upgrade.command()
@@ -71,7 +72,7 @@ def wait() -> None:
 
 @upgrade.command()
 def keep() -> None:
-    """Confirm a trial that has passed, and wait a while for its end."""
+    """Confirm a trial that has passed, and wait a while."""
     if progress.read().stage is Stage.READY:
         progress.give_answer(Answer.KEEP)
     _show(steps.await_stage([]))
@@ -79,7 +80,7 @@ def keep() -> None:
 
 @upgrade.command()
 def undo() -> None:
-    """Cancel the trial, if one is open, and wait a while for its end."""
+    """Cancel the trial, if one is open, and wait a while."""
     if steps.find_other_way():
         click.echo(f"upgrade {Stage.DONE}")
         return

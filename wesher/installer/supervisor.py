@@ -74,8 +74,8 @@ def locate_file() -> str:
 def open_trial(trial: Trial, own_release: str) -> None:
     """Leave the rest to the unit, which `resume` starts. Raises OSError."""
     write_file(_RECORD, json.dumps(asdict(trial)).encode())
-    os.sync()  # the new release must be complete before anything refers to it
     progress.begin()
+    os.makedirs(os.path.dirname(_BOOT_LINK), exist_ok=True)
     with suppress(FileExistsError):
         os.symlink(_UNIT_FILE, _BOOT_LINK)
     sync_directory(os.path.dirname(_BOOT_LINK))

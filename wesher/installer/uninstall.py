@@ -39,7 +39,7 @@ def shut_down(release: str) -> None:
     run_take_over(release, "--back")
     services.stop_everything()
     selinux.remove_drop_ins()
-    for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway"):
+    for directory in ("/run/wesher", "/run/wesher-priv", "/run/wesher.gateway", "/run/wesher.upgrade"):
         shutil.rmtree(directory, ignore_errors=True)
     for note in Path("/run").glob("wesher-block*.failed"):
         note.unlink()

@@ -19,6 +19,7 @@ from typing import BinaryIO, Final
 
 from wesher.control.answers import NodeStatus
 from wesher.host.files import read_text, umask
+from wesher.host.programs import run_program
 from wesher.host.release import ROOT, find_release, is_in_container
 from wesher.host.systemd import MIN_SYSTEMD_VERSION, can_run_services
 from wesher.installer import layout, progress, release_file, services, supervisor
@@ -97,7 +98,7 @@ def _receive(source: BinaryIO, release: str, *, is_in_use: bool) -> None:
     tree = release_file.unpack(file.name, os.path.basename(release))
     if not is_in_use:
         layout.delete_release(release)
-        os.sync()  # a directory with its final name counts as complete
+        run_program("sync", "-f", tree)  # a directory with its final name counts as complete
         os.rename(tree, release)
     elif read_text(f"{tree}/build-id") != read_text(f"{release}/build-id"):
         raise UserError(f"{release} contains a different build with the same number; rebuild with a higher --number")
