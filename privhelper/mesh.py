@@ -264,7 +264,7 @@ class Mesh:
             return verdict
         if rules.is_local_address(self.host.surroundings(), address, is_blocked=address in self.blocked):
             return PeerVerdict.LOCAL_NETWORK
-        if self.names.is_reserved(address) and not rules.needs_certificate(self.pinned, peer.name):
+        if self.names.is_reserved(address, peer):
             return PeerVerdict.ADDRESS_RESERVED
         if not rules.may_use_endpoint(peer, self.peers.by_address.get(endpoint)):
             return PeerVerdict.ENDPOINT_OVERLAY

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from privhelper import rules
 from privhelper.addressing import Address
 from privhelper.options import Pinned
-from privhelper.owner import list_revocable_keys
+from privhelper.owner import get_prefix_length, list_revocable_keys
 from privhelper.protocol import NAME, Peer
 from privhelper.rules import HostsVerdict
 
@@ -48,7 +48,8 @@ class Entry(NamedTuple):
 
 
 class Names:
-    """At most one name for each address that has or had a tunnel. `hosts` is None if there is no file to write."""
+    """At most one name for each address that has or had a tunnel. `hosts` is None if there is no file to write, and
+    the names then only reserve their addresses."""
 
     def __init__(self, pinned: Pinned, hosts: "HostsFile | None", record: "Record") -> None:
         self.hosts = hosts
@@ -62,13 +63,19 @@ class Names:
                 address, name, admission, key, *token_key = line.split()
                 self._add(ip_address(address), name, Admission(admission), *map(bytes.fromhex, (key, *token_key)))
 
-    def is_reserved(self, address: Address) -> bool:
-        """Return whether only a node with a certificate may take `address`, because the name that would lose it has
-        one too. Otherwise the agent could release that name by itself."""
+    def is_reserved(self, address: Address, peer: Peer | None = None) -> bool:
+        """Return whether `address` belongs to a name with a certificate, which `peer`, or else this node, may not
+        replace. An approved peer may replace any name, and a token's node only those that its token covers. Otherwise
+        the agent could release the name, and hand its traffic to an accomplice."""
         entry = self.entries.get(address)
         if entry is None or entry.admission is Admission.UNSIGNED:
             return False
-        return rules.needs_certificate(self._pinned, entry.name)
+        if not rules.needs_certificate(self._pinned, entry.name):
+            return False
+        if peer is None or not rules.needs_certificate(self._pinned, peer.name):
+            return True
+        prefix = peer.name[: get_prefix_length(peer)]  # empty for an approved peer
+        return not entry.name.lower().startswith(prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
         """Return False if the hosts file has been replaced while it had another name for `address`. The new file is
@@ -90,7 +97,7 @@ class Names:
         """Give an accepted peer its name. Only a name that is new can be deferred, or that would release a held one."""
         holder = self._address_of.get(rules.add_suffix(self._pinned, peer.name).lower())
         former = None if holder is None else self.entries[holder]
-        if self.hosts is None or (peer.is_name_deferred and (former is None or former.name != peer.name)):
+        if peer.is_name_deferred and (former is None or former.name != peer.name):
             return
         keys: Collection[bytes] = list_revocable_keys(peer.public_key, peer.certificate)
         if not rules.needs_certificate(self._pinned, peer.name):

@@ -40,10 +40,16 @@ class Pinned:
     hosts_suffix: str = ""
     static_addresses: bool = False  # nodes may have addresses that are neither signed nor derived from their names
     address: Address | None = None  # this node's overlay address, if --address is set
+    address_range: Network | None = None  # that of the token which admits this node
     owners: tuple[bytes, ...] = ()  # their public Ed25519 keys; without an owner, no peer needs a certificate
     unsigned: tuple[str, ...] = ()  # the names of peers that need no certificate; an empty name stands for all peers
     accept_routes: tuple[AcceptedSubnet, ...] = ()  # the subnets that this host reaches through gateways
     allow: tuple[AccessRule, ...] = ()  # without any, nothing that comes from a tunnel is filtered
+
+    @property
+    def own_range(self) -> Network:
+        """The network in which this node's addresses are derived from its name."""
+        return self.address_range or self.overlay_net
 
     @property
     def accepted_subnets(self) -> list[Network]:
@@ -56,6 +62,7 @@ def parse_pinned(values: dict[str, Any]) -> dict[str, Any]:
     return values | {
         "overlay_net": ip_network(values["overlay_net"]),
         "address": None if values["address"] is None else ip_address(values["address"]),
+        "address_range": None if values["address_range"] is None else ip_network(values["address_range"]),
         "owners": tuple(map(bytes.fromhex, values["owners"])),
         "unsigned": tuple(values["unsigned"]),
         "accept_routes": tuple(

@@ -4,10 +4,12 @@ There are three kinds of statement, told apart by their first byte:
 
     certificate   01 | name length u8 | name | WireGuard key, 32 | gossip key, 32 | overlay address, 4 or 16
     revocation    02 | WireGuard key or token key, 32
-    token         04 | token key, 32 | name prefix
+    token         05 | prefix length u8 | name prefix | token key, 32 | netmask length u8 | network address, 4 or 16
 
-A certificate is signed either by an owner, or by a token key that an owner has signed for a prefix of the peer's name.
-The peer's record already has its name, WireGuard key and address, so `Peer.certificate` holds only the rest (`Proof`).
+A certificate is signed either by an owner, or by a token key that an owner has signed for a prefix of the peer's name
+and a range that contains its address. Without the range, a token's holder could search for a name that yields any
+node's address. The peer's record already has its name, WireGuard key and address, so `Peer.certificate` holds only the
+rest (`Proof`).
 
 An owner signs with `ssh-keygen -Y sign`, whose signature covers more than the statement (PROTOCOL.sshsig in OpenSSH):
 
@@ -19,14 +21,15 @@ long as their nets differ. PyNaCl is imported on first use, so that a mesh witho
 
 import struct
 from functools import lru_cache
+from ipaddress import ip_network
 from typing import Final, NamedTuple, Self
 
 from privhelper.addressing import Address, Network, is_derived
 from privhelper.protocol import Peer
 
-CERTIFICATE, REVOCATION, TOKEN = b"\x01", b"\x02", b"\x04"
+CERTIFICATE, REVOCATION, TOKEN = b"\x01", b"\x02", b"\x05"
 
-PROOF: Final = struct.Struct("!32s 64s 32s 64s B")
+PROOF: Final = struct.Struct("!32s 64s 32s 64s B B")
 
 
 class Proof(NamedTuple):
@@ -37,6 +40,7 @@ class Proof(NamedTuple):
     token_key: bytes
     token_signature: bytes  # the owner's
     prefix_length: int  # 0 unless a token has signed the certificate
+    netmask_length: int  # of the token's range, which follows from this and the peer's address
 
     @classmethod
     def unpack(cls, data: bytes) -> Self:
@@ -52,8 +56,16 @@ def revocation_statement(key: bytes) -> bytes:
     return REVOCATION + key
 
 
-def token_statement(token_key: bytes, prefix: str) -> bytes:
-    return TOKEN + token_key + prefix.encode("ascii")
+def token_statement(token_key: bytes, prefix: str, addresses: Network) -> bytes:
+    packed_range = bytes([addresses.prefixlen]) + addresses.network_address.packed
+    return TOKEN + bytes([len(prefix)]) + prefix.encode("ascii") + token_key + packed_range
+
+
+def read_token_scope(proof: Proof, name: str, address: Address) -> tuple[str, Network] | None:
+    """Return the prefix and the range that a node's token must have been signed for, or None if there can't be any."""
+    if not 0 < proof.prefix_length <= len(name) or proof.netmask_length > address.max_prefixlen:
+        return None
+    return name[: proof.prefix_length], ip_network((address.packed, proof.netmask_length), strict=False)
 
 
 def get_prefix_length(peer: Peer) -> int:
@@ -73,11 +85,13 @@ def is_certified(owners: tuple[bytes, ...], net: Network, peer: Peer) -> bool:
     statement = certificate_statement(peer.name, peer.public_key, proof.gossip_key, peer.overlay_addr)
     if not proof.prefix_length:
         return is_signed(owners, net, statement, proof.signature)
-    prefix = peer.name[: proof.prefix_length]
+    scope = read_token_scope(proof, peer.name, peer.overlay_addr)
+    if scope is None:
+        return False
+    prefix, addresses = scope
     return (
-        len(prefix) == proof.prefix_length
-        and is_derived(net, peer.name.encode("ascii"), peer.overlay_addr)  # only an owner hands out static addresses
-        and is_signed(owners, net, token_statement(proof.token_key, prefix), proof.token_signature)
+        is_derived(addresses, peer.name.encode("ascii"), peer.overlay_addr)  # only an owner hands out static addresses
+        and is_signed(owners, net, token_statement(proof.token_key, prefix, addresses), proof.token_signature)
         and is_signed((proof.token_key,), net, statement, proof.signature)
     )
 

@@ -34,7 +34,7 @@ class PeerVerdict(IntEnum):
     ENDPOINT_TUNNELLED = 11  # the route to its endpoint goes through the mesh's own interface
     NOT_SIGNED = 12  # no owner has approved it
     REVOKED = 13  # an owner has revoked its key, or the token that admitted it
-    ADDRESS_RESERVED = 14  # it has no certificate, and the name of a node that has one points to its overlay address
+    ADDRESS_RESERVED = 14  # its overlay address is that of a node which it may not replace (`Names.is_reserved`)
 
 
 class HostsVerdict(IntEnum):
@@ -168,7 +168,7 @@ def own_address(pinned: Pinned, attempt: int) -> Address:
     """Return this node's overlay address: the pinned one if there is one, or else the one derived for `attempt`."""
     if pinned.address is not None:
         return pinned.address
-    return derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
+    return derive(pinned.own_range, pinned.node_name.encode("ascii"), attempt)
 
 
 def possible_addresses(pinned: Pinned, around: Surroundings) -> Collection[Address]:

@@ -149,6 +149,9 @@ class Fault(Enum):
     NEEDS_TOKEN = (
         "the other nodes are ignoring this node because its name is reserved for a token that has not signed it",
         "run `sudo wesher join` with that token")
+    TOKENS_OVERLAP = (
+        "the tokens for {names} have overlapping address ranges, so their nodes can take each other's traffic",
+        "have the owner revoke one of them and create it again; `sudo wesher invite --list` shows the ranges")
     EVICTED_HERE = _REVOKED, "`sudo wesher status` shows how to get a new key"
     EVICTED_WITH_KEY = (_REVOKED,
         "to readmit this node, run `sudo rm {file}`, then [restart], and have the owner approve the new key")
@@ -287,7 +290,7 @@ class Fault(Enum):
         "if you trust that node, have the owner run: wesher-owner HOST approve")
     PEER_REVOKED = ("an owner has revoked its key",
         "to readmit that node, run `sudo wesher status` on it to see how to get a new key")
-    PEER_ADDRESS_RESERVED = ("it is unsigned, and the name of a node with a certificate points to its overlay address",
+    PEER_ADDRESS_RESERVED = ("its overlay address belongs to another node, which has a certificate",
         "if that other node is gone for good, run `sudo wesher release` on this host to see how to release its name")
     PEER_TOKEN_REVOKED = ("an owner has revoked the token that admitted it",
         "to readmit that node, get a new token from the owner and run this on the node: sudo wesher join")

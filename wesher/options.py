@@ -120,6 +120,17 @@ def parse_overlay_net(text: str) -> Network:
     return net
 
 
+def parse_address_range(text: str) -> Network:
+    """Return the range of a token. The caller checks whether it is inside the overlay net."""
+    try:
+        addresses = ip_network(text)
+    except ValueError:
+        raise ValueError(f"'{text}' is not a valid range; use CIDR notation, such as 10.7.0.0/20") from None
+    if "%" in text:
+        raise ValueError(f"'{text}' has a zone index; use a range without %")
+    return addresses
+
+
 def parse_overlay_addr(text: str) -> Address:
     """Return an overlay address. `build_pinned` checks whether it is in the overlay net."""
     try:
@@ -454,6 +465,9 @@ PINNED_OPTIONS: Final = (
     Option("address", "ADDR", "", parse_overlay_addr, OptionGroup.NAMES,
         "Use this overlay address instead of deriving one from the node's name. An owner must sign it, or else every "
         "node needs --static-addresses."),
+    Option("address-range", "ADDR/MASK", "", parse_address_range, OptionGroup.NAMES,
+        "Derive this node's address within this part of the overlay net. `wesher join` sets this to the range of a "
+        "token from `wesher invite --for`."),
     Option("interface", "DEV", "wgoverlay", parse_interface, OptionGroup.WIREGUARD,
         "The name of the WireGuard interface. Each daemon on a host needs its own."),
     Option("wireguard-port", "PORT", "51820", parse_port, OptionGroup.WIREGUARD,

@@ -408,6 +408,7 @@ class FakeMachine:
         greeting = encode_greeting(
             pinned, WireGuardLink(Backend.USERSPACE, 1, public_key), private_gossip_key, has_hosts_file=pinned.etc_hosts
         )
+        names_record = self.names_record if pinned.etc_hosts else set()  # which the launcher doesn't open then
         return Mesh(
             pinned=pinned,
             public_key=public_key,
@@ -417,7 +418,7 @@ class FakeMachine:
             routes=link,
             device=device,
             access=self.access,
-            names=Names(pinned, self.hosts if pinned.etc_hosts else None, FakeRecord(self.names_record)),
+            names=Names(pinned, self.hosts if pinned.etc_hosts else None, FakeRecord(names_record)),
             revoked=FakeRevokedKeys(self.revocations),
             record=FakeRecord(self.blocked_record),
             blocked=dict.fromkeys(sorted(ip for ip in link.blocked if ip in pinned.overlay_net), clock()),

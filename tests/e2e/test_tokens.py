@@ -6,19 +6,23 @@ import base64
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from itertools import count
 from subprocess import CompletedProcess
 
 import pytest
 
 from privhelper.addressing import derive
+from privhelper.owner import certificate_statement
 from tests.e2e.mesh import USERS, ask, await_mesh, held_names, managed_names, peer_keys, rename, start, status
+from tests.e2e.owned_mesh import gossip_key_of, key_of, publish
 from tests.lab import Daemon, Lab, Node, until, wesher_command
 from tests.lab.faults import Wording, as_wording, expect, expect_cause
+from tests.lab.owner import Owner
 from wesher.control.answers import MemberList
 from wesher.faults import Fault
 from wesher.joining.token import TokenContact, decode_token, encode_token
+from wesher.messages import CommandError
 from wesher.owner.tokens import Grant
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain")]
@@ -35,11 +39,12 @@ class Mesh:
     options: tuple[str, ...]
 
     @classmethod
-    def found(cls, db1: Node, *options: str) -> Mesh:
+    def found(cls, db1: Node, *options: str, second_owner: Owner | None = None) -> Mesh:
         rename(db1, "db1")
         db1.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", KEY)
         owner = db1.read(f"{KEY}.pub").decode().split()[1]
-        mesh = cls(db1, ("--owner", owner, "--overlay-net", str(NET), *options))
+        owners = owner if second_owner is None else f"{owner},{second_owner.option}"
+        mesh = cls(db1, ("--owner", owners, "--overlay-net", str(NET), *options))
         mesh.start(db1)
         assert mesh.sign("approve").returncode == 0
         return mesh
@@ -52,15 +57,15 @@ class Mesh:
     def sign(self, *words: str) -> CompletedProcess[str]:
         return self.db1.wesher(*words, "--owner-key", KEY, check=False)
 
-    def invite(self, *options: str) -> str:
-        done = self.sign("invite", "--for", "web-*", *options)
+    def invite(self, *options: str, pattern: str = "web-*") -> str:
+        done = self.sign("invite", "--for", pattern, *options)
         assert done.returncode == 0, done
         return done.stdout.strip()
 
     def admit(self, node: Node, name: str, token: str) -> Daemon:
         """Start a node, and sign it with the token."""
         rename(node, name)
-        daemon = self.start(node, "--join", self.db1.address)
+        daemon = self.start(node, "--join", self.db1.address, *list_range_options(token))
         done = join(node, token)
         assert f"{name} is in the mesh" in done.stdout, done
         return daemon
@@ -85,6 +90,11 @@ def read_grant(token: str) -> Grant:
     grant = decode_token(token).grant
     assert grant is not None
     return grant
+
+
+def list_range_options(token: str) -> tuple[str, str]:
+    """Return what `wesher join` would have put into the settings."""
+    return "--address-range", str(read_grant(token).addresses)
 
 
 def assert_refused(done: CompletedProcess[str], reason: str | Wording) -> None:
@@ -184,12 +194,12 @@ def test_a_renamed_node_keeps_its_name_and_with_a_new_key_asks_for_its_token(mak
     token = mesh.invite()
     mesh.admit(web, "web-a", token).kill()
     rename(web, "web-b")
-    daemon = mesh.start(web)
+    daemon = mesh.start(web, *list_range_options(token))
     assert "web-a is in the mesh" in join(web, token).stdout
 
     daemon.kill()
     web.run("rm", "/var/lib/wesher-priv/wgoverlay.key")
-    mesh.start(web)
+    mesh.start(web, *list_range_options(token))
     assert check(web).splitlines()[-1] == expect(Fault.NEEDS_TOKEN)
     assert "web-b is in the mesh" in join(web, token).stdout
 
@@ -203,7 +213,8 @@ def test_one_of_two_tokens_is_revoked_by_its_key(make_lab: Callable[[int], Lab])
     mesh.admit(stale, "web-b", old)
 
     def list_tokens() -> set[tuple[str, ...]]:
-        return {tuple(line.split()) for line in db1.wesher("invite", "--list").stdout.splitlines()[1:]}
+        lines = db1.wesher("invite", "--list").stdout.splitlines()[1:]
+        return {(words[0], *words[2:]) for words in map(str.split, lines)}
 
     assert join(renewed, new).returncode == 0
     until(lambda: list_tokens() == {("web-*", old_key, "1"), ("web-*", new_key, "1")}, 10, "web-a has the new token")
@@ -218,10 +229,13 @@ def test_one_of_two_tokens_is_revoked_by_its_key(make_lab: Callable[[int], Lab])
 
 def test_a_node_whose_address_is_taken_moves_even_after_the_key_is_forgotten(make_lab: Callable[[int], Lab]) -> None:
     db1, first, second = nodes = make_lab(3).nodes
-    mesh, wanted = Mesh.found(db1), derive(NET, b"web-a", 0)
+    mesh = Mesh.found(db1)
     token = mesh.invite()
+    addresses = read_grant(token).addresses
+    wanted = derive(addresses, b"web-a", 0)
     mesh.admit(first, "web-a", token)
-    mesh.admit(second, next(name for n in count() if derive(NET, (name := f"web-b{n}").encode(), 0) == wanted), token)
+    twin = next(name for n in count() if derive(addresses, (name := f"web-b{n}").encode(), 0) == wanted)
+    mesh.admit(second, twin, token)
     await_mesh(nodes)
     assert managed_names(db1)["web-a"] == str(wanted) != managed_names(db1)[second.name]
 
@@ -229,6 +243,48 @@ def test_a_node_whose_address_is_taken_moves_even_after_the_key_is_forgotten(mak
     until(lambda: managed_names(db1).get("web-a") not in (None, str(wanted)), 40, "web-a has made way for db2")
     await_mesh(nodes)
     until(lambda: not any(map(check, nodes)), 20, "nobody complains")
+
+
+@pytest.mark.guards("F-171")
+def test_a_token_cannot_sign_the_address_of_another_prefix(make_lab: Callable[[int], Lab]) -> None:
+    db1, web, ci = nodes = make_lab(3).nodes
+    mesh = Mesh.found(db1)
+    web_token, ci_token = mesh.invite(), mesh.invite(pattern="ci-*")
+    mesh.admit(web, "web-1", web_token)
+    wanted, grant = ip_address(status(web)["node"]["overlay_addr"]), read_grant(ci_token)
+    name = next(name for n in count() if derive(NET, (name := f"ci-{n}").encode(), 0) == wanted)
+    join_by_hand(ci, name, ci_token)
+    await_mesh(nodes)
+    names = managed_names(db1)
+    assert (names["web-1"], ip_address(names[name]) in grant.addresses) == (str(wanted), True)
+    with pytest.raises(CommandError):
+        publish(ci, grant.sign(NET, certificate_statement(name, key_of(ci), gossip_key_of(ci), wanted)))
+
+
+@pytest.mark.cures("TOKENS_OVERLAP")
+def test_overlapping_ranges_are_reported_until_one_token_is_replaced(make_lab: Callable[[int], Lab]) -> None:
+    (db1,) = make_lab(1).nodes
+    second_owner = Owner(net=NET)
+    mesh = Mesh.found(db1, second_owner=second_owner)
+    publish(db1, second_owner.grant(Owner(b"c" * 32, NET), "ci-", read_grant(mesh.invite()).addresses))
+    assert expect_cause(Fault.TOKENS_OVERLAP).is_in(check(db1))
+    assert mesh.sign("revoke", "ci-*").returncode == 0
+    mesh.invite(pattern="ci-*")
+    assert not expect_cause(Fault.TOKENS_OVERLAP).is_in(check(db1))
+
+
+def test_a_node_gives_up_its_range_when_it_joins_another_mesh(make_lab: Callable[[int], Lab]) -> None:
+    db1, web = make_lab(2).nodes
+    mesh = Mesh.found(db1)
+    rename(web, "web-a")
+    join(web, mesh.invite())
+    assert b"WESHER_ADDRESS_RANGE" in web.read(SETTINGS)
+    plain = db1.wesher("invite").stdout.strip()
+    assert join(web, plain).returncode == 0
+    assert b"WESHER_ADDRESS_RANGE" in web.read(SETTINGS)
+    web.run("rm", STATE)
+    assert join(web, plain).returncode == 0
+    assert b"WESHER_ADDRESS_RANGE" not in web.read(SETTINGS)
 
 
 @pytest.mark.nightly  # gossip takes a minute to drop a failed member
@@ -256,7 +312,7 @@ def test_machines_that_come_and_go_leave_nothing_behind(make_lab: Callable[[int]
     until(lambda: b"web-a" not in db1.read(STATE), 20, "so has its state file")
     assert (peer_keys(db1), held_names(db1)) == (set(), {"web-a"})  # for ten minutes
 
-    mesh.start(second)  # without the token, and without --join
+    mesh.start(second, *list_range_options(token))  # without the token, and without --join
     await_mesh([db1, second])
 
 
@@ -267,13 +323,13 @@ def test_routes_that_do_not_fit_next_to_a_token_are_refused(make_lab: Callable[[
     mesh = Mesh.found(db1, "--overlay-net", "fd88::/64")
     token, routes = mesh.invite(), ",".join(f"fd00:{number}::/64" for number in range(1, 9))
     rename(web, "web-a")
-    daemon = mesh.start(web, "--join", db1.address, "--routes", routes)
+    daemon = mesh.start(web, "--join", db1.address, "--routes", routes, *list_range_options(token))
     assert_refused(join(web, token), expect_cause(Fault.TOO_MANY_ROUTES))
     daemon.kill()
     mesh.admit(web, "web-a", token).kill()
 
     settings = f"owner={mesh.options[1]}", "overlay-net=fd88::/64", f"routes={routes}"
     assert_refused(web.wesher("set", *settings, check=False), "keep only the first 4 subnets")
-    daemon = start(web, *mesh.options, "--routes", routes)
+    daemon = start(web, *mesh.options, "--routes", routes, *list_range_options(token))
     assert daemon.wait(10) == 1
     assert "wesher: error: --routes does not fit" in daemon.stderr_text()

@@ -11,6 +11,7 @@ from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import Any, Final, NamedTuple
 
+from privhelper.addressing import derive
 from privhelper.owner import PROOF
 from tests.lab.owner import NET, Owner
 from wesher.joining.token import Invitation, TokenContact, decode_token, encode_token
@@ -45,8 +46,9 @@ SENDER, RECEIVER = GossipKey(PRIVATE_A), GossipKey(PRIVATE_B)
 RING: Final = Keyring([CLUSTER_KEY])
 
 OWNER, TOKEN_KEY = Owner(), Owner(TOKEN_SEED)
-GRANT: Final = OWNER.grant(TOKEN_KEY, "web-")
-CHAIN: Final = (TOKEN_KEY.approve("web-1", PUBLIC_KEY, SENDER.public_key), GRANT)
+RANGE: Final = ip_network("10.1.0.0/18")
+GRANT: Final = OWNER.grant(TOKEN_KEY, "web-", RANGE)
+CHAIN: Final = (TOKEN_KEY.approve("web-1", PUBLIC_KEY, SENDER.public_key, str(derive(RANGE, b"web-1", 0))), GRANT)
 STATEMENTS: Final = (OWNER.approve("db1", PUBLIC_KEY, RECEIVER.public_key, str(OVERLAY)), GRANT, OWNER.revoke(DIGEST))
 
 _INVITATION: Final = Invitation(
@@ -61,7 +63,7 @@ _OWNED: Final = replace(_INVITATION, owners=(OWNER.public_key,))
 _TOKENS: Final = {
     "plain": _INVITATION,
     "owned": _OWNED,
-    "autoscaling": replace(_OWNED, grant=Grant("web-", TOKEN_SEED, GRANT.signature)),
+    "autoscaling": replace(_OWNED, grant=Grant("web-", RANGE, TOKEN_SEED, GRANT.signature)),
 }
 
 _META: Final = NodeMeta(
@@ -71,7 +73,9 @@ _META: Final = NodeMeta(
     AddressClaim(3, 200_000_000, metadata.RELAY_FLAG),
     (b"abcd", b"efgh"),
     "1.0.0rc1",
-    PROOF.pack(SENDER.public_key, CHAIN[0].signature, TOKEN_KEY.public_key, GRANT.signature, len("web-")),
+    PROOF.pack(
+        SENDER.public_key, CHAIN[0].signature, TOKEN_KEY.public_key, GRANT.signature, len("web-"), RANGE.prefixlen
+    ),
     IPv4Address("192.168.1.10"),
     (AdvertisedSubnet(ip_network("192.168.7.0/24")), AdvertisedSubnet(ip_network("172.16.0.9"), is_silent=True)),
     IPV6,

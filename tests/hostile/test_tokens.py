@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from ipaddress import ip_network
 
 import pytest
 
@@ -20,6 +21,8 @@ P = PeerVerdict
 TOKEN, OTHER_TOKEN = Owner(b"t" * 32, OWNER.net), Owner(b"u" * 32, OWNER.net)
 WEB = OWNER.certify(member("web-admin"), TOKEN, "web-")
 STATIC = OWNER.certify(replace(WEB, overlay_addr=GAMMA.overlay_addr), TOKEN, "web-")
+OUTSIDER = OWNER.certify(WEB, TOKEN, "web-", ip_network(GAMMA.overlay_addr))
+SQUATTER = OWNER.certify(replace(WEB, overlay_addr=ALPHA.overlay_addr), TOKEN, "web-", ip_network(ALPHA.overlay_addr))
 
 
 def forge(peer: Peer, **fields: object) -> Peer:
@@ -31,10 +34,13 @@ def forge(peer: Peer, **fields: object) -> Peer:
     *(Row(f"a prefix length of {n}", forge(WEB, prefix_length=n), P.NOT_SIGNED) for n in (0, 3, 5, 255)),
     Row(
         "the grant of another token",
-        forge(WEB, token_signature=OWNER.grant(OTHER_TOKEN, "web-").signature),
+        forge(WEB, token_signature=OWNER.grant(OTHER_TOKEN, "web-", OWNER.net).signature),
         P.NOT_SIGNED,
     ),
+    Row("an address outside its range", OUTSIDER, P.NOT_SIGNED),
+    *(Row(f"a netmask length of {n}", forge(OUTSIDER, netmask_length=n), P.NOT_SIGNED) for n in (0, 16, 33, 255)),
+    Row("an approved node's address inside its range", SQUATTER, P.ADDRESS_RESERVED),
     Row("a static address", STATIC, P.NOT_SIGNED, options=("--static-addresses",)),
 )
-def test_a_token_vouches_only_for_its_prefix(machine: HelperMachine, row: Row) -> None:
+def test_a_token_vouches_only_for_its_prefix_and_its_range(machine: HelperMachine, row: Row) -> None:
     check_verdict(machine, replace(row, options=(*OWNED, *row.options)), active=[*map(OWNER.certify, (ALPHA, BETA))])

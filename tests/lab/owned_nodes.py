@@ -99,7 +99,7 @@ def make_keys(name: str, signer: Owner | None = OWNER, prefix: str = "") -> Keys
     if signer is None:
         return Keys(name, public_key, gossip, ())
     certificate = signer.approve(name, public_key, gossip.public_key)
-    return Keys(name, public_key, gossip, (certificate, OWNER.grant(signer, prefix)) if prefix else (certificate,))
+    return Keys(name, public_key, gossip, (certificate, OWNER.grant(signer, prefix, NET)) if prefix else (certificate,))
 
 
 def make_ownership(

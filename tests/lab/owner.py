@@ -46,15 +46,21 @@ class Owner:
         overlay = derive(self.net, name.encode(), 0) if address is None else ip_address(address)
         return self.sign(certificate_statement(name, public_key, gossip_key, overlay))
 
-    def grant(self, token: Owner, prefix: str) -> SignedStatement:
-        """Return the statement that lets `token`, which signs like an owner, approve names with this prefix."""
-        return self.sign(token_statement(token.public_key, prefix))
+    def grant(self, token: Owner, prefix: str, addresses: Network) -> SignedStatement:
+        """Return the statement that lets `token`, which signs like an owner, approve names with this prefix at these
+        addresses."""
+        return self.sign(token_statement(token.public_key, prefix, addresses))
 
-    def certify(self, peer: Peer, token: Owner | None = None, prefix: str = "") -> Peer:
-        """Return `peer` with the certificate that the helper expects, signed directly or by a `token` for `prefix`."""
+    def certify(
+        self, peer: Peer, token: Owner | None = None, prefix: str = "", addresses: Network | None = None
+    ) -> Peer:
+        """Return `peer` with the certificate that the helper expects, signed directly or by a `token` for `prefix`.
+        Its `addresses` are the whole net by default."""
         gossip_key = peer.public_key[::-1]  # any key will do for the helper
         own = (token or self).approve(peer.name, peer.public_key, gossip_key, str(peer.overlay_addr))
-        grant = (b"", b"", 0) if token is None else (token.public_key, self.grant(token, prefix).signature, len(prefix))
+        addresses, grant = addresses or self.net, (b"", b"", 0, 0)
+        if token is not None:
+            grant = token.public_key, self.grant(token, prefix, addresses).signature, len(prefix), addresses.prefixlen
         return replace(peer, certificate=PROOF.pack(gossip_key, own.signature, *grant))
 
     def revoke(self, public_key: bytes) -> SignedStatement:

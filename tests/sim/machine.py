@@ -26,7 +26,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Address, Network, derive
 from privhelper.options import AcceptedSubnet, AccessRule, Pinned
 from privhelper.protocol import Violation
 from privhelper.rules import Surroundings
@@ -51,6 +51,7 @@ from wesher.host.addresses import InterfaceAddress
 from wesher.mesh.cluster_keys import ClusterKeys
 from wesher.mesh.saved_state import SavedState, parse_state, render_state
 from wesher.options import Contact, Route
+from wesher.owner.token_ranges import choose_range
 from wesher.swim.io import Endpoint
 from wesher.swim.node import Node
 from wesher.wire.envelope import GossipKey
@@ -135,6 +136,7 @@ class Machine:
         """Whether gossip listens on all addresses, so that the agent announces a new address of the machine."""
         self.split = split
         self.max_peers = 1000
+        self.address_range: Network | None = None
         self.routes: Sequence[Route] = ()
         self.accepted: Sequence[AcceptedSubnet] = ()
         self.disk = Disk()
@@ -280,7 +282,13 @@ class Machine:
 
     def get_certificate(self, signer: Owner) -> SignedStatement:
         """Return this machine's certificate for the first overlay address that follows from its name."""
-        return signer.approve(self.name, self.node_key, self.gossip_key.public_key)
+        address = derive(self.address_range or signer.net, self.name.encode(), 0)
+        return signer.approve(self.name, self.node_key, self.gossip_key.public_key, str(address))
+
+    def use_token(self, owner: Owner, token: Owner, prefix: str, addresses: Network | None = None) -> None:
+        """Prepare a start as a token's node. Without `addresses`, the token has those that wesher would choose."""
+        self.address_range = addresses or choose_range(owner.net, prefix, None, (), (), ())
+        self.install(self.get_certificate(token), owner.grant(token, prefix, self.address_range))
 
     def install(self, *statements: SignedStatement) -> None:
         """Put statements into the state file before a start, as `wesher join` does."""
@@ -373,6 +381,7 @@ class Machine:
         pinned = Pinned(
             *(self.name, self._overlay_net, "wgoverlay", 51820, 1420, self.max_peers, 0, True, "/etc/hosts", ""),
             owners=() if self.owner is None else (self.owner.public_key,),
+            address_range=self.address_range,
             accept_routes=tuple(self.accepted),
             allow=() if self.owner is None else ACCESS_RULES,
         )

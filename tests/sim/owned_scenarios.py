@@ -78,7 +78,7 @@ def members_are_signed_and_evicted(cluster: Cluster) -> None:
             case "launch":
                 machines.append(instance := cluster.add(f"web-{len(machines)}"))
                 cluster.report(f"{instance.name} admits itself")
-                instance.install(instance.get_certificate(token), owner.grant(token, "web-"))
+                instance.use_token(owner, token, "web-")
                 instance.start(first)
                 admitted[instance] = token
             case "revoke" if machine not in revoked:

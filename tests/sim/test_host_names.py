@@ -37,7 +37,7 @@ def world() -> Iterator[OwnedWorld]:
 
 def add_instance(world: OwnedWorld) -> Computer:
     instance = world.add_computer(world.add_site(Kind.PUBLIC, IPV4), name=f"{PREFIX}1")
-    instance.install(instance.get_certificate(world.token), world.owner.grant(world.token, PREFIX))
+    instance.use_token(world.owner, world.token, PREFIX)
     world.join(instance)
     world.expect_healing()
     return instance

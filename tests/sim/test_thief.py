@@ -115,7 +115,7 @@ def test_a_tokens_node_that_plays_dead_gives_up_an_address_once_it_is_approved_f
     name = next(name for number in count() if derive(net, (name := f"web-{number}").encode(), 0) == wanted)
     squatter, rightful = (world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=one) for one in (name, "db3"))
     squatter.contacts = rightful.contacts = [str(hub.node.me.endpoint.ip)]
-    squatter.install(squatter.get_certificate(token), cluster.owner.grant(token, "web-"))
+    squatter.use_token(cluster.owner, token, "web-", net)
     squatter.power_on()
     cluster.run(10)
     squatter.agent.core.gossip._perform = lambda _: None
@@ -144,7 +144,7 @@ def test_a_tokens_node_gets_no_route_for_the_address_at_which_a_member_is_reache
         cluster.forged, door = True, world.hub.host.addresses[4]
         name = next(name for n in count() if derive(cluster.overlay_net, (name := f"web-{n}").encode(), 0) == door)
         thief = world.add_computer(world.add_site(Kind.PUBLIC, (4,)), name=name)
-        thief.install(thief.get_certificate(world.token), world.owner.grant(world.token, "web-"))
+        thief.use_token(world.owner, world.token, "web-", cluster.overlay_net)
         thief.contacts = [str(victim.host.addresses[4])]
         thief.power_on()
         cluster.until(lambda: name in {one.name for one in victim.node.members()}, within=30, what="he is a member")

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from privhelper.addressing import MAX_ATTEMPT, Network, derive
+from privhelper.addressing import MAX_ATTEMPT, Network
 from privhelper.options import Pinned
-from privhelper.rules import matches_name
+from privhelper.rules import matches_name, own_address
 from privhelper.sandbox import NET_ADMIN
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
 from wesher.diagnosis.contacts import ContactResult, find_contact_fault
@@ -246,7 +246,7 @@ def check_overlay(start: PlannedStart) -> CheckOutput:
         overlap = preflight.check_overlay()
     claim = start.known_state.get_local_node(pinned.node_name)
     attempt = claim.attempt if claim is not None and claim.attempt <= MAX_ATTEMPT else 0
-    address = pinned.address or derive(pinned.overlay_net, pinned.node_name.encode("ascii"), attempt)
+    address = own_address(pinned, attempt)
     yield ok(f"{escape_name(pinned.node_name)} is {address} in {pinned.overlay_net}")
     if overlap is not None:
         yield warning(overlap)

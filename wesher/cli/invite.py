@@ -28,7 +28,7 @@ from wesher.host.running_helper import find_helper_service
 from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
 from wesher.messages import UserError
-from wesher.options import is_dns_name, parse_advertise_addr, parse_overlay_net, parse_owners
+from wesher.options import is_dns_name, parse_address_range, parse_advertise_addr, parse_overlay_net, parse_owners
 from wesher.owner.mesh import encode_key, open_mesh
 from wesher.owner.tokens import issue_token, list_tokens, parse_pattern
 from wesher.text import Name, format_table
@@ -40,10 +40,19 @@ from wesher.text import Name, format_table
 @click.option(
     "--for", "pattern", metavar="PREFIX*", help="Let nodes with matching names join without the owner's approval."
 )
+@click.option("--range", "range_text", metavar="ADDR/MASK", help="With --for, the addresses that those nodes may have.")
 @click.option("--list", "is_list", is_flag=True, help="List the tokens from --for that are not revoked.")
 @owner_key_option
 @pass_daemon
-def invite(daemon: Daemon, at: str, installer: bool, pattern: str | None, is_list: bool, owner_key: str | None) -> None:
+def invite(
+    daemon: Daemon,
+    at: str,
+    installer: bool,
+    pattern: str | None,
+    range_text: str | None,
+    is_list: bool,
+    owner_key: str | None,
+) -> None:
     """The token contains the cluster key, a few nodes to contact, and the settings that all nodes must share, such as
     the owners. It can be used any number of times until the cluster key is rotated. Needs root or the agent's group.
 
@@ -57,36 +66,47 @@ def invite(daemon: Daemon, at: str, installer: bool, pattern: str | None, is_lis
     whenever they lose contact, and pass it on in their own tokens.
 
     With --for 'web-*', the owner signs a token with which any number of machines with such names admit themselves,
-    until `wesher revoke 'web-*'` removes the token and all of them.
+    until `wesher revoke 'web-*'` removes the token and all of them. Their overlay addresses come from a range that all
+    tokens for that prefix share, and no others. A free one is chosen unless you pass --range.
 
     The settings are those that the helper was started with. If it runs in another container, set the same variables for
     this command, such as WESHER_OVERLAY_NET.
     """
+    if range_text is not None and pattern is None:
+        raise click.UsageError("--range belongs to a token that admits machines; add --for 'PREFIX*'")
     if is_list:
         if at or installer or pattern is not None:
             raise click.UsageError("--list creates no token; leave out the other options")
         tokens = list_tokens(daemon)
-        click.echo("\n".join(format_table([("FOR", "KEY", "NODES"), *tokens])) if tokens else "there are no tokens")
+        click.echo(
+            "\n".join(format_table([("FOR", "RANGE", "KEY", "NODES"), *tokens])) if tokens else "there are no tokens"
+        )
         return
     if not installer:
-        _invite(daemon, at, None, pattern, owner_key)
+        _invite(daemon, at, None, pattern, range_text, owner_key)
         return
     if owner_key == "-":
         raise click.UsageError("wesher-owner cannot pass on an installer; leave out --installer")
     if os.isatty(1):
         raise click.UsageError("the installer is binary; send it to the new host by adding: | ssh HOST sudo sh")
     try:
-        _invite(daemon, at, _get_release(), pattern, owner_key)
+        _invite(daemon, at, _get_release(), pattern, range_text, owner_key)
     except (UserError, click.UsageError):
         click.echo("exit 1")  # a pipeline has the status of its last command, and an empty script succeeds
         raise
 
 
-def _invite(daemon: Daemon, at: str, release: str | None, pattern: str | None, owner_key: str | None) -> None:
+def _invite(
+    daemon: Daemon, at: str, release: str | None, pattern: str | None, range_text: str | None, owner_key: str | None
+) -> None:
     try:
         prefix = None if pattern is None else parse_pattern(pattern)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--for") from None
+    try:
+        addresses = None if range_text is None else parse_address_range(range_text)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--range") from None
     if release is not None or prefix is not None:  # to write a binary, or to sign with the owner's key
         keep_root()
     can_ask, ask_for_address = os.isatty(0) and os.isatty(1), delegate(_ask_for_address, daemon)
@@ -114,7 +134,7 @@ def _invite(daemon: Daemon, at: str, release: str | None, pattern: str | None, o
         owners=tuple(configured.get("owner", answer.owner and parse_owners(answer.owner))),
     )
     if prefix is not None:  # last, so that no mistake leaves a signed token behind
-        invitation = replace(invitation, grant=issue_token(open_mesh(owner_key, daemon), prefix))
+        invitation = replace(invitation, grant=issue_token(open_mesh(owner_key, daemon), prefix, addresses))
     if release is None:
         _print_token(invitation)
     if _are_private(contacts):
@@ -146,8 +166,8 @@ def _print_token(invitation: Invitation) -> None:
     click.echo(qualify_commands(hint), err=True)
     risk = "can join the mesh and impersonate any node"
     if invitation.grant is not None:
-        key = encode_key(invitation.grant.public_key)
-        risk = f"can join as any node named {invitation.grant.prefix}*, until you revoke its key {key}"
+        grant, key = invitation.grant, encode_key(invitation.grant.public_key)
+        risk = f"can join as any node named {grant.prefix}* in {grant.addresses}, until you revoke its key {key}"
     elif invitation.owners:
         risk = "can see which nodes are revoked, but needs an owner's approval to join"
     click.echo(f"Anyone who has it {risk}. Treat it like a password.", err=True)

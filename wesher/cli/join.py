@@ -161,19 +161,20 @@ def _join_mesh(
         delete_node_key(service)
         click.echo(f"deleted the other node's key; restart wesher and repeat this join, and this host will be {name}")
         return
-    if needs_new_key:
-        status = None  # it describes the node that this host is about to stop being
+    if needs_new_key or not is_same_mesh:  # the status and an earlier token's range belong to the node that it was
+        status, variables = None, {"WESHER_ADDRESS_RANGE": "", **variables}
 
     # A host that has already joined is left alone, unless the token has something new to offer.
     known_names = "", read_variables(former).get("WESHER_JOIN")
     has_new_names = invitation is not None and variables["WESHER_JOIN"] not in known_names
+    has_new_range = signing is not None and signing.is_other_range()
     if signing is not None and signing.sign(status) and isinstance(service, ManualService):
         _wait_for_tunnel(service, WAIT_S)
         return
     is_split = status is not None and is_partitioned(service, status, contacts, key)
     if (
         is_same_mesh
-        and not (has_new_names or is_split or needs_new_key)
+        and not (has_new_names or has_new_range or is_split or needs_new_key)
         and ((signing is None and _report_if_awaiting_approval(service)) or _test_tunnels_and_report_success(service))
     ):
         return
@@ -181,7 +182,7 @@ def _join_mesh(
     others = {name: service.get_option(name) for name in variables}
     settings = merge_settings(service.settings_file, former, variables, others)
     is_connected = status is not None and status.mesh.size != 1 and not is_split and status.node.name.raw == name
-    if is_connected and settings == former:
+    if is_connected and settings == former and not has_new_range:
         _wait_for_tunnel(service, 0.0)  # a restart wouldn't help, so explain the failure at once
         return
 

@@ -22,7 +22,7 @@ from wesher.cli.options import complete_member, pass_daemon
 from wesher.cli.terminal import wait_for_nodes
 from wesher.control.answers import ListedMember, MemberList, NodeStatus, StatementSet
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command
+from wesher.diagnosis.remedies import describe_given_address, join_keys, make_approve_command, read_own_range
 from wesher.faults import Fault
 from wesher.gateway.guests import read_guests
 from wesher.host.files import read_text
@@ -163,10 +163,11 @@ def _read_this_node(mesh: OwnedMesh, statements: Statements) -> Candidate:
     candidate = _parse_candidate(mesh.net, name, join_keys(mesh.own_key, gossip_key), settings.find("address") or None)
     if settings.find("address"):
         return candidate
-    if is_derived(mesh.net, name.encode(), current := mesh.daemon.get(NodeStatus).node.overlay_addr):
-        candidate = candidate._replace(address=current)
+    own_range, current = read_own_range(settings, mesh.net), mesh.daemon.get(NodeStatus).node.overlay_addr
+    is_possible = is_derived(own_range, name.encode(), current)
+    candidate = candidate._replace(address=current if is_possible else derive(own_range, name.encode(), 0))
     taken = {*_list_taken_addresses(mesh, statements, name), *_list_addresses_in_use(mesh)}
-    free = _find_free_address(mesh.net, name, taken) if candidate.address in taken else None
+    free = _find_free_address(own_range, name, taken) if candidate.address in taken else None
     return candidate._replace(address=free or candidate.address)
 
 

@@ -19,8 +19,8 @@ from wesher.control.answers import NodeStatus
 from wesher.control.daemon import Daemon
 from wesher.faults import Diagnosis, Fault, qualify_commands, use_service
 from wesher.host.release import is_in_container
-from wesher.host.running_helper import find_helper_service
-from wesher.options import parse_overlay_net
+from wesher.host.running_helper import ConfiguredSettings, find_helper_service
+from wesher.options import parse_address_range, parse_overlay_net
 from wesher.owner.fingerprint import make_fingerprint
 from wesher.text import Name
 
@@ -50,7 +50,8 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
         command = make_approve_command(node.name, join_keys(node.public_key, node.gossip_key or ""), address)
         return Fault.NOT_SIGNED_UNPROVEN(command=command, interface=interface)
     address = settings.find("address") or ""
-    if not address and is_derived(net, name.encode(), node.overlay_addr):  # the agent picks one of these, and no other
+    is_possible = is_derived(read_own_range(settings, net), name.encode(), node.overlay_addr)
+    if not address and is_possible:  # the agent picks one of these, and no other
         address = describe_given_address(net, Name(name), node.overlay_addr)
     signed_address = ip_address(address) if address else derive(net, name.encode(), 0)
     fingerprint = make_fingerprint(name, b64decode(key), b64decode(gossip_key), signed_address)
@@ -58,6 +59,12 @@ def _complete_remedy(problem: Diagnosis, status: NodeStatus, daemon: Daemon) -> 
         approval=make_approve_command(Name(name), fingerprint, address).partition("wesher ")[2],
         command=make_approve_command(Name(name), join_keys(key, gossip_key), address),
     )
+
+
+def read_own_range(settings: ConfiguredSettings, net: Network) -> Network:
+    """Return the network in which this node derives its addresses, given the overlay net."""
+    text = settings.find("address-range")
+    return parse_address_range(text) if text else net
 
 
 def join_keys(public_key: str, gossip_key: str) -> str:

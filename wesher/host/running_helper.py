@@ -42,6 +42,7 @@ _FORMS: Final = {
     "public-key": _KEY,
     "gossip-key": _KEY,
     "address": r"[0-9a-f.:]+",
+    "address-range": r"[0-9a-f.:]+/[0-9]+",
     "interface": r"[^/]+",
 }
 """The form of the settings that end up unquoted in commands for the user to paste, or in the names of files."""

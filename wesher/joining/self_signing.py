@@ -2,7 +2,7 @@
 
 A certificate is valid for one overlay address, and a conflict may only show up later: when two nodes start at once, a
 partition heals, or an owner approves another node for that address. So the node gets a certificate for each of the
-sixteen addresses that follow from its name, and can still move once the key is forgotten.
+sixteen addresses that follow from its name in the token's range, and can still move once the key is forgotten.
 
 The name and keys to sign come from the running helper, because the agent could ask for any.
 """
@@ -94,19 +94,23 @@ class SelfSigning:
                 f"wesher-owner HOST invite --for '{self.grant.prefix}*'"
             )
 
+    def is_other_range(self) -> bool:
+        """Return whether the helper has to be restarted before it can take an address in the token's range."""
+        return self.service.daemon.settings.find("address-range") != str(self.grant.addresses)
+
     def sign(self, status: NodeStatus | None) -> bool:
         """Give the daemon its certificates, starting with the one for its current address. Return False if there is no
-        `status`, or the helper doesn't run with a name and an owner that fit the token. Raises UserError."""
+        `status`, or the helper doesn't run with a name, an owner and a range that fit the token. Raises UserError."""
         daemon, grant, net = self.service.daemon, self.grant, self.net
         settings = daemon.settings
         name, owners = settings.find("node-name") or "", settings.find("owner")
         is_same_mesh = owners and self._is_granted_by(parse_owners(owners)) and settings.find("overlay-net") == str(net)
-        if status is None or not is_same_mesh or not name.startswith(grant.prefix):
+        if status is None or not is_same_mesh or not name.startswith(grant.prefix) or self.is_other_range():
             return False
         known, revocation = daemon.get(StatementSet).statements, grant.revocation
         self.check_revocations(one.signature for one in known if one.statement == revocation)
         public_key, gossip_key = (parse_public_key(settings.find(key) or "") for key in ("public-key", "gossip-key"))
-        addresses = [derive(net, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1)]
+        addresses = [derive(grant.addresses, name.encode(), attempt) for attempt in range(MAX_ATTEMPT + 1)]
         addresses.sort(key=lambda address: address != status.node.overlay_addr)
         certificates = [grant.sign(net, certificate_statement(name, public_key, gossip_key, one)) for one in addresses]
         for start in range(0, len(certificates), _CERTIFICATES_PER_REQUEST):

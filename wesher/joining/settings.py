@@ -35,8 +35,8 @@ _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
 
 def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
     """Return the token's settings as variables. WESHER_JOIN only gets DNS names, because addresses go to the state
-    file."""
-    return {
+    file. A plain token says nothing about the range, so a node that another one has admitted keeps its address."""
+    settings = {
         "WESHER_JOIN": ",".join(invitation.dns_names),
         "WESHER_OVERLAY_NET": invitation.overlay_net,
         "WESHER_CLUSTER_PORT": str(invitation.cluster_port),
@@ -44,6 +44,9 @@ def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
         "WESHER_HOSTS_SUFFIX": invitation.hosts_suffix,
         "WESHER_OWNER": describe_value(invitation.owners),
     }
+    if invitation.grant is not None:
+        settings["WESHER_ADDRESS_RANGE"] = str(invitation.grant.addresses)
+    return settings
 
 
 def strip_join_settings(text: str) -> str:

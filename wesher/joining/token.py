@@ -4,7 +4,8 @@ A token is `wesher1_` followed by the unpadded base64url of a msgpack array and 
 array holds the version, name prefix, seed, cluster key, owner's signature, owners (32-byte public keys), contacts,
 overlay net, cluster port, WireGuard port and hosts suffix.
 
-Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/tokens.py).
+Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/tokens.py). Such a
+token also has its range of addresses, at the end of the array.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import base64
 import hashlib
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
@@ -23,6 +23,7 @@ import msgpack  # type: ignore[import-untyped, unused-ignore]  # no type informa
 from wesher.options import (
     describe_value,
     is_dns_name,
+    parse_address_range,
     parse_hosts_suffix,
     parse_node_name,
     parse_overlay_net,
@@ -39,6 +40,10 @@ _CHECKSUM_BYTES: Final = 4
 _MAX_CHARS: Final = 4096  # a token with five contacts and the longest names needs 2100
 _NOISE: Final = re.compile(r"\x1b\[[0-9;?]*[@-~]|[^A-Za-z0-9_-]")
 """Terminal escape sequences, and every character that can't be part of a token."""
+
+
+class _MissingRange(Exception):
+    """The token admits machines, but was made before such tokens had a range."""
 
 
 class TokenContact(NamedTuple):
@@ -76,9 +81,11 @@ def encode_token(invitation: Invitation) -> str:
         invitation.wireguard_port,
         invitation.hosts_suffix,
     ]
-    grant = invitation.grant or Grant("", b"", b"")
-    keys = [grant.prefix, grant.seed, invitation.cluster_key, grant.signature, list(invitation.owners)]
-    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared])
+    grant = invitation.grant
+    prefix, seed, signature = ("", b"", b"") if grant is None else (grant.prefix, grant.seed, grant.signature)
+    keys = [prefix, seed, invitation.cluster_key, signature, list(invitation.owners)]
+    ranges = [] if grant is None else [str(grant.addresses)]
+    content: bytes = msgpack.packb([VERSION, *keys, contacts, *shared, *ranges])
     return _PREFIX + base64.urlsafe_b64encode(content + _checksum(content)).decode("ascii").rstrip("=")
 
 
@@ -96,8 +103,12 @@ def decode_token(text: str) -> Invitation:
     characters = _NOISE.sub("", text.replace("\N{EM DASH}", "--"))
     prefixes = re.findall(r"wesher[0-9]+_", characters)
     for rest in characters.split(_PREFIX)[1:]:
-        with suppress(TypeError, ValueError, RecursionError, msgpack.UnpackException):
+        try:
             return _parse_invitation(_unpack(rest))
+        except _MissingRange:
+            raise ValueError("this token is from an older wesher, and has no address range; get a new one") from None
+        except (TypeError, ValueError, RecursionError, msgpack.UnpackException):
+            continue
     if _PREFIX in prefixes:
         raise ValueError("the token is incomplete; copy the line again, from wesher1_ to its end")
     if prefixes:
@@ -121,13 +132,19 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _parse_invitation(fields: Any) -> Invitation:
-    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix = fields
+    _, prefix, seed, key, signature, owners, contacts, net, cluster_port, wireguard_port, suffix, *ranges = fields
     if not contacts:
         raise ValueError
+    if prefix and not ranges:
+        raise _MissingRange
     grant = None
-    if prefix:
+    if prefix or ranges:
+        (addresses,) = ranges
         grant = Grant(
-            parse_pattern(prefix + "*"), _parse_bytes(seed, SEED_SIZE), _parse_bytes(signature, SIGNATURE_SIZE)
+            parse_pattern(prefix + "*"),
+            _parse_text(addresses, parse_address_range),
+            _parse_bytes(seed, SEED_SIZE),
+            _parse_bytes(signature, SIGNATURE_SIZE),
         )
     return Invitation(
         cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),

@@ -264,6 +264,7 @@ def _collect_settings(config: HelperConfig) -> dict[str, str]:
             "owner": describe_value(pinned.owners),
             "unsigned": "all" if "" in pinned.unsigned else ",".join(pinned.unsigned),
             "address": pinned.address or "",
+            "address-range": pinned.address_range or "",
             "public-key": base64.b64encode(config.link.public_key).decode("ascii"),
             "gossip-key": base64.b64encode(gossip_key).decode("ascii"),
             "key-file": config.node_keys.path,

@@ -47,7 +47,14 @@ from wesher.options import (
     locate_state_file,
 )
 
-_HELPER_ONLY_OPTIONS: Final = ("address", "hosts-file", "allow", KEY_DIR_OPTION.name, WIREGUARD_OPTION.name)
+_HELPER_ONLY_OPTIONS: Final = (
+    "address",
+    "address-range",
+    "hosts-file",
+    "allow",
+    KEY_DIR_OPTION.name,
+    WIREGUARD_OPTION.name,
+)
 """With a separate helper, the agent refuses these on its command line."""
 
 _CAPABILITIES_TO_CHANGE_USER: Final = {"CAP_SETUID": SETUID, "CAP_SETGID": SETGID, "CAP_SETPCAP": SETPCAP}

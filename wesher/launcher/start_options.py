@@ -47,6 +47,7 @@ class StartOptions:
     overlay_net: Network
     static_addresses: bool = False
     address: Address | None = None
+    address_range: Network | None = None
     interface: str
     wireguard_port: int
     mtu: int
@@ -101,6 +102,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
     if set(options.node_name or "") & set(",*+="):  # the options that list nodes could never name it
         raise ValueError(f"--node-name '{options.node_name}' is not a valid name; use a single name without , * + or =")
     _check_static_address(options.address, net, is_allowed=options.static_addresses or bool(options.owner))
+    _check_address_range(options)
     accepted = options.accept_routes
     check_subnets("accept-routes", [one.network for one in accepted], net)
     if options.address is not None and any(options.address in one.network for one in accepted):
@@ -119,6 +121,7 @@ def build_pinned(node_name: str, options: StartOptions) -> Pinned:
         hosts_suffix=options.hosts_suffix,
         static_addresses=options.static_addresses,
         address=options.address,
+        address_range=options.address_range,
         owners=options.owner,
         unsigned=options.unsigned,
         accept_routes=accepted,
@@ -145,6 +148,16 @@ def _check_names_are_authenticated(options: StartOptions, gateways: Sequence[str
             "a gateway in --accept-routes is also in --unsigned, so any node could take its place; remove it from one "
             "of them"
         )
+
+
+def _check_address_range(options: StartOptions) -> None:
+    addresses, net = options.address_range, options.overlay_net
+    if addresses is None:
+        return
+    if not options.owner:
+        raise ValueError("--address-range requires --owner, or the other nodes would refuse this one; remove it")
+    if addresses[0] not in net or addresses[-1] not in net:
+        raise ValueError(f"--address-range {addresses} is not inside the overlay net {net}; remove it")
 
 
 def _check_static_address(address: Address | None, net: Network, *, is_allowed: bool) -> None:

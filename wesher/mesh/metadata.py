@@ -15,7 +15,7 @@ that use the other. This module reads both, and writes whichever the caller choo
                         | fields: kind u8 | length u8 | that many bytes
 
     kind 2              the start of a `Proof` (privhelper/owner.py): the gossip key alone while the node isn't
-                        approved, 32 bytes; with an owner's signature, 96; with a token's, 193. Only nodes with an
+                        approved, 32 bytes; with an owner's signature, 96; with a token's, 194. Only nodes with an
                         owner have this field. They keep their public keys across restarts
     kind 3              the node's local address, 4 or 16 bytes: its address in its own network, if it advertises
                         a different one because it is behind NAT or hidden
@@ -162,7 +162,7 @@ class NodeMeta:
         if self.version is not None and not _VERSION_TEXT.fullmatch(self.version):
             raise ValueError("a version is 1 to 16 letters, digits and .+-~_")
         if self.certificate is not None and not _is_proof(self.certificate):
-            raise ValueError("a certificate has 32, 96 or 193 bytes")
+            raise ValueError("a certificate has 32, 96 or 194 bytes")
         further = (
             self.key_fingerprints or None,
             self.version,

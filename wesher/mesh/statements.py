@@ -1,7 +1,7 @@
 """The statements that the mesh's owners sign, and the set of them that every member keeps.
 
 privhelper/owner.py has their bytes. A certificate admits one node, a token admits every node whose name has its
-prefix, and a revocation excludes a node's key or a token's for good.
+prefix at an address in its range, and a revocation excludes a node's key or a token's for good.
 
 A statement is valid by its signature, no matter who delivers it, and it stays in the set until its key is revoked. No
 clocks are compared, so all members converge on the same set in whatever order the statements arrive. If several owners
@@ -14,14 +14,24 @@ Certificates that a token has signed are not in the set, or machines that come a
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Final
 
-from privhelper.addressing import Address
-from privhelper.owner import CERTIFICATE, PROOF, REVOCATION, TOKEN, Proof, certificate_statement, token_statement
+from privhelper.addressing import Address, Network
+from privhelper.owner import (
+    CERTIFICATE,
+    PROOF,
+    REVOCATION,
+    TOKEN,
+    Proof,
+    certificate_statement,
+    read_token_scope,
+    token_statement,
+)
 from privhelper.protocol import Peer
 from wesher.mesh.metadata import decode_or_none
 from wesher.mesh.peer_selection import is_valid_peer_name
@@ -39,10 +49,19 @@ class Revocation:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """An owner's permission for the Ed25519 key `public_key` to sign certificates for names with this `prefix`."""
+    """An owner's permission for the Ed25519 key `public_key` to sign certificates for names with this `prefix`, at
+    these `addresses`."""
 
     public_key: bytes
     prefix: str
+    addresses: Network
+
+    def has_prefix(self, prefix: str) -> bool:
+        """Case is ignored, as it is in the hosts file."""
+        return self.prefix.lower() == prefix.lower()
+
+    def covers(self, certificate: Certificate) -> bool:
+        return certificate.name.startswith(self.prefix) and certificate.address in self.addresses
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,8 +90,8 @@ class Certificate:
         signature = self.chain[0].signature
         if self.token is None:
             return self.gossip_key + signature
-        token = self.token.public_key, self.chain[1].signature, len(self.token.prefix)
-        return PROOF.pack(self.gossip_key, signature, *token)
+        lengths = len(self.token.prefix), self.token.addresses.prefixlen
+        return PROOF.pack(self.gossip_key, signature, self.token.public_key, self.chain[1].signature, *lengths)
 
     def as_peer(self) -> Peer:
         """Return a peer to check the signatures on. Its endpoint means nothing."""
@@ -84,18 +103,20 @@ def read_statement(signed: SignedStatement) -> Certificate | Revocation | Token 
     kind, body = signed.statement[:1], signed.statement[1:]
     if kind == REVOCATION and len(body) == _KEY_BYTES:
         return Revocation(body)
-    if kind == TOKEN and is_valid_peer_name(prefix := body[_KEY_BYTES:].decode("latin-1")):
-        return Token(body[:_KEY_BYTES], prefix)
-    if kind == CERTIFICATE and body:
-        name, rest = body[1 : 1 + body[0]].decode("latin-1"), body[1 + body[0] :]
-        public_key, gossip_key, address = rest[:_KEY_BYTES], rest[_KEY_BYTES : 2 * _KEY_BYTES], rest[2 * _KEY_BYTES :]
-        if is_valid_peer_name(name) and len(address) in (4, 16):
-            return Certificate((signed,), name, public_key, gossip_key, ip_address(address))
+    if not body or not is_valid_peer_name(name := body[1 : 1 + body[0]].decode("latin-1")):
+        return None
+    rest = body[1 + body[0] :]
+    public_key, rest = rest[:_KEY_BYTES], rest[_KEY_BYTES:]
+    with suppress(ValueError):  # not an address, or not the first of a network
+        if kind == TOKEN and rest:
+            return Token(public_key, name, ip_network((rest[1:], rest[0])))
+        if kind == CERTIFICATE:
+            return Certificate((signed,), name, public_key, rest[:_KEY_BYTES], ip_address(rest[_KEY_BYTES:]))
     return None
 
 
 def read_chain(chain: Chain) -> Certificate | None:
-    """Decode a certificate, alone or followed by a token that covers its name, without checking any signature."""
+    """Decode a certificate, alone or followed by a token that covers it, without checking any signature."""
     return _read_chain(chain) if 1 <= len(chain) <= 2 else None
 
 
@@ -104,7 +125,7 @@ def _read_chain(chain: Chain) -> Certificate | None:
     match [read_statement(signed) for signed in chain]:
         case [Certificate() as one]:
             return one
-        case [Certificate() as one, Token() as token] if one.name.startswith(token.prefix):
+        case [Certificate() as one, Token() as token] if token.covers(one):
             return Certificate(chain, one.name, one.public_key, one.gossip_key, one.address, token)
     return None
 
@@ -118,12 +139,25 @@ def read_advertised_certificate(name: str, meta: bytes) -> Certificate | None:
     proof = Proof.unpack(found.certificate)
     statement = certificate_statement(name, found.public_key, proof.gossip_key, found.overlay_addr)
     chain: Chain = (SignedStatement(statement, proof.signature),)
-    if proof.prefix_length > len(name):
-        return None
     if proof.prefix_length:
-        token = token_statement(proof.token_key, name[: proof.prefix_length])
-        chain += (SignedStatement(token, proof.token_signature),)
+        scope = read_token_scope(proof, name, found.overlay_addr)
+        if scope is None:
+            return None
+        chain += (SignedStatement(token_statement(proof.token_key, *scope), proof.token_signature),)
     return read_chain(chain)
+
+
+def find_overlapping_tokens(tokens: Iterable[Token]) -> tuple[Token, Token] | None:
+    """Return two tokens for different prefixes whose ranges overlap, if there are any."""
+    # Ranges either nest or are disjoint, and in this order, each follows the widest one that contains it.
+    ordered = sorted(tokens, key=lambda one: (one.addresses.version, one.addresses))
+    widest = None
+    for one in ordered:
+        if widest is None or not widest.addresses.overlaps(one.addresses):
+            widest = one
+        elif not widest.has_prefix(one.prefix):
+            return widest, one
+    return None
 
 
 class Statements:

@@ -3,7 +3,7 @@
 The daemon knows this too, but it may be compromised. Each line is one decision:
 
     signed NAME ADDRESS KEY
-    signed PREFIX* KEY         a token
+    signed PREFIX* RANGE KEY   a token
     revoked KEY
 
 dist/wesher-owner writes the same lines. It sends them along with a command, and may add `statement BASE64` lines with
@@ -21,10 +21,10 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Final
 
-from privhelper.addressing import Address
+from privhelper.addressing import Address, Network
 from wesher import messages
 from wesher.host.users import act_as
 from wesher.owner.key import OwnerKey
@@ -32,7 +32,7 @@ from wesher.owner.remote import RemoteKey
 from wesher.wire.extensions import SignedStatement
 
 _LINE: Final = re.compile(
-    r"(?:signed (?P<name>[!-~]+)(?: (?P<address>[0-9a-f.:]+))?|revoked) (?P<key>[A-Za-z0-9+/]{43}=)"
+    r"(?:signed (?P<name>[!-~]+)(?: (?P<address>[0-9a-f.:/]+))?|revoked) (?P<key>[A-Za-z0-9+/]{43}=)"
 )
 
 
@@ -44,10 +44,11 @@ class OwnerRecord:
     revoked: frozenset[str] = frozenset()
     keys: dict[Address, str] = field(default_factory=dict)  # by address, likewise
     statements: tuple[SignedStatement, ...] = ()
+    ranges: dict[str, Network] = field(default_factory=dict)  # by the key of a token, including the revoked ones
 
 
 def parse_record(text: str) -> OwnerRecord:
-    names: dict[str, str] = {}
+    names, ranges = dict[str, str](), dict[str, Network]()
     revoked, keys, statements = set[str](), dict[Address, str](), list[SignedStatement]()
     for line in text.splitlines():
         with suppress(ValueError):
@@ -56,11 +57,13 @@ def parse_record(text: str) -> OwnerRecord:
                 statements.append(SignedStatement.from_bytes(base64.b64decode(line.removeprefix("statement "))))
             elif found and found["name"]:
                 names.setdefault(found["key"], found["name"])
-                if found["address"]:
+                if "/" in (found["address"] or ""):
+                    ranges[found["key"]] = ip_network(found["address"])
+                elif found["address"]:
                     keys[ip_address(found["address"])] = found["key"]
             elif found:
                 revoked.add(found["key"])
-    return OwnerRecord(names, frozenset(revoked), keys, tuple(statements))
+    return OwnerRecord(names, frozenset(revoked), keys, tuple(statements), ranges)
 
 
 def read_record(owner_key: OwnerKey | RemoteKey) -> OwnerRecord:

@@ -1,8 +1,8 @@
 """Autoscaling tokens, with which machines admit themselves: `wesher invite --for 'web-*'`.
 
-Such a token holds an Ed25519 key, which an owner has signed for a prefix of names. A new node signs its own certificate
-with that key, and then forgets it. The members store only the owner's statement, so nodes can come and go without a
-trace, and revoking the token's key removes all of them at once.
+Such a token holds an Ed25519 key, which an owner has signed for a prefix of names and a range of addresses
+(token_ranges.py). A new node signs its own certificate with that key, and then forgets it. The members store only the
+owner's statement, so nodes can come and go without a trace, and revoking the token's key removes all of them at once.
 
 A name belongs either to the owner or to tokens. Otherwise a stolen token could stand in for an approved node wherever
 that node's certificate isn't known, which includes every helper.
@@ -16,7 +16,9 @@ import secrets
 import shlex
 from collections import Counter
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from ipaddress import ip_network
 from typing import Final
 
 from nacl.bindings import crypto_sign, crypto_sign_seed_keypair
@@ -27,12 +29,14 @@ from privhelper.protocol import MAX_NAME
 from wesher.control.answers import AcceptedStatements, InvitationData, ListedMember, MemberList, StatementSet
 from wesher.control.daemon import Daemon
 from wesher.faults import qualify_commands
-from wesher.mesh.statements import Statements
-from wesher.messages import CommandError
+from wesher.host.addresses import find_default_route_sources
+from wesher.mesh.statements import Statements, Token
+from wesher.messages import CommandError, UserError
 from wesher.options import parse_owners
 from wesher.owner.mesh import OwnedMesh, encode_key
 from wesher.owner.record import add_to_record
 from wesher.owner.remote import RemoteKey
+from wesher.owner.token_ranges import choose_range, guess_local_networks, is_inside
 from wesher.text import Name, abbreviate_list
 from wesher.wire.extensions import SignedStatement
 from wesher.wire.limits import SIGNATURE_SIZE
@@ -44,9 +48,11 @@ _PREFIX: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NAME - 1}}}")
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """The secret part of a token: the `seed` of its key, and the owner's `signature` of that key for `prefix`."""
+    """The secret part of a token: the `seed` of its key, and the owner's `signature` of that key for `prefix` and
+    `addresses`."""
 
     prefix: str
+    addresses: Network
     seed: bytes = field(repr=False)
     signature: bytes
 
@@ -57,7 +63,7 @@ class Grant:
     @property
     def signed(self) -> SignedStatement:
         """The owner's statement."""
-        return SignedStatement(token_statement(self.public_key, self.prefix), self.signature)
+        return SignedStatement(token_statement(self.public_key, self.prefix, self.addresses), self.signature)
 
     @property
     def revocation(self) -> bytes:
@@ -83,8 +89,9 @@ def covers(prefix: str, name: str) -> bool:
     return name.startswith(prefix) or prefix.partition(".")[0] == name
 
 
-def issue_token(mesh: OwnedMesh, prefix: str) -> Grant:
-    """Have the owner sign a new key for `prefix`, and tell the mesh. Raises CommandError."""
+def issue_token(mesh: OwnedMesh, prefix: str, wanted: Network | None = None) -> Grant:
+    """Have the owner sign a new key for `prefix`, and tell the mesh. `wanted` is the range, if the owner has chosen
+    one. Raises CommandError."""
     statements, record = mesh.read_statements(), mesh.read_record()
     revoked = mesh.find_revoked(statements)
     approved = {one.name for one in statements.certificates}
@@ -96,18 +103,45 @@ def issue_token(mesh: OwnedMesh, prefix: str) -> Grant:
             f"a token for {prefix}* could impersonate {abbreviate_list(covered)}, which an owner has approved; choose "
             "a prefix that no approved node has"
         )
+    known = _list_known_tokens(mesh, statements)
+    valid = [one for one in known if encode_key(one.public_key) not in revoked]
+    former = [one for one in known if encode_key(one.public_key) in revoked]
+    addresses = choose_range(mesh.net, prefix, wanted, valid, former, _list_used_networks(mesh, statements))
     seed = secrets.token_bytes(SEED_SIZE)
     public_key, _ = crypto_sign_seed_keypair(seed)
-    (signature,) = mesh.key.sign(mesh.net, [token_statement(public_key, prefix)])
-    add_to_record(mesh.key, [f"signed {prefix}* {encode_key(public_key)}"])
-    grant = Grant(prefix, seed, signature)
+    (signature,) = mesh.key.sign(mesh.net, [token_statement(public_key, prefix, addresses)])
+    add_to_record(mesh.key, [f"signed {prefix}* {addresses} {encode_key(public_key)}"])
+    grant = Grant(prefix, addresses, seed, signature)
     send_statements(mesh.daemon, [grant.signed])
     return grant
 
 
-def list_tokens(daemon: Daemon) -> list[tuple[str, str, str]]:
-    """Return the pattern, the key and the number of live nodes of each token that the daemon knows as valid. A hostile
-    one can hide a token, but not pass off another key as one. Raises CommandError."""
+def _list_known_tokens(mesh: OwnedMesh, statements: Statements) -> list[Token]:
+    """Return the mesh's tokens and those in the record, which the daemon can't hide, and which may be revoked."""
+    record = mesh.read_record()
+    recorded = [
+        Token(base64.b64decode(key), record.names[key].removesuffix("*"), addresses)
+        for key, addresses in record.ranges.items()
+    ]
+    return [one for one in (*statements.tokens, *recorded) if is_inside(one.addresses, mesh.net)]
+
+
+def _list_used_networks(mesh: OwnedMesh, statements: Statements) -> set[Network]:
+    """Return what a new range should stay clear of: the nodes' overlay addresses, and the networks that they are in or
+    route to. A token's holder can make the member list unreadable, which must not prevent a new token."""
+    addresses = {*mesh.read_record().keys, *(one.address for one in statements.certificates)}
+    underlay, subnets = set(find_default_route_sources()), set[Network]()
+    with suppress(UserError):
+        members = mesh.read_members()
+        addresses |= {one.overlay_addr for one in members if one.overlay_addr}
+        underlay |= {one.gossip_addr.ip for one in members if one.gossip_addr and not one.is_hidden}
+        subnets = {subnet for one in members for subnet in one.subnets}
+    return subnets.union((ip_network(address.packed) for address in addresses), *map(guess_local_networks, underlay))
+
+
+def list_tokens(daemon: Daemon) -> list[tuple[str, str, str, str]]:
+    """Return the pattern, the range, the key and the number of live nodes of each token that the daemon knows as valid.
+    A hostile one can hide a token, but not pass off another key as one. Raises CommandError."""
     reported, settings = daemon.get(InvitationData), daemon.settings
     owners = tuple(settings.get("owner", reported.owner and parse_owners(reported.owner)))
     net, offered = settings.get("overlay-net", reported.overlay_net), daemon.get(StatementSet).statements
@@ -115,7 +149,8 @@ def list_tokens(daemon: Daemon) -> list[tuple[str, str, str]]:
     live = (one for one in daemon.get(MemberList).members if one.state in ("alive", "suspect"))
     counts = Counter(_read_token_key(member) for member in live)
     tokens = {
-        (f"{Name(one.prefix)}*", encode_key(one.public_key), str(counts[one.public_key])) for one in statements.tokens
+        (f"{Name(one.prefix)}*", str(one.addresses), encode_key(one.public_key), str(counts[one.public_key]))
+        for one in statements.tokens
     }
     return sorted(tokens)
 

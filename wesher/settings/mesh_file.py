@@ -23,6 +23,7 @@ MAX_FILE_BYTES: Final = 1 << 16
 _REFUSALS: Final = {
     **dict.fromkeys(("owner", "unsigned"), "wesher-owner changes it in an order that keeps the tunnels up"),
     **dict.fromkeys(("node-name", "address"), "it belongs to one node; see `wesher-owner --help`"),
+    "address-range": "it comes from the token that has admitted the node",
     "overlay-net": "a change cuts each node off from the others",
 }
 

@@ -61,7 +61,7 @@ class OwnedWorld(World):
     def launch(self, name: str = "") -> Computer:
         """Start an instance that admits itself with the token."""
         instance = self.draw_computer(name or f"{PREFIX}{next(self._numbers)}")
-        instance.install(instance.get_certificate(self.token), self.owner.grant(self.token, PREFIX))
+        instance.use_token(self.owner, self.token, PREFIX)
         self.instances.append(instance)
         self.join(instance)
         return instance

@@ -95,7 +95,7 @@ class Other:
 
     @property
     def certificate(self) -> Certificate:
-        signer, grants = (TOKEN, [OWNER.grant(TOKEN, self.name[:1])]) if self.has_token else (OWNER, [])
+        signer, grants = (TOKEN, [OWNER.grant(TOKEN, self.name[:1], OWNER.net)]) if self.has_token else (OWNER, [])
         own = signer.approve(self.name, self.public_key, self.gossip_key.public_key, str(self.address))
         found = read_chain((own, *grants))
         assert found is not None

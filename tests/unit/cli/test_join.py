@@ -45,7 +45,8 @@ def test_a_truncated_token_as_the_argument_is_refused_as_a_token(ask_daemon: Run
 
 def sign_token(signer: Owner) -> Invitation:
     """Return a token for web-* to whose owners the server has added itself."""
-    grant = Grant("web-", bytes([2]) * 32, signer.grant(TOKEN_KEY, "web-").signature)
+    addresses = ip_network("10.7.0.0/18")
+    grant = Grant("web-", addresses, bytes([2]) * 32, signer.grant(TOKEN_KEY, "web-", addresses).signature)
     return replace(decode_token(TOKEN), owners=(SERVER.public_key, OWNER.public_key), grant=grant)
 
 

@@ -24,6 +24,7 @@ from wesher.owner.fingerprint import make_fingerprint
 from wesher.owner.key import OwnerKey, find_owner_key
 from wesher.owner.mesh import parse_node_keys
 from wesher.owner.record import add_to_record, parse_record, read_record
+from wesher.owner.token_ranges import choose_range
 from wesher.wire.extensions import SignedStatement
 
 NET = ip_network("10.0.0.0/8")
@@ -67,7 +68,7 @@ class OwnersDaemon:
         return make_fingerprint(name, *parse_node_keys(keys), derive(NET, name.encode(), 0))
 
     def add_token(self, prefix: str, public_key: str) -> None:
-        statement = token_statement(base64.b64decode(public_key), prefix)
+        statement = token_statement(base64.b64decode(public_key), prefix, ip_network("10.7.0.0/18"))
         self.statements.append(as_argument(SignedStatement(statement, *self.key.sign(NET, [statement]))))
 
     def take(self, arguments: Mapping[str, Any]) -> str:
@@ -86,9 +87,15 @@ def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ask_daemon: Run) -> 
     path = f"{tmp_path}/owner"
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], check=True, timeout=60)
     made = OwnersDaemon(find_owner_key(path))
-    monkeypatch.setenv("WESHER_OWNER", describe_value((made.key.public_key, OTHER_OWNER.public_key)))
-    invitation = {"cluster_key": KEYS[0], "contacts": [], "overlay_net": str(NET), "cluster_port": 7946}
-    invitation |= {"name": "node1", "hidden": False, "owner": "", "dns_names": []}
+    owners = describe_value((made.key.public_key, OTHER_OWNER.public_key))
+    monkeypatch.setenv("WESHER_OWNER", owners)
+    invitation = {
+        "cluster_key": KEYS[0],
+        "contacts": [{"name": "node1", "addr": "198.51.100.7"}],
+        "overlay_net": str(NET),
+        "cluster_port": 7946,
+    }
+    invitation |= {"name": "node1", "hidden": False, "owner": owners, "dns_names": []}
     answers = {
         "/members": {"members": made.members},
         "/signed": {"statements": made.statements},
@@ -408,6 +415,28 @@ def test_a_token_covers_its_names_until_the_mesh_has_its_revocation(run: Run, da
     add_to_record(daemon.key, [f"revoked {KEYS[1]}"])
     assert "could impersonate web3" in run("approve", "web3", BOTH[2])[2]
     assert run("revoke", "web*")[0] == run("approve", "web3", BOTH[2])[0] == 0
+
+
+@pytest.mark.usefixtures("with_helper")
+def test_a_daemon_that_hides_a_token_does_not_get_its_range_signed_again(run: Run, daemon: OwnersDaemon) -> None:
+    daemon.add("db1", KEYS[1])
+    assert run("invite", "--for", "web-*", "--range", "10.7.0.0/24")[0] == 0
+    del daemon.statements[1:]
+    daemon.members.append({"name": "unreadable"})
+    code, _, err = run("invite", "--for", "ci-*", "--range", "10.7.0.128/25")
+    assert (code, "web-*" in err) == (1, True)
+    assert run("invite", "--for", "web-*")[0] == 0
+    assert [one.addresses for one in daemon.received if isinstance(one, Token)] == [ip_network("10.7.0.0/24")] * 2
+
+
+@pytest.mark.usefixtures("with_helper")
+def test_a_range_stays_clear_of_the_network_that_a_node_is_in(run: Run, daemon: OwnersDaemon) -> None:
+    first_choice = choose_range(NET, "web-", None, (), (), ())
+    daemon.add("db1", KEYS[1], gossip_addr=f"{first_choice[5]}:7946")
+    assert run("invite", "--for", "web-*")[0] == 0
+    (token,) = daemon.received
+    assert isinstance(token, Token)
+    assert not token.addresses.overlaps(first_choice.supernet(new_prefix=16))
 
 
 def test_another_owner_cannot_make_this_one_revoke_a_key(run: Run, daemon: OwnersDaemon) -> None:

@@ -6,6 +6,7 @@ import hashlib
 import textwrap
 from base64 import urlsafe_b64encode
 from dataclasses import replace
+from ipaddress import ip_network
 
 import msgpack
 import pytest
@@ -30,6 +31,7 @@ def seal(content: object) -> str:
 
 
 ports = st.integers(1, 65535)
+ranges = st.sampled_from(["10.88.16.0/20", "fd88::4000/114"]).map(ip_network)
 invitations = st.builds(
     Invitation,
     cluster_key=st.binary(min_size=32, max_size=32),
@@ -41,7 +43,8 @@ invitations = st.builds(
     wireguard_port=ports,
     hosts_suffix=st.sampled_from(["", "mesh.example"]),
     owners=st.sets(st.binary(min_size=32, max_size=32), max_size=4).map(lambda owners: tuple(sorted(owners))),
-    grant=st.none() | st.builds(Grant, st.just("web-"), st.binary(min_size=32, max_size=32), st.just(bytes(64))),
+    grant=st.none()
+    | st.builds(Grant, st.just("web-"), ranges, st.binary(min_size=32, max_size=32), st.just(bytes(64))),
 )
 
 
@@ -103,6 +106,17 @@ def test_a_token_of_a_newer_version_is_refused():
         ValueError, match="this token needs a newer wesher; install the version that the other nodes run"
     ):
         decode_token(TOKEN.replace("wesher1_", "wesher2_"))
+
+
+def test_an_autoscaling_token_from_before_they_had_ranges_is_not_taken_for_a_damaged_one():
+    old = (
+        "wesher1_mwGkd2ViLcQgBAUGBwgJCgsMDQ4PEBESExQVFhcYGRobHB0eHyAhIiPEIAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gxE"
+        "DQcCJGNB6rJnR3GbJN7YSGf23_EUDM0E7mlQAq72kRbha-gY-HTJBY3Guulvmph1Cqu7tqLNED3-IL7NC77E4NkcQgA6EHv_POEL4dcN0Y50vA"
+        "mWfk1jCbpQ1fHdyGZBJVMbiTkqNkYjGpMTkyLjAuMi4xkqNkYjGrMjAwMTpkYjg6OjGSo25hc7Bob21lLmV4YW1wbGUub3JnqjEwLjAuMC4wLz"
+        "jNHwrNymysbWVzaC5leGFtcGxlhD5vFQ"
+    )
+    with pytest.raises(ValueError, match="get a new one"):
+        decode_token(old)
 
 
 @pytest.mark.guards("F-74")

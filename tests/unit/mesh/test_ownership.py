@@ -124,14 +124,19 @@ def test_an_invalid_statement_and_one_of_a_later_version_change_nothing(statemen
 
 
 @pytest.mark.parametrize(
-    "make", [lambda one: approve(one, A), lambda one: one.revoke(A.public_key), lambda one: one.grant(TOKEN, "web-")]
+    "make",
+    [
+        lambda one: approve(one, A),
+        lambda one: one.revoke(A.public_key),
+        lambda one: one.grant(TOKEN, "web-", OWNER.net),
+    ],
 )
 def test_a_statement_counts_only_with_an_owners_signature_for_this_mesh(make):
     """A token signs nothing for the set, even once an owner has granted it."""
     right = make(OWNER)
     flipped = replace(right, signature=bytes([right.signature[0] ^ 1]) + right.signature[1:])
     wrong = make(STRANGER), make(TOKEN), flipped, make(replace(OWNER, net=NET.supernet()))
-    assert not start(OWNER.grant(TOKEN, "a")).merge(wrong)
+    assert not start(OWNER.grant(TOKEN, "a", OWNER.net)).merge(wrong)
     assert start().merge([right])
     assert start().merge([make(SECOND)])
 
@@ -250,9 +255,9 @@ def test_a_node_without_a_readable_certificate_is_admitted_only_if_its_name_is_e
         pytest.param(WEB.chain[:1], id="no grant"),
         pytest.param(WEB.chain[::-1], id="the wrong order"),
         pytest.param((*WEB.chain, WEB.chain[1]), id="three statements"),
-        pytest.param((WEB.chain[0], STRANGER.grant(TOKEN, "web-")), id="a stranger's grant"),
-        pytest.param((WEB.chain[0], TOKEN.grant(TOKEN, "web-")), id="its own grant"),
-        pytest.param((WEB.chain[0], OWNER.grant(STRANGER, "web-")), id="another token's grant"),
+        pytest.param((WEB.chain[0], STRANGER.grant(TOKEN, "web-", OWNER.net)), id="a stranger's grant"),
+        pytest.param((WEB.chain[0], TOKEN.grant(TOKEN, "web-", OWNER.net)), id="its own grant"),
+        pytest.param((WEB.chain[0], OWNER.grant(STRANGER, "web-", OWNER.net)), id="another token's grant"),
         pytest.param((approve(TOKEN, A), WEB.chain[1]), id="another prefix"),
         pytest.param((approve(TOKEN, WEB, FIXED), WEB.chain[1]), id="a static address"),
     ],
@@ -350,7 +355,7 @@ def test_a_node_prefers_an_owners_certificate_to_a_tokens():
 
 
 def test_a_node_shows_the_token_of_the_owner_that_is_listed_first():
-    second = WEB.chain[0], SECOND.grant(TOKEN, "web-")
+    second = WEB.chain[0], SECOND.grant(TOKEN, "web-", OWNER.net)
     node = start(keys=replace(WEB, chain=second))
     node.merge_local(WEB.chain)
     assert node.chain == WEB.chain
@@ -393,7 +398,7 @@ def test_a_tokens_certificate_may_arrive_after_the_token():
         ((*WEB.chain, approve(OWNER, WEB)), True, True),
         ((approve(OWNER, WEB), *B.chain), True, False),
         ((*B.chain, approve(STRANGER, A)), False, False),
-        ((WEB.chain[0], STRANGER.grant(TOKEN, "web-")), False, False),
+        ((WEB.chain[0], STRANGER.grant(TOKEN, "web-", OWNER.net)), False, False),
         (make_keys("web-2", TOKEN, "web-").chain, False, False),
     ],
 )

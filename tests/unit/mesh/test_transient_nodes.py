@@ -28,7 +28,7 @@ from wesher.wire.limits import MAX_SENT_META_BYTES
 
 TODAY, THREE_DAYS_S = 217_000_000, 3 * 86400
 OWNER, CLAIM = Owner(), AddressClaim(0, 0)
-PROOF_OF_TOKEN = PROOF.pack(b"", b"", b"", b"", len("web-"))
+PROOF_OF_TOKEN = PROOF.pack(b"", b"", b"", b"", len("web-"), 18)
 ME, DB = member("me"), member("db1")
 
 
@@ -108,7 +108,7 @@ def test_a_node_keeps_the_certificates_of_its_newest_token_only() -> None:
     certificates = []
     for token in (Owner(bytes([number]) * 32) for number in range(3)):
         certificates.append(token.approve("web-a", *keys))
-        ownership.merge_local([OWNER.grant(token, "web-"), certificates[-1]])
+        ownership.merge_local([OWNER.grant(token, "web-", OWNER.net), certificates[-1]])
         ownership = Ownership(pinned, *keys, address, ownership.saved_statements)
         assert ownership.chain[0] == certificates[-1]
     assert set(certificates) & set(ownership.saved_statements) == {certificates[-1]}

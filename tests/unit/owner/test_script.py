@@ -24,6 +24,7 @@ from wesher.owner.record import parse_record
 
 SCRIPT: Final = Path(__file__).parents[3] / "dist/wesher-owner"
 NET: Final = ip_network("10.0.0.0/8")
+RANGE, OTHER_RANGE = ip_network("10.7.0.0/18"), ip_network("10.7.64.0/18")
 KEYS: Final = [Random(seed).randbytes(32) for seed in range(4)]
 DB1: Final = certificate_statement("db1", KEYS[0], KEYS[1], ip_address("10.0.0.1"))
 INVITE: Final = "db1 invite --for web-*"
@@ -95,16 +96,17 @@ def test_what_is_shown_is_what_is_signed_and_recorded(server: Server) -> None:
     ]
     owner = find_owner_key(f"{server.directory}/key").public_key
     assert all(is_signed((owner,), NET, *pair) for pair in zip(statements, server.signatures, strict=True))
-    session = server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE)
-    assert f"  allow anyone with this token to join as any web-*, key {fourth}\nSign" in session.screen
+    session = server.run(ask(token_statement(KEYS[3], "web-", RANGE)), {SIGN: "y"}, INVITE)
+    assert f"  allow anyone with this token to join as any web-* in {RANGE}, key {fourth}\nSign" in session.screen
     record = parse_record(server.read("key.signed"))
     assert (record.names, record.revoked) == ({first: "db1", third: name, fourth: "web-*"}, {second})
     assert record.keys == {ip_address("10.0.0.1"): first, address: third}
+    assert record.ranges == {fourth: RANGE}
 
 
 def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> None:
     server.run(ask(DB1), {SIGN: "y"})
-    server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE)
+    server.run(ask(token_statement(KEYS[3], "web-", RANGE)), {SIGN: "y"}, INVITE)
     for statement, line in {
         revocation_statement(KEYS[0]): "  revoke db1, key",
         revocation_statement(KEYS[3]): "  revoke one token for web-* and its nodes, key",
@@ -120,8 +122,12 @@ def test_the_record_names_a_revoked_key_and_exposes_a_double(server: Server) -> 
         "db1.": ["this token could impersonate db1"],
         "db2": [],
         "web-": [],
+        "w": ["this token could impersonate web-*"],
+        "web-eu-": ["anyone with the token for web-* could impersonate web-eu-*"],
     }.items():
-        screen = server.run(ask(token_statement(KEYS[2], prefix)), {SIGN: "n"}, INVITE).screen
+        screen = server.run(
+            ask(token_statement(KEYS[2], prefix, RANGE if prefix == "web-" else OTHER_RANGE)), {SIGN: "n"}, INVITE
+        ).screen
         assert re.findall("WARNING: (.*)", screen) == warnings
 
 
@@ -159,8 +165,49 @@ def test_only_the_node_with_the_typed_fingerprint_can_be_approved(server: Server
         assert len(server.signatures) == len(statements), words
 
 
+@pytest.mark.guards("F-171")
+@pytest.mark.parametrize(
+    ("net", "recorded", "asked", "warnings"),
+    [
+        ("10.0.0.0/8", "web-* 10.7.0.0/18", "10.7.64.0/18", []),
+        ("10.0.0.0/8", "web-* 10.7.0.0/18", "10.7.0.0/18", ["take the traffic of web-*"]),
+        ("10.0.0.0/8", "web-* 10.7.0.0/18", "10.7.63.255/32", ["take the traffic of web-*"]),
+        ("10.0.0.0/8", "web-* 10.7.63.128/25", "10.7.0.0/18", ["take the traffic of web-*"]),
+        ("10.0.0.0/8", "CI-* 10.7.0.0/18", "10.7.0.0/18", []),
+        ("10.0.0.0/8", "ci-* 10.7.0.0/18", "10.7.64.0/18", ["different range: 10.7.0.0/18"]),
+        ("10.0.0.0/8", "db1 10.7.1.2", "10.7.0.0/18", ["the address of db1"]),
+        ("10.0.0.0/8", "web-*", "10.7.0.0/17", ["larger"]),
+        ("10.0.0.0/24", "web-* 10.0.0.0/27", "10.0.0.128/25", ["larger"]),
+        ("10.0.0.0/24", "web-* 10.0.0.0/27", "10.0.0.0/23", ["not inside", "take the traffic of web-*"]),
+        ("fd00::/64", "web-* fd00::1:0:4000/114", "fd00::1:0:8000/114", []),
+        ("fd00::/64", "web-* fd00::1:0:4000/114", "fd00::1:0:7f00/120", ["take the traffic of web-*"]),
+        ("fd00::/64", "web-* fd00:0:0:0:0:1:0:4000/114", "fd00::1:0:4000/114", ["take the traffic of web-*"]),
+        ("fd00::/64", "web-* fd00::/114", "fd00::/113", ["larger", "take the traffic of web-*"]),
+    ],
+)
+def test_a_range_that_reaches_beyond_its_prefix_gets_a_warning(
+    server: Server, net: str, recorded: str, asked: str, warnings: list[str]
+) -> None:
+    (server.directory / "key.signed").write_text(f"signed {recorded} {encode_key(KEYS[0])}\n")
+    request = f"sign {net} {token_statement(KEYS[1], 'ci-', ip_network(asked)).hex()}\n"
+    screen = server.run(request, {SIGN: "n"}, INVITE).screen
+    assert [*map(ip_network, re.findall(r"ci-\* in (\S+),", screen))] == [ip_network(asked)]
+    found = re.findall("WARNING: (.*)", screen)
+    assert len(found) == len(warnings), found
+    assert all(part in line for part, line in zip(warnings, found, strict=True)), found
+
+
+def test_the_range_of_a_revoked_token_gets_a_warning_too(server: Server) -> None:
+    """The server may have kept the revocation to itself."""
+    key = encode_key(KEYS[0])
+    (server.directory / "key.signed").write_text(f"signed web-* {RANGE} {key}\nrevoked {key}\n")
+    for prefix, count in (("ci-", 1), ("web-", 0)):
+        screen = server.run(ask(token_statement(KEYS[1], prefix, RANGE)), {SIGN: "n"}, INVITE).screen
+        assert screen.count("WARNING") == count
+
+
 def test_a_command_gets_only_the_kinds_of_statements_that_it_needs(server: Server) -> None:
-    token, revocation = token_statement(KEYS[3], "web-"), revocation_statement(KEYS[0])
+    token, revocation = token_statement(KEYS[3], "web-", RANGE), revocation_statement(KEYS[0])
     for words, refused in {"db1 approve": [token], "db1 revoke web1": [DB1, token], INVITE: [DB1, revocation]}.items():
         for statement in refused:
             assert "invalid or suspicious signing request" in server.run(ask(statement), {SIGN: "y"}, words).screen
@@ -182,14 +229,17 @@ def test_a_request_that_cannot_be_shown_in_full_is_refused(server: Server) -> No
         ask(certificate_statement(encode_key(KEYS[2]), KEYS[0], KEYS[1], ip_address("10.0.0.1"))),
         ask(b"\x01\x00" + DB1[5:]),
         ask(revocation_statement(KEYS[0]) + b"x"),
-        ask(token_statement(KEYS[0], "")),
-        ask(token_statement(KEYS[0], "web\n")),
+        ask(token_statement(KEYS[0], "", RANGE)),
+        ask(token_statement(KEYS[0], "web\n", RANGE)),
+        ask(token_statement(KEYS[0], "web-", RANGE)[:-1]),
+        ask(token_statement(KEYS[0], "web-", RANGE)[:-5]),
+        ask(token_statement(KEYS[0], "web-", RANGE)[:-5] + bytes([33, 10, 7, 0, 0])),
         ask(b"\x03" + KEYS[0]),
         ask(DB1).replace("\n", "0\n"),
         ask(DB1).replace(str(NET), "$(id)/8"),
         f"sign {NET}\n",
     ):
-        session = server.run(request, {SIGN: "y"}, INVITE if request.startswith(f"sign {NET} 04") else "db1 approve")
+        session = server.run(request, {SIGN: "y"}, INVITE if request.startswith(f"sign {NET} 05") else "db1 approve")
         assert (session.status, session.asked, server.signatures) == (1, [], []), request
         assert "invalid or suspicious signing request" in session.screen
 
@@ -256,5 +306,5 @@ def test_two_names_for_one_address_share_no_connection(server: Server) -> None:
 
 @pytest.mark.guards("F-121")
 def test_the_last_word_on_a_token_is_how_to_pin_its_owner(server: Server) -> None:
-    screen = server.run(ask(token_statement(KEYS[3], "web-")), {SIGN: "y"}, INVITE).screen
+    screen = server.run(ask(token_statement(KEYS[3], "web-", RANGE)), {SIGN: "y"}, INVITE).screen
     assert screen.endswith(f"wesher join --owner {server.read('key.pub').split()[1]}\n")

@@ -6,7 +6,7 @@ import os
 import re
 import subprocess
 from dataclasses import dataclass
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Final
 
@@ -166,7 +166,7 @@ def test_a_host_cannot_quietly_take_the_address_of_another(mesh: Mesh, is_honest
 
 @pytest.mark.parametrize("words", ["init db1 db2", "add db1 db2", "replace db1 db2"])
 def test_no_token_slips_in_among_the_approvals(owned: Mesh, words: str) -> None:
-    owned.request("db2", token_statement(KEYS[0], "web-"))
+    owned.request("db2", token_statement(KEYS[0], "web-", ip_network("10.7.0.0/18")))
     assert "db2 sent an invalid or suspicious signing request" in owned.run(words).screen
 
 

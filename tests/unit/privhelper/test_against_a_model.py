@@ -243,6 +243,10 @@ class Promises(RuleBasedStateMachine):
             and (has_relay if peer.relay_port else relay is None and peer.endpoint not in self.link.refused)
         )
 
+    def _is_reserved(self, claim: Claim) -> bool:
+        holder = self.helper.mesh.names.entries.get(claim.peer.overlay_addr)
+        return claim.has_token and holder is not None and not holder.name.lower().startswith("web-")
+
     def _has_room(self, peer: Peer) -> bool:
         def is_replaced(other: Peer) -> bool:
             is_captured = other.endpoint == peer.overlay_addr and (
@@ -327,7 +331,7 @@ class Promises(RuleBasedStateMachine):
         if not self.pinned.owners:
             claim = Claim(replace(claim.peer, certificate=b""), None, has_token=False)
         peer = claim.peer
-        is_acceptable = self._may_stay(claim) and self._has_room(peer)
+        is_acceptable = self._may_stay(claim) and self._has_room(peer) and not self._is_reserved(claim)
         if is_acceptable:
             self.claim_of[peer] = claim
             self.revoked_lines.discard(line(peer))

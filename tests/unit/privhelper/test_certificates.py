@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 import pytest
@@ -21,6 +21,8 @@ TOKEN, OTHER_TOKEN, STRANGER = (Owner(bytes([number]) * 32) for number in (1, 2,
 WEB1, WEB2, DB1, DB2 = (peer(name, number, number) for number, name in enumerate(("web-1", "web-2", "db1", "db2"), 1))
 STATIC = replace(WEB1, overlay_addr=ip_address("10.0.0.9"))
 BY_OWNER, BY_TOKEN = OWNER.certify(WEB1), OWNER.certify(WEB1, TOKEN, "web-")
+RANGE = ip_network("10.7.0.0/18")
+IN_RANGE = OWNER.certify(replace(WEB1, overlay_addr=derive(RANGE, b"web-1", 0)), TOKEN, "web-", RANGE)
 
 
 def forge(of: Peer, **fields: Any) -> Peer:
@@ -35,6 +37,7 @@ VALID = {
     "an owner's": BY_OWNER,
     "an owner's, for a static address": OWNER.certify(STATIC),
     "a token's": BY_TOKEN,
+    "a token's, in a narrow range": IN_RANGE,
     "a token's, with a prefix of one letter": OWNER.certify(WEB1, TOKEN, "w"),
     "a token's, with the whole name as its prefix": OWNER.certify(WEB1, TOKEN, "web-1"),
     "a token's, for a later derived address": OWNER.certify(
@@ -50,6 +53,12 @@ INVALID = {
     "an empty prefix": OWNER.certify(WEB1, TOKEN, ""),
     "a static address under a token": OWNER.certify(STATIC, TOKEN, "web-"),
     "another name's address under a token": OWNER.certify(replace(WEB1, overlay_addr=DB1.overlay_addr), TOKEN, "web-"),
+    "an address outside the range": OWNER.certify(WEB1, TOKEN, "web-", RANGE),
+    "its place in the next range": OWNER.certify(
+        replace(WEB1, overlay_addr=IN_RANGE.overlay_addr + RANGE.num_addresses), TOKEN, "web-", RANGE
+    ),
+    "a widened range": forge(OWNER.certify(WEB1, TOKEN, "web-", RANGE), netmask_length=NET.prefixlen),
+    "a netmask longer than the address": forge(IN_RANGE, netmask_length=33),
     "a stranger's token": STRANGER.certify(WEB1, TOKEN, "web-"),
     "a token that another token has signed": TOKEN.certify(WEB1, OTHER_TOKEN, "web-"),
     "a token of another mesh": Owner(net=next(NET.subnets())).certify(WEB1, TOKEN, "web-"),
@@ -68,6 +77,12 @@ def test_a_valid_certificate_admits_its_node(name: str) -> None:
 @pytest.mark.parametrize("name", INVALID)
 def test_a_forged_certificate_admits_nobody(name: str) -> None:
     assert judge(INVALID[name]) is PeerVerdict.NOT_SIGNED
+
+
+@pytest.mark.parametrize("unsigned", [(), ("",)])
+def test_an_address_from_a_range_needs_no_static_addresses(unsigned: tuple[str, ...]) -> None:
+    pinned = replace(OWNED, unsigned=unsigned)
+    assert judge_peer(pinned, IN_RANGE, own_key=OWN_KEY, own_address=None, revoked=()) is PeerVerdict.ACCEPTED
 
 
 @given(st.integers(0, 8 * PROOF.size - 1))

@@ -21,6 +21,7 @@ from tests.unit.privhelper.helper_with_fakes import (
     DAY_S,
     NET,
     OWNED,
+    OWNER,
     PINNED,
     TOKEN,
     A,
@@ -343,6 +344,35 @@ def test_the_agent_cannot_release_a_name_by_giving_its_address_away(token: Owner
     assert helper.configured().lines == lines_of(node)
     helper.send(Op.REVOKE, node.public_key, owner.revoke(node.public_key).signature)
     assert helper.configured(invented).lines == lines_of(invented)
+
+
+@pytest.mark.guards("F-171")
+@pytest.mark.parametrize("token", [None, Owner(b"w" * 32)], ids=["approved", "another prefix"])
+@pytest.mark.parametrize("state", ["live", "held", "held since the last boot", "held without a hosts file"])
+def test_a_tokens_node_gets_no_address_from_a_name_that_its_token_does_not_cover(
+    token: Owner | None, state: str
+) -> None:
+    """The address is inside the token's range."""
+    intruder = by_token(peer("ci-1", 7), "ci-")
+    addresses = ip_network(intruder.overlay_addr)
+    node = OWNER.certify(replace(A, overlay_addr=intruder.overlay_addr), token, "node-", addresses)
+    helper = Helper(replace(OWNED, etc_hosts="hosts file" not in state)).configured(node)
+    if state != "live":
+        helper.drop(node)
+    if state == "held since the last boot":
+        helper.rebooted().addressed()
+    assert helper.set(intruder) is PeerVerdict.ADDRESS_RESERVED
+    assert helper.has(node) == (state == "live")
+    helper.revoke(node.public_key)
+    assert helper.set(intruder) is PeerVerdict.ACCEPTED
+
+
+@pytest.mark.parametrize("token", [None, Owner(b"u" * 32)], ids=["approved", "another token for the prefix"])
+def test_a_tokens_node_loses_its_address_to_an_approved_node_or_one_of_its_kind(token: Owner | None) -> None:
+    former = by_token(peer("web-1", 7), "web-")
+    successor = replace(peer("web-2" if token else "db1", 8), overlay_addr=former.overlay_addr)
+    successor = OWNER.certify(successor, token, "web-", ip_network(former.overlay_addr))
+    assert Helper(OWNED).configured(former).configured(successor).lines == lines_of(successor)
 
 
 @pytest.mark.parametrize("was_approved", [False, True])

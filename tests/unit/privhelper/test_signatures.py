@@ -34,9 +34,9 @@ VECTORS = {
         "0600fb31ff7e5db7552f04f01815528162870b32910245c5fc50f575e095aa03",
     ),
     "token": (
-        "04a0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebf7765622d",
-        "b44639555f79b12136543ffc77763198da2d8720f382ee4ccba0654927d9b95c"
-        "f22da03cb7ecc204b15394c24b4c4bb9da88768774fea9340c7c4bd59363a009",
+        "05047765622da0a1a2a3a4a5a6a7a8a9aaabacadaeafb0b1b2b3b4b5b6b7b8b9babbbcbdbebf120a070000",
+        "4350d5c24e9ec88b5cf48ba71e757187a3e6edd658402385741c89b90235804d"
+        "7e77aa287dc5e17912313f21fb092cc3c15a4930e2adad4238c3858e70469200",
     ),
 }
 
@@ -56,7 +56,7 @@ def flip_each_bit(data: bytes) -> Iterator[bytes]:
 def test_the_statements_have_the_documented_bytes() -> None:
     gossip_key, token_key = bytes(range(0x80, 0xA0)), bytes(range(0xA0, 0xC0))
     assert certificate_statement("web3", NODE_KEY, gossip_key, ip_address("10.0.0.9")) == vector("certificate")[0]
-    assert token_statement(token_key, "web-") == vector("token")[0]
+    assert token_statement(token_key, "web-", ip_network("10.7.0.0/18")) == vector("token")[0]
     assert revocation_statement(NODE_KEY) == vector("revocation")[0]
 
 

@@ -7,7 +7,7 @@ import struct
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b, sha512
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import pytest
@@ -68,7 +68,7 @@ def follow_the_page(inputs: dict[str, bytes]) -> dict[str, bytes]:
         v[f"{name}_gossip_public"] = public_key_of(private)
         keys = public_key_of(v[f"{name}_wireguard"]) + v[f"{name}_gossip_public"]
         v[f"{name}_certificate"] = sign(b"\1" + bytes([len(name)]) + name.encode() + keys + bytes([10, 0, 0, number]))
-    v["token"] = sign(b"\4" + token.public_key().public_bytes_raw() + b"web-")
+    v["token"] = sign(b"\5\4web-" + token.public_key().public_bytes_raw() + bytes([18, 10, 7, 0, 0]))
     v["revocation"] = sign(b"\2" + token.public_key().public_bytes_raw())
 
     alice, bob = v["alice_gossip_public"], v["bob_gossip_public"]
@@ -117,7 +117,7 @@ def make_door(name: str, *saved: SignedStatement, nonce: bytes = bytes(24)) -> D
 def test_wesher_writes_and_reads_the_vectors():
     v, token = VECTORS, Owner(VECTORS["token_seed"])
     assert (v["owner_seed"], v["ping"], v["ack"]) == (OWNER.seed, encode(Ping(1, "bob")), encode(Ack(1)))
-    assert encode_statements([OWNER.grant(token, "web-")]) == v["token"]
+    assert encode_statements([OWNER.grant(token, "web-", ip_network("10.7.0.0/18"))]) == v["token"]
     assert encode_statements([OWNER.revoke(token.public_key)]) == v["revocation"]
     alice = make_door("alice", nonce=v["ping_nonce"])
     bob = make_door("bob", read_signed("alice_certificate"), read_signed("revocation"), nonce=v["ack_nonce"])

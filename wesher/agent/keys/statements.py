@@ -20,7 +20,7 @@ from wesher.agent.waiting import wait_for_event
 from wesher.faults import CommandRefused, Fault, encode_names, read_fault
 from wesher.host.clock import monotonic
 from wesher.mesh.metadata import check_room_for_token, decode_or_none, is_revoked, is_transient, read_public_key
-from wesher.mesh.statements import Certificate, Revocation, read_statement
+from wesher.mesh.statements import Certificate, Revocation, find_overlapping_tokens, read_statement
 from wesher.swim.event import TurnedAway
 from wesher.swim.io import Endpoint
 from wesher.wire.extensions import SignedStatement
@@ -72,7 +72,13 @@ class StatementExchange:
             )
             return [Fault.OWNER_MISSING.encode()] if is_owned or self.ignored_names else []
         ignored = Fault.UNSIGNED_IGNORED.encode(encode_names(names)) if (names := self.ignored_names) else ""
-        return [problem for problem in (self._own_problem, ignored) if problem]
+        return [problem for problem in (self._own_problem, ignored, self._token_problem) if problem]
+
+    @property
+    def _token_problem(self) -> str:
+        """The encoded fault for overlapping ranges, which owners can sign if they don't know of each other's tokens."""
+        pair = find_overlapping_tokens(self._ownership.statements.tokens)
+        return "" if pair is None else Fault.TOKENS_OVERLAP.encode(encode_names([f"{one.prefix}*" for one in pair]))
 
     @property
     def _own_problem(self) -> str:

@@ -98,7 +98,7 @@ class AddressConflictResolver:
         if self._local_node.ownership.has_token:
             taken |= {one.address for one in self._local_node.ownership.statements.certificates}
         absent = self._known_nodes.get_overlay_addrs()
-        net, name, signed = pinned.overlay_net, pinned.node_name, self._local_node.ownership.signed_addresses
+        net, name, signed = pinned.own_range, pinned.node_name, self._local_node.ownership.signed_addresses
         free = find_free_attempts(net, name, attempt, taken, absent, self._own_subnets)
         return [other for other in free if not signed or derive(net, name.encode("ascii"), other) in signed]
 

@@ -80,7 +80,7 @@ async def _set_own_address(
             ) from None
     reason = "each is inside a local network, or is the first or last address of the net"
     own_subnets = [route.network for route in config.routes]
-    for attempt in order_first_attempts(pinned.overlay_net, pinned.node_name, claim.attempt, own_subnets):
+    for attempt in order_first_attempts(pinned.own_range, pinned.node_name, claim.attempt, own_subnets):
         try:
             address = await helper.set_address(attempt)
         except HelperRefused as refusal:
@@ -92,9 +92,9 @@ async def _set_own_address(
             claim = AddressClaim(attempt, seconds_since_2020())
             log.warning("switching to overlay address %s, because the previous one cannot be used here", address)
         return address, claim
+    fix = "set a different --overlay-net" if pinned.address_range is None else "use a token with a different --range"
     raise SessionError(
-        f"none of the overlay addresses for {pinned.node_name} in {pinned.overlay_net} can be used here: {reason}; "
-        "set a different --overlay-net"
+        f"none of the overlay addresses for {pinned.node_name} in {pinned.own_range} can be used here: {reason}; {fix}"
     )
 
 

@@ -42,9 +42,11 @@ def check_overlay(pinned: Pinned, surroundings: Surroundings, *, ipv6_remedy: st
     covering = min((network for network in found if own in network), key=lambda net: net.prefixlen, default=None)
     possible = possible_addresses(pinned, surroundings)
     if covering is not None and not possible:
+        fix = f"choose a different {'--overlay-net' if pinned.address is None else '--address'}"
+        if pinned.address_range is not None:
+            fix = "have the owner revoke the token, and create one with a --range outside that network"
         raise OverlayConflict(
-            f"overlay address {own} of {pinned.node_name} lies in this host's network {covering}; "
-            f"choose a different {'--overlay-net' if pinned.address is None else '--address'}"
+            f"overlay address {own} of {pinned.node_name} lies in this host's network {covering}; {fix}"
         )
     warnings = []
     if found:

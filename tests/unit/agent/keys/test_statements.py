@@ -131,7 +131,7 @@ async def test_a_node_advertises_its_certificate_once_it_is_approved_and_knows_w
 @in_event_loop
 async def test_only_a_command_can_give_this_node_a_tokens_certificate() -> None:
     """Anybody who holds the token could otherwise sign another address for it."""
-    node, chain = OwnedNode(), (approve_me(signer=TOKEN), OWNER.grant(TOKEN, "se"))
+    node, chain = OwnedNode(), (approve_me(signer=TOKEN), OWNER.grant(TOKEN, "se", OWNER.net))
     node.keys.on_event(StatementsReceived(chain))
     assert node.ownership.needs_approval
     await post(node, *chain)

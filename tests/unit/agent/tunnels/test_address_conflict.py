@@ -85,7 +85,7 @@ async def test_a_node_that_loses_its_address_skips_those_that_are_not_signed_for
 
 @in_event_loop
 async def test_a_tokens_node_gives_way_to_an_owners_certificate_even_if_its_holder_is_down() -> None:
-    own = approve_me(0, TOKEN), approve_me(3, TOKEN), OWNER.grant(TOKEN, "se")
+    own = approve_me(0, TOKEN), approve_me(3, TOKEN), OWNER.grant(TOKEN, "se", OWNER.net)
     await assert_moves(OwnedNode(*own, *RIVAL.certificate.chain), 3)
 
 
