@@ -408,15 +408,16 @@ UNSIGNED, SIGNED, BY_TOKEN = (bytes(range(size)) for size in (32, 96, 194))
     [
         (b"\0\2\x20" + UNSIGNED, UNSIGNED),
         (b"\0\2\x60" + SIGNED, SIGNED),
-        (b"\0\2\xc1" + BY_TOKEN, BY_TOKEN),
+        (b"\0\2\xc2" + BY_TOKEN, BY_TOKEN),
         (b"\0\4\0031.2\2\x60" + SIGNED, SIGNED),
         (b"\0\2\x20" + UNSIGNED + b"\2\x60" + SIGNED, UNSIGNED),
         (b"\0\2\0", None),
         (b"\0\2\x5f" + SIGNED[1:], None),
-        (b"\0\2\xc1" + BY_TOKEN[:-1] + b"\0", None),
+        (b"\0\2\xc1" + BY_TOKEN[:-1], None),
+        (b"\0\2\xc2" + BY_TOKEN[:-2] + b"\0\x12", None),
         (b"\0\4\0031.2", None),
     ],
-    ids=range(9),
+    ids=range(10),
 )
 def test_the_certificate_is_a_field_of_one_of_three_lengths(rest: bytes, certificate: bytes | None) -> None:
     """Other lengths count as missing, and so does a token without a prefix."""
