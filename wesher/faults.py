@@ -145,7 +145,7 @@ class Fault(Enum):
         "if the key in this command starts with the output of `sudo wg show {interface} public-key` on this host, have "
         "the owner run it on a node in the mesh: {command}")
     NOT_SIGNED_UNSEEN = (_NOT_APPROVED,
-        "to see the command for the owner, run this in a container that mounts /run/wesher-priv read-only")
+        "to see the command for the owner, run this in a container that mounts the helper's volume read-only")
     NEEDS_TOKEN = (
         "the other nodes are ignoring this node because its name is reserved for a token that has not signed it",
         "run `sudo wesher join` with that token")

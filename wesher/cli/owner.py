@@ -31,7 +31,6 @@ from wesher.mesh.metadata import GOSSIP_KEY_SIZE
 from wesher.mesh.statements import Statements
 from wesher.messages import CommandError, warn
 from wesher.options import GUESTS_FILE, parse_access_rules, parse_node_name
-from wesher.owner.access import list_access
 from wesher.owner.fingerprint import drop_address, make_fingerprint, read_fingerprint
 from wesher.owner.mesh import OwnedMesh, encode_key, open_mesh, parse_node_keys, parse_public_key
 from wesher.owner.record import add_to_record
@@ -39,6 +38,7 @@ from wesher.owner.reminders import remind_of_guests
 from wesher.owner.remote import RemoteKey
 from wesher.owner.roster import list_roster
 from wesher.owner.tokens import check_not_covered, check_not_own_token, check_not_token_node, find_token_keys
+from wesher.settings.audit import list_access
 from wesher.text import Name, abbreviate_list, format_table
 
 _LIVE_STATES: Final = ("alive", "suspect")

@@ -17,7 +17,7 @@ from tests.lab.terminal import Session, run_on_terminal
 from tests.unit.owner.test_script import SCRIPT
 from wesher.gateway.guests import Guest
 from wesher.options import parse_access_rules
-from wesher.owner.access import list_access
+from wesher.settings.audit import list_access
 from wesher.text import Name
 
 YES: Final = {r"\[y/N\] ": "y"}
