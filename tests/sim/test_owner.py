@@ -77,6 +77,25 @@ def test_two_homes_whose_relay_was_revoked_use_the_server_once_it_is_back():
         cluster.end()
 
 
+def test_a_home_finds_the_only_server_again_after_that_has_changed_its_key():
+    """That is what a rename does. The home learns of the revocation before it has met the new key, as it would from
+    the server's door after a sleep, and then has no other address to call."""
+    with virtual_system():
+        cluster = Cluster("new key")
+        world = OwnedWorld(cluster, Kind.PUBLIC, (4,))
+        home = world.add_computer(world.add_site(Kind.HOME, (4,)))
+        world.set_up()
+        server, revocation = world.hub, world.owner.revoke(world.hub.node_key)
+        server.power_off()
+        server.replace_node_key()
+        server.install(server.get_certificate(world.owner), revocation)
+        cluster.publish(home, server.get_certificate(world.owner), revocation)
+        cluster.run(60)
+        server.power_on()
+        world.expect_healing()
+        cluster.end()
+
+
 def test_a_server_and_its_clone_both_report_that_they_share_a_name():
     """Each refutes the other's address, until the clone is gone."""
     with virtual_system():

@@ -5,7 +5,7 @@ halves, so it is kept in the state file.
 
     added        when gossip first reports the member. The list keeps that order, except that members that never
                  answered a ping come last. If the list is full, a member that answered replaces the last that did not
-    evicted      when an owner revokes its key. This node stops searching for it
+    evicted      when an owner revokes its key. This node stops searching for it, unless it may have a new key
     forgotten    by `wesher forget`, or after `--forget-after` without a sign of life. A node that is alone, or sees
                  only hidden members, never forgets anyone
 

@@ -19,6 +19,7 @@ from wesher.agent.discovery.reconnect import MAX_CONCURRENT_EXCHANGES, Reconnect
 from wesher.mesh.backoff import RetrySchedule
 from wesher.mesh.known_nodes import KnownNodes
 from wesher.mesh.saved_state import LastState, SavedNode
+from wesher.mesh.statements import Statements
 from wesher.swim.event import PushPullFinished
 from wesher.swim.io import Endpoint
 from wesher.wire.codec import encode
@@ -40,7 +41,7 @@ class Dialler:
     """Replaces the local node, and notes the endpoints that it should join. Exchanges with `silent` endpoints never
     end, and all others fail."""
 
-    ownership = SimpleNamespace(is_evicted=False)
+    ownership = SimpleNamespace(is_evicted=False, public_key=b"", statements=Statements())
 
     def __init__(self, silent: Collection[Endpoint] = ()) -> None:
         self.dialled: list[Endpoint] = []

@@ -17,6 +17,7 @@ from wesher.agent.waiting import wait_for_event
 from wesher.host.clock import monotonic
 from wesher.mesh.backoff import MAX_DELAY_AFTER_LEAVE_S, MAX_DELAY_S, RetrySchedule
 from wesher.mesh.known_nodes import KnownNodes
+from wesher.mesh.metadata import is_hidden, read_public_key
 from wesher.mesh.saved_state import LastState, SavedNode
 from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.node import Node
@@ -80,20 +81,33 @@ class Reconnector:
     def _find_targets(self) -> dict[Endpoint, float]:
         """Return the endpoints of the missing nodes, each with its longest delay between attempts in seconds.
 
-        Endpoints that now belong to a live member or to this node are skipped. Nobody looks for a revoked node, and a
-        revoked node looks for nobody.
+        Endpoints that now belong to a live member or to this node are skipped. A revoked node looks for nobody, and
+        nobody looks for it unless it may have a new key.
         """
         if self._local_node.ownership.is_evicted:
             return {}
         live = [member for member in self._node.members() if member.is_live]
         names, endpoints = {member.name for member in live}, {member.endpoint for member in live}
+        is_successor_missing = self._is_successor_missing()
         targets: dict[Endpoint, float] = {}
         for node in self._known_nodes.nodes:
-            if node.last_state is not LastState.EVICTED and node.name not in names:
+            if node.name not in names and (node.last_state is not LastState.EVICTED or is_successor_missing):
                 for to in (make_endpoint(ip.packed, self._node.identity.port) for ip in self._list_addresses(node)):
                     if to not in endpoints:
                         targets[to] = min(targets.get(to, inf), self._get_longest_delay(node))
         return targets
+
+    def _is_successor_missing(self) -> bool:
+        """Return whether a revoked node's address may be the only way back into the mesh. A node that is renamed gets a
+        new key, and if it is the only public one, it can't call this node to say so."""
+        remembered = self._known_nodes.nodes
+        if all(node.last_state is not LastState.EVICTED for node in remembered):
+            return False
+        if any(not is_hidden(member.endpoint.ip, member.meta) for member in self._node.get_live_others()):
+            return False
+        ownership = self._local_node.ownership
+        met = {ownership.public_key, *(read_public_key(node.meta) for node in remembered)}
+        return any(one.public_key not in met for one in ownership.statements.certificates)
 
     def _get_longest_delay(self, node: SavedNode) -> float:
         """Return the backoff limit in seconds. It is higher for a node that left, as it will call when it is back.
