@@ -318,6 +318,7 @@ def test_each_answer_of_another_process_is_read_by_its_types() -> None:
     module makes values of JSON, and returns no dictionaries."""
     trusted = {  # modules that read JSON with json.loads, and where it comes from
         "wesher.installer.supervisor": "root's own record of an upgrade",
+        "wesher.settings.identity_record": "root's own record of a rename",
         "wesher.bounded_json": "untrusted processes",
         "wesher.agent.api.server": "users of the control socket",
         "wesher.agent.config": "the launcher",

@@ -173,7 +173,6 @@ def test_a_good_change_loses_no_packet_and_can_be_read_back(mesh: Mesh) -> None:
         ("cluster-port=7999", ""),
         ("bind-addr=127.0.0.1", ""),
         (f"bind-addr={CLOSED_ADDRESS}", ""),
-        ("node-name=renamed", ""),
         ("max-peers=1", "there is a new problem: no tunnel to "),
         ("accept-routes=172.20.99.0/24", "there is a new problem: 172.20.99.0/24: no node advertises this subnet"),
     ],

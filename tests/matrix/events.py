@@ -17,6 +17,7 @@ from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
 from tests.matrix.guides import issue_token, localize_owner_command
 from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
+from tests.matrix.renames import interrupt_rename, readdress, rename, rename_unseen, set_name
 from tests.matrix.sites import DYNAMIC_NAME
 from tests.matrix.upgrades import interrupt_upgrade, upgrade_to_lockout, upgrade_without
 from tests.matrix.world import World
@@ -189,6 +190,11 @@ EVENTS: Final[dict[str, Event]] = {
 """Each of these happens to each machine in turn."""
 
 GUIDE_EVENTS: Final[dict[str, Event]] = {
+    "rename": rename,
+    "rename-offline": rename_unseen,
+    "rename-interrupted": interrupt_rename,
+    "fixed-address": readdress,
+    "set-name": set_name,
     "late-opt": boot_with_late_opt,
     "revocation": revoke,
     "missed-revocation": miss_revocation,

@@ -133,6 +133,7 @@ GUIDES: Final = {
     "quick-start": Guide(
         follow_quick_start,
         {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home},
+        {"set-name": ["desktop"]},
         direct_pair=("desktop", "laptop"),
     ),
     "two-clouds": Guide(follow_quick_start, {("aws1", "aws2"): CloudRegion, ("gcp1",): CloudRegion}),
@@ -148,6 +149,10 @@ GUIDES: Final = {
             "upgrade-offline": ["web1"],
             "upgrade-interrupted": ["db1"],
             "upgrade-lockout": ["web1"],
+            "rename": ["web1"],
+            "rename-offline": ["db1"],
+            "rename-interrupted": ["web1"],
+            "fixed-address": ["web1"],
         },
         direct_pair=("web1", "web2"),
     ),

@@ -31,7 +31,17 @@ _GROUP_OPTIONS: Final = ("--version", "--help", "-h")
 _COMMANDS_WITH_CLUSTER_KEY: Final = ("agent", "check")
 _DAEMON_COMMANDS: Final = ("agent", "wireguard-go")
 
-_COMMANDS_THAT_KEEP_ROOT: Final = ("approve", "guest", "join", "leave", "revoke", "service", "set", "uninstall")
+_COMMANDS_THAT_KEEP_ROOT: Final = (
+    "approve",
+    "guest",
+    "identity",
+    "join",
+    "leave",
+    "revoke",
+    "service",
+    "set",
+    "uninstall",
+)
 """These use the owner's key or change the host after the agent has answered. All others drop root before they read."""
 
 _LATE_IMPORTS: Final = (
@@ -90,6 +100,7 @@ _SECTIONS: Final = {
 
 _COMMANDS: Final = {
     **{name: entry for section in _SECTIONS.values() for name, entry in section.items()},
+    "identity": _Entry("identity", ""),
     "roster": _Entry("owner", ""),
     "service": _Entry("service", ""),
     "upgrade": _Entry("upgrade", ""),

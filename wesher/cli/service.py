@@ -16,6 +16,7 @@ from wesher.host.release import find_release
 from wesher.host.signals import ignore_signals
 from wesher.messages import UserError
 from wesher.settings.file import SettingsFile
+from wesher.settings.identity_record import IdentityRecord
 from wesher.settings.service import undo_abandoned_trial, undo_abandoned_trial_at_start
 from wesher.settings.units import block_known_addresses, refresh_helper, remove_abandoned_tunnels
 
@@ -53,6 +54,10 @@ def guard(unit: str) -> None:
     file = SettingsFile.of_service(unit)
     with file.locked(on_wait=lambda: None):
         undo_abandoned_trial(unit, file, click.echo)
+    if IdentityRecord.load(file) is not None:
+        from wesher.settings.identity import retire_loser_when_possible  # noqa: PLC0415
+
+        retire_loser_when_possible(file)
 
 
 @service.command()

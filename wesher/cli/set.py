@@ -36,6 +36,7 @@ from wesher.mesh.ownership import has_token_certificate
 from wesher.mesh.saved_state import StateError
 from wesher.messages import CommandError, UserError, warn
 from wesher.options import GUESTS_FILE, NODE_NAME_OPTION, describe_value
+from wesher.owner.identity import refuse_unsigned_change
 from wesher.settings.access import (
     describe_closed_ports,
     describe_forbidden,
@@ -52,13 +53,16 @@ from wesher.settings.changes import (
     mark,
     parse_changes,
 )
-from wesher.settings.clients import is_outsider, list_clients, list_listening_ports, list_tracked_clients
+from wesher.settings.clients import Client, is_outsider, list_clients, list_listening_ports, list_tracked_clients
 from wesher.settings.container import read_container_settings, require_settings
 from wesher.settings.file import SettingsFile
+from wesher.settings.identity import Baseline, IdentityTrial, check_is_free, prepare_record
+from wesher.settings.identity_record import Identity
 from wesher.settings.journal import read_messages
 from wesher.settings.mesh_file import MAX_FILE_BYTES, Section, parse_mesh_file, select_settings
 from wesher.settings.service import GATEWAY_UNIT, list_units, restart, undo_abandoned_trial
 from wesher.settings.trial import Trial, observe_baseline
+from wesher.settings.verdict import NAMESAKE_FAULTS
 
 _note = partial(click.echo, err=True)
 
@@ -118,7 +122,7 @@ def set(words: Sequence[str], source: BinaryIO | None, check: bool, force: bool,
     try:
         sections = None if source is None else _read_mesh_file(source)
         if sections is None and not words:
-            settings = read_container_settings() if is_in_container() else _read_settings(_find_service(unit), file)
+            settings = read_container_settings() if is_in_container() else _read_settings(find_service(unit), file)
             for word in list_settings(settings.variables):
                 click.echo(word)
         elif is_in_container():
@@ -165,7 +169,7 @@ def _select(sections: Sequence[Section], settings: Settings) -> dict[str, str]:
 
 
 def _make_plan(unit: str, file: SettingsFile, words: Sequence[str], sections: Sequence[Section] | None) -> _Plan:
-    service, previous = _find_service(unit), file.read()
+    service, previous = find_service(unit), file.read()
     settings = _read_settings(service, file)
     marked = list_marked(previous)
     if sections is None:
@@ -175,7 +179,7 @@ def _make_plan(unit: str, file: SettingsFile, words: Sequence[str], sections: Se
         changes = dict.fromkeys(marked, "") | selected
         from_file = [variable for variable, value in selected.items() if value]
     if service is not None:
-        _refuse_overridden(service, file, changes)
+        refuse_overridden(service, file, changes)
     options = check_changes(settings.variables, changes)
     if options.owner and options.routes and _is_admitted_by_token(settings, options):
         check_room_for_token([route.network for route in options.routes])
@@ -310,13 +314,42 @@ def _try(
     use_interface(daemon.interface)
     use_service(unit)
     clients = [client for client in list_clients() if str(client.port) != old.get_text("cluster-port")]
-    before = observe_baseline(daemon, clients)
     changed_mtu = 0 if str(new.mtu) == old.get_text("mtu") else new.mtu
+    if (identity_trial := _plan_identity_change(unit, file, daemon, clients, old, new)) is not None:
+        if identity_trial.before.inside:
+            _note("this node's overlay address may change; if your login through the mesh then hangs, open a new one")
+        identity_trial.run(text, other_units, changed_mtu)
+        return identity_trial.before.observation.has_tunnel
+    before = observe_baseline(daemon, clients)
     Trial(unit, file, daemon, clients, before).run(text, other_units, changed_mtu)
     return before.has_tunnel
 
 
-def _find_service(unit: str) -> Service | None:
+def _plan_identity_change(
+    unit: str, file: SettingsFile, daemon: Daemon, clients: Sequence[Client], old: Settings, new: StartOptions
+) -> IdentityTrial | None:
+    """Return None if an ordinary trial will do. Raises CommandError for a name or address that the node can't have."""
+    is_address_new = str(new.address or "") != old.get_text("address")
+    if (new.node_name or "") == old.variables.get(NODE_NAME_OPTION.env_var, "") and not is_address_new:
+        return None
+    try:
+        status = daemon.get(NodeStatus)
+    except UserError:  # a node that is down has nothing to lose
+        return None
+    if new.owner:
+        refuse_unsigned_change(daemon, status, new)
+        return None
+    former, name = status.node.name.raw, new.node_name or os.uname().nodename
+    if name == former and not is_address_new:
+        return None
+    check_is_free(daemon, name, new.address)
+    before = Baseline.take(daemon, clients)
+    if NAMESAKE_FAULTS & before.observation.problems.keys():  # the former name stays in use
+        former = name
+    return IdentityTrial(unit, file, daemon, before, prepare_record(file, old, Identity(former), Identity(name)))
+
+
+def find_service(unit: str) -> Service | None:
     """Return None if wesher has to be started by hand on this host."""
     return read_service(unit) if can_run_services() and is_installed(unit) else None
 
@@ -325,7 +358,7 @@ def _read_settings(service: Service | None, file: SettingsFile) -> Settings:
     return Settings(read_variables(file.read())) if service is None else service.options
 
 
-def _refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:
+def refuse_overridden(service: Service, file: SettingsFile, changes: Mapping[str, str]) -> None:
     """Raise CommandError unless `file` alone decides the changed settings."""
     elsewhere = [*service.arguments]
     for unit in filter(None, (service.settings, service.helper)):

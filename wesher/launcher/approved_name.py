@@ -54,7 +54,13 @@ def find_kept_name(key_dir: str, interface: str, state_file: str, owners: tuple[
 
 def _read_files(key_dir: str, interface: str, state_file: str) -> tuple[bytes | None, bytes | None]:
     """Return the node's public key and the content of the state file. Raises OSError, LaunchError or StateError."""
+    public_key = read_public_key(key_dir, interface)
+    with act_as_owner(os.path.dirname(state_file)):
+        return public_key, read_state_bytes(state_file)
+
+
+def read_public_key(key_dir: str, interface: str) -> bytes | None:
+    """Return the public half of the node key, or None if there is no file. Raises OSError or LaunchError."""
     with act_as_owner(key_dir):
         key = read_node_key(locate_node_key(key_dir, interface), Credentials(os.geteuid(), os.getegid()))
-    with act_as_owner(os.path.dirname(state_file)):
-        return key and crypto_scalarmult_base(key), read_state_bytes(state_file)
+    return key and crypto_scalarmult_base(key)

@@ -227,7 +227,9 @@ def _is_state_file_name(name: str) -> bool:
 
 
 def _is_key_file_name(name: str) -> bool:
-    return name.endswith((".key", ".key.new", ".name", ".name.new", ".revoked", ".blocked", ".names"))
+    return name.endswith(
+        (".key", ".key.new", ".key.before-set", ".name", ".name.new", ".revoked", ".blocked", ".names")
+    )
 
 
 def _is_runtime_file_name(name: str) -> bool:

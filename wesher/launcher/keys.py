@@ -10,8 +10,8 @@ that lasts, because that is what the owner approves. Its files belong to the hel
 A revocation counts only while its signer is an owner, as it does in gossip, so replacing a stolen owner key also undoes
 whatever the thief has revoked.
 
-A key file is never replaced. When a node gets its first owner, the key of its working link becomes the node key, so the
-tunnels stay up.
+The launcher never replaces a key file; only a change of identity does (settings/identity.py). When a node gets its
+first owner, the key of its working link becomes the node key, so the tunnels stay up.
 """
 
 from __future__ import annotations
@@ -151,15 +151,23 @@ def _parse_private_key(text: bytes) -> bytes:
 
 def _create_node_key(path: str, link_key: bytes) -> bytes:
     """Save and return `link_key`, or a new key if that is empty, and warn that an owner must approve it."""
-    key = link_key or _clamp(secrets.token_bytes(32))
+    key = link_key or make_node_key()
     try:
-        write_file(path, base64.b64encode(key) + b"\n", overwrite=False)
+        write_file(path, encode_node_key(key), overwrite=False)
     except OSError as error:
         raise LaunchError(
             f"node key {path} cannot be written: {error.strerror}; fix that, or choose another --key-dir"
         ) from None
     messages.warn(f"created the node key {path}; an owner must approve it, see: sudo wesher status")
     return key
+
+
+def make_node_key() -> bytes:
+    return _clamp(secrets.token_bytes(32))
+
+
+def encode_node_key(key: bytes) -> bytes:
+    return base64.b64encode(key) + b"\n"
 
 
 def _clamp(key: bytes) -> bytes:

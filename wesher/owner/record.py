@@ -6,8 +6,8 @@ The daemon knows this too, but it may be compromised. Each line is one decision:
     signed PREFIX* RANGE KEY   a token
     revoked KEY
 
-dist/wesher-owner writes the same lines. It sends them along with a command, and may add `statement BASE64` lines with
-the signed statements of another node.
+dist/wesher-owner writes the same lines, and `replacing KEY KEY` for a rename that is going to revoke one of two keys.
+It sends them along with a command, and may add `statement BASE64` lines with the signed statements of another node.
 
 The file is append-only, so an interrupted command can't damage it, and lines that don't parse are ignored. The key
 comes last because of a full disk: a truncated key invalidates its line, whereas a truncated name would be another name.

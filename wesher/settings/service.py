@@ -16,6 +16,7 @@ from wesher.host.programs import run_program
 from wesher.host.systemd import show_unit, systemctl
 from wesher.messages import CommandError
 from wesher.settings.file import SettingsFile
+from wesher.settings.identity_record import IdentityRecord
 from wesher.settings.journal import read_messages, refer_to_journal
 
 GATEWAY_UNIT: Final = "wesher-gateway.service"
@@ -60,8 +61,8 @@ def _read_error(unit: str, since: float) -> str:
 
 
 def start_guard(unit: str) -> None:
-    """Start `wesher service guard` as a unit of its own, which outlives this process and its login session. The caller
-    must hold the lock. Raises CommandError."""
+    """Start `wesher service guard` as a unit of its own, which outlives this process and its login session. It waits
+    for the lock, which the caller must hold if it is about to begin a trial. Raises CommandError."""
     options = ("--quiet", "--collect", "--service-type=exec", "--description=wesher: undo an interrupted wesher set")
     done = run_program("systemd-run", *options, sys.executable, "-I", "-m", "wesher", "service", "guard", unit)
     if done.returncode != 0:
@@ -71,10 +72,14 @@ def start_guard(unit: str) -> None:
 def undo_abandoned_trial(unit: str, file: SettingsFile, report: Callable[[str], None]) -> None:
     """If a trial was left open, go back to the previous settings. The caller must hold the lock. This waits for the
     restart, or the next `wesher set` would take the broken node as its baseline."""
+    record = IdentityRecord.load(file)
     if file.is_on_trial:
         _restore(file, report)
-        run_program("systemctl", "try-restart", *list_units(unit))  # if that fails, there is nothing better
+        verb = "try-restart" if record is None else "restart"  # the agent may have left, and not yet come back
+        run_program("systemctl", verb, *list_units(unit))  # if that fails, there is nothing better
         file.end_trial()
+    if record is not None:
+        record.discard_old_key()
 
 
 def settle_trial(unit: str, report: Callable[[str], None]) -> None:
@@ -96,8 +101,12 @@ def undo_abandoned_trial_at_start(unit: str, report: Callable[[str], None]) -> N
                     _restore(file, report)
                     systemctl("start", "--no-block", GATEWAY_UNIT)  # it has already run, with the wrong settings
                     file.end_trial()
+        if not file.is_on_trial and IdentityRecord.load(file) is not None:
+            start_guard(unit.removesuffix(".service"))  # retiring an identity takes a running agent
 
 
 def _restore(file: SettingsFile, report: Callable[[str], None]) -> None:
+    if (record := IdentityRecord.load(file)) is not None:
+        record.restore_old_key()
     file.restore()
     report(f"restored {file.path}, because `wesher set` was interrupted before it had checked its change")

@@ -82,8 +82,8 @@ def observe(daemon: Daemon, clients: Sequence[Client], before: Observation | Non
     try:
         status = daemon.get(NodeStatus)
         inside = [client for client, source in routes.items() if source == status.node.overlay_addr]
-        carriers = {client: _list_carriers(status, client.address) for client in inside}
-        tested = {peer.name: peer for peer in chain(_choose_witnesses(status), *carriers.values())}
+        carriers = {client: list_carriers(status, client.address) for client in inside}
+        tested = {peer.name: peer for peer in chain(choose_witnesses(status, _MAX_WITNESSES), *carriers.values())}
         proofs = prove_tunnels(tested.values(), daemon)
         working = {name: tested[name] for name, proof in proofs.items() if proof.works and _carries(tested[name], mtu)}
         if before is not None and before.gossip_addr != status.node.gossip_addr:
@@ -115,7 +115,7 @@ def _list_problems(status: NodeStatus) -> dict[Fault, str]:
     return problems
 
 
-def _list_carriers(status: NodeStatus, address: Address) -> list[ListedPeer]:
+def list_carriers(status: NodeStatus, address: Address) -> list[ListedPeer]:
     """Return the peers whose tunnels may route to `address`: the gateway of its subnet, or the node itself. A replaced
     or hostile node may claim the same address."""
     gateways = [accepted.gateway for accepted in status.subnets if address in accepted.subnet]
@@ -123,13 +123,13 @@ def _list_carriers(status: NodeStatus, address: Address) -> list[ListedPeer]:
     return [peer for peer in peers if peer.overlay_addr == address or peer.name in gateways]
 
 
-def _choose_witnesses(status: NodeStatus) -> list[ListedPeer]:
+def choose_witnesses(status: NodeStatus, count: int) -> list[ListedPeer]:
     """Return the peers that are most likely to answer. In a large mesh, gossip has only pinged a few since a start."""
 
     def rank(peer: ListedPeer) -> tuple[bool, float]:
         return peer.rtt_ms is None, inf if peer.last_handshake_s is None else peer.last_handshake_s
 
-    return sorted(list_expected_tunnels(status).values(), key=rank)[:_MAX_WITNESSES]
+    return sorted(list_expected_tunnels(status).values(), key=rank)[:count]
 
 
 def _carries(peer: ListedPeer, mtu: int) -> bool:

@@ -38,7 +38,7 @@ def test_a_stopped_service_gets_its_file_unless_its_command_line_would_win(
     ask_daemon: Run, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unit = {"Id": "wesher.service", "ActiveState": "inactive", "Environment": [], "EnvironmentFiles": [[path, True]]}
-    monkeypatch.setattr(command, "_find_service", lambda _: Service(["--profile", "wan", "--no-relay"], {}, unit, None))
+    monkeypatch.setattr(command, "find_service", lambda _: Service(["--profile", "wan", "--no-relay"], {}, unit, None))
 
     for word in ("profile=lan", "no-relay="):
         assert "is set in a unit or a drop-in" in ask_daemon("set", word)[2]

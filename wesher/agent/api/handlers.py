@@ -248,7 +248,8 @@ class ControlApi:
     async def forget_member(self, arguments: Mapping[str, Any]) -> dict[str, str]:
         """Handle `wesher forget NAME`: have the whole mesh forget a member, and return once this node has.
 
-        Raise CommandRefused if the member is alive or unknown, or if this node's clock is not set.
+        Raise CommandRefused if the member is alive or unknown, or if this node's clock is not set. A name that this
+        node has had itself is unknown here, so for that, the caller sets `is_former_name`.
         """
         name = arguments.get("name")
         if not isinstance(name, str):
@@ -264,7 +265,7 @@ class ControlApi:
             *(peer.name for peer in self._tunnels.peer_sync.retained),
             *self._tunnels.peer_sync.names,
         }
-        if name not in gone:
+        if name not in gone and arguments.get("is_former_name") is not True:
             raise CommandRefused(Fault.NOT_KNOWN.encode(escape_name(name)))
         if seconds_since_2020() < MIN_VALID_TIME_S:
             raise CommandRefused(Fault.CLOCK_NOT_SET.encode())

@@ -1,0 +1,112 @@
+"""`wesher-owner rename` and `address` against a hostile node, which a stand-in for ssh plays."""
+
+from __future__ import annotations
+
+from ipaddress import ip_address
+from pathlib import Path
+from random import Random
+from typing import Final
+
+import pytest
+
+from privhelper.owner import certificate_statement, revocation_statement
+from tests.unit.owner.test_script import ask
+from tests.unit.owner.test_script_in_a_mesh import SSH, Mesh
+from wesher.owner.mesh import encode_key
+from wesher.owner.record import parse_record
+
+OLD, NEW, VICTIM, UNKNOWN, GOSSIP, FORMER = (Random(seed).randbytes(32) for seed in range(6))
+RECORD: Final = f"""\
+signed web1 10.0.0.1 {encode_key(FORMER)}
+revoked {encode_key(FORMER)}
+signed web1 10.0.0.1 {encode_key(OLD)}
+signed db1 10.0.0.2 {encode_key(VICTIM)}
+"""
+
+NODE: Final = """
+case $2:$3 in
+  identity:--) cat request; exec 1>&-; cat >heard; cp after now; exit ;;
+  identity:*) cat now; exit ;;
+esac
+"""
+
+
+def request(name: str = "web9", address: str = "10.0.0.1", old: bytes = OLD, new: bytes = NEW) -> list[bytes]:
+    certificate = certificate_statement(name, new, GOSSIP, ip_address(address))
+    return [revocation_statement(old), certificate, revocation_statement(new)]
+
+
+def describe(name: str, key: bytes, address: str = "10.0.0.1") -> str:
+    return f"state settled\nnode {name}\naddress {address}\nkey {encode_key(key)}\n"
+
+
+@pytest.fixture
+def mesh(tmp_path: Path) -> Mesh:
+    made = Mesh(tmp_path)
+    made.make_key("key")
+    files = {"ssh": SSH, "web1.quirk": NODE, "db1.quirk": "cat >witnessed", "now": describe("web1", OLD)}
+    files |= {"key.signed": RECORD, "key.hosts": "web1 web1\ndb1 db1\n", "request": ask(*request())}
+    for name, text in (files | {"after": describe("web9", NEW)}).items():
+        made.write(name, text)
+    (tmp_path / "ssh").chmod(0o755)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("words", "statements"),
+    [
+        pytest.param("rename web1 web9", request(name="admin1"), id="another name"),
+        pytest.param("rename web1 web9", request(address="10.0.0.2"), id="another address"),
+        pytest.param("rename web1 web9", request(old=VICTIM, address="10.0.0.2"), id="revokes another node"),
+        pytest.param("rename web1 web9", request(old=UNKNOWN), id="revokes an unknown key"),
+        pytest.param("rename web1 web9", request(old=FORMER), id="revokes only a former key"),
+        pytest.param("rename web1 web9", request(new=VICTIM), id="another node's key as its new one"),
+        pytest.param("rename web1 web9", [*request()[:2], revocation_statement(VICTIM)], id="a false way back"),
+        pytest.param("rename web1 web9", request()[1:], id="keeps the old key"),
+        pytest.param("rename web1 web9", [*request(), request("admin1")[1]], id="one more certificate"),
+        pytest.param("address web1 10.0.0.7", request("web1", "10.0.0.8"), id="not the typed address"),
+        pytest.param("address web1 10.0.0.7", request("admin1", "10.0.0.7"), id="a new name as well"),
+    ],
+)
+def test_nothing_but_what_was_typed_is_even_offered_for_signing(
+    mesh: Mesh, words: str, statements: list[bytes]
+) -> None:
+    mesh.write("request", ask(*statements))
+    session = mesh.run(words)
+    assert (session.status, session.asked, mesh.read("key.signed")) == (1, [], RECORD)
+    assert "nothing was signed" in session.screen
+
+
+def test_a_host_cannot_have_another_node_renamed_in_its_place(mesh: Mesh) -> None:
+    mesh.write("now", describe("db1", VICTIM, "10.0.0.2"))
+    mesh.write("request", ask(*request(old=VICTIM, address="10.0.0.2")))
+    session = mesh.run("rename web1 web9")
+    assert (session.status, session.asked) == (1, [])
+
+
+@pytest.mark.parametrize(("name", "kept", "lost", "status"), [("web9", NEW, OLD, 0), ("web1", OLD, NEW, 1)])
+def test_the_key_that_loses_is_revoked_in_the_record_and_on_another_node(
+    mesh: Mesh, name: str, kept: bytes, lost: bytes, status: int
+) -> None:
+    mesh.write("after", describe(name, kept))
+    session = mesh.run("rename web1 web9")
+    assert (session.status, "WARNING" in session.screen) == (status, False)
+    assert parse_record(mesh.read("key.signed")).revoked == {*map(encode_key, (FORMER, lost))}
+    assert f"db1 wesher revoke --owner-key - -- {encode_key(lost)}\n" in mesh.read("commands")
+    assert mesh.read("witnessed").split()[-1] == mesh.read("heard").split()[-3 if lost == OLD else -1]
+    assert f"{name} web1" in mesh.read("key.hosts").splitlines()
+
+
+def test_a_later_run_completes_the_record_of_an_interrupted_one(mesh: Mesh) -> None:
+    abandoned = f"signed web9 10.0.0.1 {encode_key(UNKNOWN)}\nreplacing {encode_key(OLD)} {encode_key(UNKNOWN)}\n"
+    mesh.write("key.signed", RECORD + abandoned)
+    session = mesh.run("rename web1 web9")
+    assert (session.status, "WARNING" in session.screen) == (0, False)
+    assert parse_record(mesh.read("key.signed")).revoked == {*map(encode_key, (FORMER, UNKNOWN, OLD))}
+
+
+@pytest.mark.parametrize("typed", ["FD00::07", "fd00:0:0:1::", "fd00:1:2:3:4:5::7"])
+def test_an_ipv6_address_may_be_typed_in_any_form(mesh: Mesh, typed: str) -> None:
+    mesh.write("request", ask(*request("web1", typed)))
+    mesh.write("after", describe("web1", NEW, str(ip_address(typed))))
+    assert mesh.run(f"address web1 {typed}").status == 0
