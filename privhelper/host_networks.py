@@ -82,7 +82,7 @@ class HostNetworks:
 def read_networks(routing: Netlink, overlay: Network, own_link: int = 0) -> HostNetworks:
     """Return this host's networks that may concern `overlay`, and all routes of `own_link`. Raises OSError."""
     addresses = rt.read_addresses(routing)
-    relevant = routing.dump(rt.GET_ROUTE, rt.EVERYTHING, lambda body: relevant_route(body, overlay, own_link))
+    relevant = rt.read_routes(routing, lambda body: relevant_route(body, overlay, own_link))
     return HostNetworks(tuple(rt.read_links(routing)), tuple(addresses), tuple(relevant))
 
 

@@ -1,10 +1,10 @@
 """The kernel's descriptions of links, addresses and routes (rtnetlink(7))."""
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
-from typing import Final
+from typing import Final, TypeVar
 
 from privhelper.addressing import Address, Network
 from privhelper.netlink import FAMILY, Netlink, aligned, attribute, attributes, unpack_int
@@ -32,6 +32,7 @@ ROUTE: Final = struct.Struct("=8BI")
 """struct rtmsg: family, prefix length, source prefix length, TOS, table, protocol, scope, type, flags. A rule's header
 has the same layout."""
 EVERYTHING: Final = bytes(ROUTE.size)  # the request that lists all routes, or all rules
+_RTM_F_CLONED: Final = 0x200
 
 # Attributes of a route. A rule uses the same numbers for its destination, priority and table.
 RTA_DST: Final = 1
@@ -55,6 +56,8 @@ PROTOCOL_STATIC: Final = 4
 UNICAST: Final = 1
 UNREACHABLE: Final = 7
 OF_THIS_HOST: Final = (2, 3, 4)  # local, broadcast, anycast
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,20 @@ def read_links(routing: Netlink) -> list[HostLink]:
 
 def read_addresses(routing: Netlink) -> list[HostAddress]:
     return routing.dump(GET_ADDRESS, bytes(ADDRESS.size), _unpack_address)
+
+
+def read_routes(routing: Netlink, parse: Callable[[bytes], _T | None]) -> list[_T]:
+    """Return what `parse` makes of each route, unless that is None.
+
+    The kernel also lists its cache, in which any stranger's ICMP error can make an entry for a single address. That has
+    the protocol of the route that it was copied from, and so could pass for one that the administrator has configured.
+    """
+
+    def parse_unless_cached(body: bytes) -> _T | None:
+        *_, flags = ROUTE.unpack_from(body)
+        return None if flags & _RTM_F_CLONED else parse(body)
+
+    return routing.dump(GET_ROUTE, EVERYTHING, parse_unless_cached)
 
 
 def unpack_link(body: bytes) -> HostLink:

@@ -73,7 +73,7 @@ def read_exits(subnets: Collection[Network], tunnels: Collection[str]) -> Exits:
             links = [names[index] for index in rtnetlink.next_hops(found)[0] if index in names]
             return [KernelRoute(destination, Exit(name, not flags & _LINK_DOWN)) for name in links]
 
-        dumped = routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, parse_route)
+        dumped = rtnetlink.read_routes(routing, parse_route)
     routes = [route for hops in dumped for route in hops]
     return {subnet: choose_exits(subnet, routes) for subnet in subnets}
 

@@ -127,7 +127,7 @@ def remove_former_subnets(routing: Netlink, pinned: Pinned, link: int) -> None:
         subnet = _get_tunnelled_subnet(body, link)
         return None if subnet is None or subnet in pinned.accepted_subnets else body
 
-    _delete(routing, rtnetlink.DELETE_ROUTE, routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, select_stale))
+    _delete(routing, rtnetlink.DELETE_ROUTE, rtnetlink.read_routes(routing, select_stale))
 
 
 def _delete(routing: Netlink, kind: int, bodies: list[bytes]) -> None:
@@ -170,7 +170,7 @@ def _read_blocking_routes(routing: Netlink, interface: str, kept: Pinned | None)
             return None if blocked in kept.accepted_subnets else body
         return None if blocked in kept.overlay_net else body
 
-    return routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, select_stale)
+    return rtnetlink.read_routes(routing, select_stale)
 
 
 def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
@@ -182,7 +182,7 @@ def _read_direct_routes(routing: Netlink, interface: str, kept: Pinned | None) -
         is_own = unpack_instance(attributes(body, rtnetlink.ROUTE.size)) == instance_number(interface)
         return body if is_own and (kept is None or rtnetlink.destination(body) not in kept.accepted_subnets) else None
 
-    return routing.dump(rtnetlink.GET_ROUTE, rtnetlink.EVERYTHING, select_stale)
+    return rtnetlink.read_routes(routing, select_stale)
 
 
 def _read_own_rules(routing: Netlink, interface: str, kept: Pinned | None) -> list[bytes]:
