@@ -374,6 +374,8 @@ class Mesh:
         """Write the names, and then unblock the addresses that no longer need it."""
         if self.unconfirmed:  # their names and addresses stay until they are set again or dropped
             self.save()
+            if self.pinned.owners and not any(line.startswith(CONFIRM_BY) for line in self.record.saved):
+                self._drop_unasked(self.unconfirmed)  # the agent may have filled the disk to get more time
             return
         around = self.host.surroundings()
         # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.

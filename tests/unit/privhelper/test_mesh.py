@@ -293,6 +293,18 @@ def test_getting_the_helper_killed_does_not_prolong_the_stay_of_an_inherited_pee
     assert helper.has()
 
 
+def test_with_an_owner_inherited_peers_go_at_once_if_their_deadline_cannot_be_recorded() -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    for pinned, staying in ((PINNED, [A]), (OWNED, [])):
+        helper = Helper(pinned).configured(signed(A))
+        helper.start(pinned)
+        helper.mesh.record._write = refuse
+        helper.check()
+        assert helper.has(*staying)
+
+
 def test_peers_that_were_set_again_get_the_full_time_from_the_next_helper() -> None:
     helper = Helper().configured(A).restarted().configured(A)
     helper.now += LINGER_S
