@@ -141,3 +141,12 @@ def test_an_agent_that_speaks_loses_an_old_peer_at_once(machine: HelperMachine, 
         machine.ensure_helper(*OWNED, *rules)
         with closing(machine.connect(At.ADDRESSED)) as agent:
             agent.set([OLD_PEER])
+
+
+def test_no_rights_outlive_the_overlay_net(machine: HelperMachine, rules: tuple[str, ...]) -> None:
+    """A gateway could use them, if the former net became one of its subnets."""
+    machine.helper.kill()
+    machine.start_helper(*OWNED, *rules, "--overlay-net", "10.78.0.0/20")
+    machine.await_socket()
+    machine.connect(At.ADDRESSED).write()
+    assert [] == read_allowed_addresses(machine.node)

@@ -130,7 +130,8 @@ def _set_up_and_exec(config: HelperConfig) -> NoReturn:
     netfilter = open_access_table(
         config.pinned, cluster_port, config.stored_netfilter, has_successor=config.has_successor
     )
-    if netfilter is not None and not inheritance.peers:
+    # The helper withdraws a peer's rights by its address, which it doesn't know for one of a former overlay net.
+    if netfilter is not None and (not inheritance.peers or None in inheritance.peers.values()):
         empty_sets(netfilter, config.pinned)
     opened = {
         "netfilter": _get_fileno(netfilter),
