@@ -148,6 +148,7 @@ def test_only_the_node_with_the_typed_fingerprint_can_be_approved(server: Server
         (f"web3 {fingerprint}", [wanted, revocation_statement(KEYS[0])]),
         (f"web3 {fingerprint}", [revocation_statement(KEYS[1])]),
         (f"web4 {fingerprint}", [wanted]),
+        (f"web3 {drop_address(fingerprint)} {address}", [elsewhere]),
         (f"web3 {fingerprint[:19]}", [wanted]),
         (f"--wait 5 --yes -- web3 {drop_address(fingerprint)}", [other_key]),
         (f"web3 {full_key}", [other_key]),

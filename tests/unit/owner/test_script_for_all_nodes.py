@@ -165,3 +165,19 @@ def test_access_combines_each_nodes_rules_with_the_others_guests(computer: Compu
     computer.write("web1.offline")
     session = computer.run("access", "db1")
     assert (session.status, "web2:" in session.screen, "guests of web1" in session.screen) == (1, False, True)
+
+
+def test_a_node_cannot_hide_other_nodes_or_their_guests(computer: Computer) -> None:
+    computer.write("db1.roster", "node nas\n")
+    computer.write("web1.quirk", "HOST=web2")
+    computer.write("web2.roster", "open\nmember nas alive approved -\n" + "guest junk web2\n" * 200)
+    computer.write("web3.roster", "guest contractor web2\n")
+    screen = computer.run("--host", "web3", "access").screen
+    assert ("known for nas" in screen, "contractor" in screen) == (True, True)
+
+
+def test_a_full_disk_makes_it_forget_no_node(computer: Computer) -> None:
+    computer.write("web1.quirk", "ln -s /dev/full $(ls -td /tmp/wesher-owner.*/remembered | xargs grep -l ^unique).new")
+    computer.write("key.hosts", "unique db1\nweb1 web1\n")
+    assert computer.run("web1", "leave").status == 1
+    assert computer.pop("key.hosts") == ["unique", "db1", "web1", "web1"]

@@ -110,3 +110,30 @@ def test_an_ipv6_address_may_be_typed_in_any_form(mesh: Mesh, typed: str) -> Non
     mesh.write("request", ask(*request("web1", typed)))
     mesh.write("after", describe("web1", NEW, str(ip_address(typed))))
     assert mesh.run(f"address web1 {typed}").status == 0
+
+
+@pytest.mark.parametrize("after", ["state settled\nnode web9\naddress 10.0.0.1\n", describe("web9", UNKNOWN)])
+def test_a_node_that_disowns_both_keys_after_signing_gets_the_owner_warned(mesh: Mesh, after: str) -> None:
+    mesh.write("after", after)
+    session = mesh.run("rename web1 web9")
+    assert (session.status, f"revoke {encode_key(OLD)} {encode_key(NEW)}" in session.screen) == (1, True)
+
+
+def test_a_revocation_that_no_other_node_has_heard_is_pointed_out_by_the_next_run(mesh: Mesh) -> None:
+    abandoned = f"signed web9 10.0.0.1 {encode_key(NEW)}\nreplacing {encode_key(OLD)} {encode_key(NEW)}\n"
+    mesh.write("key.signed", RECORD + abandoned)
+    mesh.write("now", describe("web9", NEW))
+    assert f"revoke {encode_key(OLD)}\n" in mesh.run("rename web1 web9").screen
+
+
+@pytest.mark.parametrize("name", ["web9", "db1"])
+def test_a_node_cannot_choose_whose_login_it_gets_or_where_its_own_leads(mesh: Mesh, name: str) -> None:
+    """Without an owner, nothing vouches for the addresses that it reports."""
+    mesh.write("key.signed", "")
+    mesh.write("key.hosts", "web1 192.0.2.5\ndb1 192.0.2.6\n")
+    mesh.write("192.0.2.5.quirk", f"[ $1 != echo ] || {{ echo - - 192.0.2.5; exit; }}{NODE}")
+    mesh.write("ssh", SSH.replace("case $* in -G* |", "case $* in -G*) echo hostname 192.0.2.5; exit ;;"))
+    mesh.write("now", "state settled\nnode web1\naddress 192.0.2.5\n")
+    mesh.write("after", f"state settled\nnode {name}\naddress 192.0.2.6\n")
+    mesh.run(f"rename web1 {name}")
+    assert "db1 192.0.2.6" in mesh.read("key.hosts").splitlines()
