@@ -19,10 +19,11 @@ STATE: Final = ("/var/lib/wesher", "/var/lib/wesher-priv", "/root")
 SUPERVISOR: Final = "upgrade-wesher.service"
 DROP_IN: Final = f"/etc/systemd/system/{AGENT}.d/fault.conf"
 IF_LATER: Final = f"! readlink {ROOT}/current | grep -q {LATER} ||"
+IN_4_S: Final = "systemd-run --on-active=4 --timer-property=AccuracySec=1ms"
 
 FAULTS: Final = {
     "does not start": f"ExecStartPre=sh -c '{IF_LATER} exit 1'",
-    "crashes later": f"ExecStartPost=+sh -c '{IF_LATER} systemd-run --on-active=4 -u crash kill -KILL $MAINPID'",
+    "crashes later": f"ExecStartPost=+sh -c '{IF_LATER} {IN_4_S} kill -KILL $MAINPID'",
     "has a broken command": f"ExecStartPost=+sh -c '{IF_LATER} rm {ROOT}/current/bin/wesher'",
 }
 """Lines for the agent's unit that spoil the later release."""

@@ -59,6 +59,8 @@ def prepare_switch(release: str, *, is_trial: bool = False) -> Iterator[Callable
         return
     system = Path(release, "system")
     copies = {f"/{path.relative_to(system)}": str(path) for path in system.rglob("*") if path.is_file()}
+    if get_package_format():  # a trial needs no documents, and the package manager may be set to leave them out
+        copies = {path: source for path, source in copies.items() if not path.startswith("/usr/share/")}
     links = {**COMMANDS, CURRENT: os.path.basename(release)}
     wanted = {*copies, *links}
     wanted |= {str(parent) for path in wanted for parent in Path(path).parents}
