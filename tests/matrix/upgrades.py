@@ -24,7 +24,7 @@ esac
 _INTERRUPTIONS: Final = (
     ("start", "head -c 9000000 |", False),
     ("start", "", False),
-    ("keep", "timeout 3", True),
+    ("keep", "", True),
 )
 """The step after which the script is killed, what cuts that step short, and whether the node ends up upgraded."""
 
