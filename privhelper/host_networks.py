@@ -166,6 +166,8 @@ def surroundings(
     advertised = _select_within(lans, overlay)
     plausible = select_plausible_lans(advertised, overlay)
     local = [route.destination for route in host.routes if route.is_host_route and route.kind in rt.OF_THIS_HOST]
+    numbers = {instance_number(link.name) for link in host.links if link.index in other_instances}
+    held = [route.destination for route in host.routes if route.instance in numbers and route.is_host_route]
     return Surroundings(
         networks=tuple(sorted(_select_within(map(ip_network, configured), overlay))),
         taken=frozenset(address for address in taken if address in overlay),
@@ -173,6 +175,7 @@ def surroundings(
         lans=tuple(sorted(plausible)),
         doubtful=tuple(sorted(advertised.difference(plausible))),
         addresses=frozenset([*(one.local for one in host.addresses), *(net.network_address for net in local)]),
+        held=frozenset(net.network_address for net in held),
     )
 
 

@@ -60,6 +60,7 @@ class Surroundings:
     lans: tuple[Network, ...] = ()  # learned from DHCP or a router, not configured by the administrator
     doubtful: tuple[Network, ...] = ()  # the same, but too wide to be trusted (host_networks.py)
     addresses: frozenset[Address] = frozenset()  # this host's own, in any network
+    held: frozenset[Address] = frozenset()  # blocked by other running instances, whose names may point to them
 
 
 # --- peers -----------------------------------------------------------------------------------------------------------
@@ -161,7 +162,8 @@ def is_local_address(around: Surroundings, address: Address, *, is_blocked: bool
     advertise any LAN, so those don't count against an address that has had a tunnel, and so `is_blocked`."""
     if address in around.taken or address in around.needed or address in around.addresses:
         return True
-    return covers(around.networks, address) or (not is_blocked and covers(around.lans, address))
+    was_here_first = address in around.held or covers(around.lans, address)
+    return covers(around.networks, address) or (was_here_first and not is_blocked)
 
 
 def own_address(pinned: Pinned, attempt: int) -> Address:

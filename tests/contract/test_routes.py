@@ -590,6 +590,21 @@ def test_resolvers_inside_the_overlay_net_are_found(netlink: Netlink, index: int
     assert {"fd00::53/128"} == get_blocked_networks(surroundings(netlink, index, NET6, "fd00::53", "10.0.0.53"))
 
 
+@pytest.mark.guards("F-173")
+def test_an_address_that_another_running_instance_has_blocked_is_not_free(
+    netlink: Netlink, index: int, machine: Machine
+) -> None:
+    """Its name is held there. Routes without a link may be our own, from before the interface was renamed."""
+    address = ip_address("10.1.1.2")
+    machine.ip("link add wgother type bridge", f"link set wgother alias {ALIAS} up")
+    link = make_link(netlink, index, NET)
+    Routes(netlink, replace(link.pinned, interface="wgother")).block(address)
+    assert is_local_address(link.host.surroundings(), address, is_blocked=False)
+    assert not is_local_address(link.host.surroundings(), address, is_blocked=True)
+    machine.ip("link del wgother")
+    assert not is_local_address(link.host.surroundings(), address, is_blocked=False)
+
+
 def test_only_single_addresses_count_on_the_links_of_other_instances(
     netlink: Netlink, index: int, machine: Machine
 ) -> None:
