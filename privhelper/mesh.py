@@ -380,7 +380,7 @@ class Mesh:
         around = self.host.surroundings()
         # WireGuard may still be sending to a former relay's address, and those packets must not leave the host.
         relays = [ip for ip in self.blocked.keys() & self._endpoints.values() if not rules.covers(around.networks, ip)]
-        in_use = {self.address, *self.peers.by_address, *relays}
+        in_use = {self.routes.assigned, *self.peers.by_address, *relays}
         needless = [address for address in self.blocked.keys() - in_use if self._is_needless(address, around)]
         report = self.names.report
         try:

@@ -75,16 +75,16 @@ class Routes:
         self._routing = routing
         self._pinned = pinned
         self._link = link
-        self._address = address
+        self.assigned = address  # at first, the one that the previous helper has left
         self._keeps_link = keeps_link
         self._instance = u32(instance_number(pinned.interface))
 
     def assign(self, address: Address) -> None:
         """Give the link `address` as a /32 or /128, and remove the one that it had before."""
-        if address == self._address:
+        if address == self.assigned:
             return
         self._routing.change(rt.NEW_ADDRESS, self._encode_address(address), CREATE | REPLACE)
-        former, self._address = self._address, address
+        former, self.assigned = self.assigned, address
         if former is not None:  # last, because the kernel removes all routes of a link that loses its only IPv4 address
             self._delete(rt.DELETE_ADDRESS, self._encode_address(former))
 
@@ -108,8 +108,8 @@ class Routes:
             return
         for to in (*blocked, *self._pinned.accepted_subnets):
             self.remove_tunnel(to)
-        if self._address is not None:
-            self._delete(rt.DELETE_ADDRESS, self._encode_address(self._address))
+        if self.assigned is not None:
+            self._delete(rt.DELETE_ADDRESS, self._encode_address(self.assigned))
         self._delete(rt.NEW_LINK, self._encode_link() + attribute(rt.IFLA_ALIAS, b""))  # it is no longer wesher's
 
     def unblock_all(self, blocked: Iterable[Address], direct: Iterable[tuple[Network, int]]) -> None:
@@ -132,7 +132,7 @@ class Routes:
         if any(faults.values()):
             settings = attribute(rt.IFLA_ALIAS, ALIAS.encode()) + attribute(rt.IFLA_MTU, u32(self._pinned.mtu))
             self._routing.change(rt.NEW_LINK, self._encode_link(rt.IFF_UP) + settings)
-        faults["routing rule"] = self.place_rule() and self._address is not None  # or else this is the first start
+        faults["routing rule"] = self.place_rule() and self.assigned is not None  # or else this is the first start
         for subnet in self._pinned.accepted_subnets:
             self.block(subnet)
             self.add_tunnel(subnet)
@@ -163,8 +163,8 @@ class Routes:
         """Add what the kernel lacks: our address, the routes for `blocked` and for those of them that are `tunnelled`,
         and the direct routes."""
         repaired = set()
-        if self._address is not None and self._address not in found.addresses:
-            self._routing.change(rt.NEW_ADDRESS, self._encode_address(self._address), CREATE | REPLACE)
+        if self.assigned is not None and self.assigned not in found.addresses:
+            self._routing.change(rt.NEW_ADDRESS, self._encode_address(self.assigned), CREATE | REPLACE)
             repaired.add("address")
         for address in blocked:
             is_routed, is_blocked = address in found.routed, address in found.blocked

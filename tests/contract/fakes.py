@@ -190,7 +190,7 @@ class FakeLink:
     is_there: bool = True
     state: dict[str, bool] = field(default_factory=lambda: dict.fromkeys(("alias", "MTU", "link down"), True))
     """Whether the alias, the MTU and the state of the link are correct, by the labels of their repairs."""
-    _assigned: Address | None = None
+    assigned: Address | None = None
     _change_count: int = 0
 
     def lose(self) -> None:
@@ -202,9 +202,9 @@ class FakeLink:
     # --- Routes
 
     def assign(self, address: Address) -> None:
-        if address != self._assigned:
+        if address != self.assigned:
             self._step("assign", address)
-            self.address = self._assigned = address
+            self.address = self.assigned = address
 
     def block(self, address: Address) -> None:
         self.kernel.step("block", address)
@@ -225,7 +225,7 @@ class FakeLink:
     def delete_link(self, _blocked: Iterable[Address]) -> None:
         self.kernel.step("delete", None)
         self.lose()
-        self._assigned = None
+        self.assigned = None
 
     def unblock_all(self, blocked: Iterable[Address], _direct: Iterable[tuple[Network, int]]) -> None:
         for address in blocked:
@@ -242,9 +242,9 @@ class FakeLink:
 
     def repair(self, found: OwnRoutes, blocked: Collection[Address], tunnelled: Container[Address | None]) -> list[str]:
         repaired = set()
-        if self._assigned not in (None, self.address):
-            self._step("assign", self._assigned)
-            self.address = self._assigned
+        if self.assigned not in (None, self.address):
+            self._step("assign", self.assigned)
+            self.address = self.assigned
             repaired.add("address")
         for address in blocked:
             if address not in found.blocked:
@@ -397,7 +397,7 @@ class FakeMachine:
             device.reset(private_key)
             link.lose()
             link.is_there = True
-        device.keepalive, link.accepted, link._assigned = pinned.keepalive, pinned.accepted_subnets, link.address
+        device.keepalive, link.accepted, link.assigned = pinned.keepalive, pinned.accepted_subnets, link.address
         inherited = dict.fromkeys(device.peers) | {
             key: at for at, key in device.allowed.items() if isinstance(at, Address)
         }

@@ -151,6 +151,12 @@ def test_the_own_address_stays_blocked_without_the_link_and_after_a_reboot(end: 
     assert helper.rebooted().link.blocked == {OWN_ADDRESS}
 
 
+def test_an_inherited_own_address_stays_blocked_while_the_agent_keeps_silent() -> None:
+    helper = Helper().addressed().restarted()
+    helper.wait(10 * DAY_S)
+    assert helper.link.blocked == {OWN_ADDRESS}
+
+
 def test_a_former_own_address_stays_blocked_for_three_days() -> None:
     helper = Helper().addressed()
     helper.wait(10 * DAY_S)
