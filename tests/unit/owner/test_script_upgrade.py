@@ -15,7 +15,7 @@ RELEASE: Final = "2.0.0-7"
 SUFFIXES: Final = ("amd64.run", "arm64.deb")
 
 NODE: Final = """
-[ $2 != roster ] || printf '%s\\n' "node $host" "$others"
+[ $2 != roster ] || printf '%s\\n' "node $host" owners unsigned "$others"
 case $3 in
   plan) [ ! -e $host.kept ] || plan="current ${plan#* }" && echo "Welcome!" && echo "upgrade $plan" ;;
   start) cat >$host.received ;;
