@@ -5,8 +5,8 @@ A managed line ends with a banner that names the interface. The Go wesher writes
     <overlay address> TAB <name> TAB # ! managed automatically by wesher interface <iface> LF
 
 The first byte of a line serves as its switch: overwriting it with `#` disables the line. A single byte can't be half
-written, and needs neither a lock nor disk space. New lines are appended as comments and then enabled, and disabled
-lines are cut out afterwards.
+written, and needs neither a lock nor disk space. New lines are written as comments and then enabled. Cutting out a
+disabled line moves the later ones, so in all but the smallest files, it stays as a gap for a new line to fill.
 
 The file is edited in place, because a rename fails on a bind mount, and would need write access to the directory, which
 would let the helper's user replace any file there. All other lines are the operator's, and we never touch them while
@@ -19,7 +19,7 @@ import os
 import re
 import struct
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
 from functools import lru_cache
 from typing import Final
@@ -34,6 +34,10 @@ _OPERATORS_LINE: Final = re.compile(rb"(?m)^(?!.*(?:%s[^\0- ]+|%s)[^\S\n]*$)(?:.
 
 MAX_FILE: Final = 8 * 1024 * 1024
 """In bytes. Resolvers read the whole file for every lookup, so real hosts files are much smaller."""
+
+ONE_READ_BYTES: Final = 1024
+"""musl reads this much at a time, and glibc four times as much. If a line moved between two reads, a resolver could
+miss it, or join its name to another line's address."""
 
 LOCK_TIMEOUT_S: Final = 1.0
 """Any local user can lock a readable file, and must not be able to stall the helper that way."""
@@ -69,7 +73,7 @@ class HostsFile:
         self._line_end = banner + b"\n"
         our_line = rb".*%s[^\S\n]*$\n?" % re.escape(banner)
         self._enabled_line = re.compile(rb"(?m)^(?!#)" + our_line)
-        self._disabled_line = re.compile(rb"(?m)^(?=#)" + our_line)
+        self._gap = re.compile(rb"(?m)(?:^(?=#)%s)+" % our_line)  # one or more disabled lines
         self._host_names = {host_name.lower(), host_name.lower().partition(".")[0]} - {""}
 
     def read_taken_names(self) -> frozenset[str]:
@@ -100,8 +104,8 @@ class HostsFile:
             if not is_locked and not at_exit:
                 raise OSError(errno.EAGAIN, os.strerror(errno.EAGAIN))
             self._cut_out_disabled(at_exit=at_exit)
-            if missing:
-                self._append(b"".join(sorted(missing)), sync=False)
+            if rest := self._fill_gaps(missing):
+                self._append(b"".join(rest), sync=False)
         finally:
             self._set_lock(fcntl.F_UNLCK)
             if at_exit:
@@ -140,15 +144,16 @@ class HostsFile:
         return f"{address}\t{name}\t".encode("ascii") + self._line_end
 
     def _cut_out_disabled(self, *, at_exit: bool) -> None:
-        """Remove our disabled lines, without any other line being missing or torn at any moment. Until `at_exit`, those
-        before the operator's last line have to stay."""
+        """Remove our disabled lines, without any other line being missing or torn at any moment. Until `at_exit`, none
+        of the operator's lines may move, and ours only if a resolver reads the whole file at once."""
         old = self._read()
-        fixed = 0 if at_exit else max((line.end() for line in _OPERATORS_LINE.finditer(old)), default=0)
-        first = self._disabled_line.search(old, fixed)
-        if first is None or os.fstat(self._fd).st_size != len(old):  # `echo >>` takes no lock
+        gaps = list(self._gap.finditer(old)) if at_exit else self._list_gaps(old)
+        if gaps and not at_exit and 2 * len(old) - gaps[0].start() > ONE_READ_BYTES:  # that includes the copy below
+            gaps = [gap for gap in gaps if gap.end() == len(old)]
+        if not gaps or os.fstat(self._fd).st_size != len(old):  # `echo >>` takes no lock
             return
-        start, end = first.start(), len(old)
-        moving = self._disabled_line.sub(b"", old[start:])
+        start, end = gaps[0].start(), len(old)
+        moving = self._gap.sub(b"", old[start:])
         if moving:
             # First, a copy of the moving lines goes to the end of the file, behind a banner.
             copy = self._line_end + moving
@@ -159,6 +164,26 @@ class HostsFile:
         appended_meanwhile = os.pread(self._fd, MAX_FILE, end)
         self._write_lines(appended_meanwhile, start + len(moving), sync=False)
         os.ftruncate(self._fd, start + len(moving) + len(appended_meanwhile))
+
+    def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
+        """Write `lines` over disabled ones, and return those that don't fit. The rest of a gap stays a line of ours."""
+        waiting = sorted(lines)
+        for gap in self._list_gaps(self._read()) if waiting else ():
+            room, fitting = len(gap.group()), []
+            for line in waiting if gap.group().endswith(self._line_end) else ():
+                if len(line) == room or len(line) + len(self._line_end) <= room:
+                    fitting.append(line)
+                    room -= len(line)
+            if fitting:
+                self._pwrite(b"#" * (len(gap.group()) - len(self._line_end)), gap.start())  # now it is a single line
+                self._write_lines(b"".join(fitting), gap.start(), sync=False)
+                waiting = sorted({*waiting} - {*fitting})
+        return waiting
+
+    def _list_gaps(self, content: bytes) -> list[re.Match[bytes]]:
+        """Return the gaps after the operator's last line."""
+        fixed = max((line.end() for line in _OPERATORS_LINE.finditer(content)), default=0)
+        return list(self._gap.finditer(content, fixed))
 
     def _append(self, lines: bytes, *, sync: bool) -> int:
         """Append all of `lines`, or none if the disk is full. Return the offset of their end."""

@@ -438,6 +438,27 @@ def test_only_lines_from_the_first_changed_one_are_written() -> None:
         assert {True} == {offset >= kept for verb, offset, _ in disk.steps if verb != "sync"}
 
 
+@pytest.mark.guards("F-174")
+@given(st.lists(st.sets(st.integers(1, 40), max_size=20), min_size=1, max_size=8))
+def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[set[int]]) -> None:
+    """A reader would miss it, or join half of it to another. The gaps are used again, so they don't pile up."""
+
+    def find_offsets(content: bytes) -> dict[bytes, int]:
+        return {text: content.index(b"\n" + text) for text in split(content)[1:] if not text.startswith(b"#")}
+
+    with hosts_file(b"#" * hosts.ONE_READ_BYTES + b"\n") as (path, file):
+        for numbers in changes * 5:
+            wanted = [("n" * number, f"10.0.0.{number}") for number in numbers]
+            before = find_offsets(path.read_bytes())
+            file.write(dict(entry(*one) for one in wanted))
+            after = find_offsets(path.read_bytes())
+            assert after.keys() == {line(*one) for one in wanted}
+            assert all(after[text] == before[text] for text in before.keys() & after.keys())
+            assert path.stat().st_size < hosts.ONE_READ_BYTES + 21 * 3 * len(line("n" * 40))
+        clear(file)
+        assert path.stat().st_size == hosts.ONE_READ_BYTES + 1
+
+
 def test_an_empty_line_that_the_operator_adds_is_kept() -> None:
     """Before that, the file had no line of the operator."""
     with hosts_file(b"") as (path, file):
@@ -807,9 +828,10 @@ def test_a_write_can_be_killed_after_any_byte(content: bytes, first: list[Line],
 
 
 @settings(max_examples=25, deadline=None)
-@given(files(), line_sets)
-def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, lines: list[Line]) -> None:
+@given(files(), line_sets, st.booleans())
+def test_a_reader_finds_valid_lines_after_any_byte_of_a_write(content: bytes, lines: list[Line], is_long: bool) -> None:
     """Readers do not lock the file."""
+    content = b"#" * hosts.ONE_READ_BYTES * is_long + b"\n" + content
     with hosts_file(content) as (path, file), Disk() as disk:
         file.write(dict(lines))
         check_states(content, path.read_bytes(), disk.steps)
