@@ -118,9 +118,10 @@ class Mesh:
         self._block(address)
         self.names.vacate(address)
         self.save()  # the address outlives a crash, so the next helper must not bring the name back
+        former = self.routes.assigned
         self.routes.assign(address)
-        former, self.address = self.address, address
-        if former is not None and former != address:
+        self.address = address
+        if former is not None and former != address and former in self.pinned.overlay_net:
             self._block(former)  # its three days begin now
             self._drop_refused()
         return address
@@ -330,11 +331,12 @@ class Mesh:
     def _forget(self, key: bytes) -> Address | None:
         """Take the peer with `key` off our books, and return its address."""
         peer = self.peers.by_key.get(key)
-        if peer is None:
-            return self.unconfirmed.pop(key, None)
-        self.peers.remove(peer)
-        self.blocked[peer.overlay_addr] = self.clock()
-        return peer.overlay_addr
+        if peer is not None:
+            self.peers.remove(peer)
+        address = self.unconfirmed.pop(key, None) if peer is None else peer.overlay_addr
+        if address is not None and address in self.blocked:
+            self.blocked[address] = self.clock()
+        return address
 
     def remove_tunnel(self, address: Address | None) -> None:
         """Take the access rights and the tunnel route from `address`, unless a peer has it. The route goes last, so

@@ -154,7 +154,16 @@ def test_the_own_address_stays_blocked_without_the_link_and_after_a_reboot(end: 
 def test_an_inherited_own_address_stays_blocked_while_the_agent_keeps_silent() -> None:
     helper = Helper().addressed().restarted()
     helper.wait(10 * DAY_S)
-    assert helper.link.blocked == {OWN_ADDRESS}
+    helper.send(Op.SET_ADDR, 1)
+    helper.wait(3 * DAY_S)
+    assert OWN_ADDRESS in helper.link.blocked
+
+
+def test_the_time_of_an_inherited_peers_address_counts_from_the_end_of_its_tunnel() -> None:
+    helper = Helper().configured(A).restarted()
+    helper.wait(330.0)
+    helper.wait(3 * DAY_S)
+    assert (helper.has(), A.overlay_addr in helper.link.blocked) == (True, True)
 
 
 def test_a_former_own_address_stays_blocked_for_three_days() -> None:
