@@ -166,18 +166,19 @@ class HostsFile:
         os.ftruncate(self._fd, start + len(moving) + len(appended_meanwhile))
 
     def _fill_gaps(self, lines: Set[bytes]) -> list[bytes]:
-        """Write `lines` over disabled ones, and return those that don't fit. The rest of a gap stays a line of ours."""
+        """Write `lines` over disabled ones, and return those that don't fit."""
         waiting = sorted(lines)
         for gap in self._list_gaps(self._read()) if waiting else ():
-            room, fitting = len(gap.group()), []
-            for line in waiting if gap.group().endswith(self._line_end) else ():
-                if len(line) == room or len(line) + len(self._line_end) <= room:
-                    fitting.append(line)
-                    room -= len(line)
-            if fitting:
-                self._pwrite(b"#" * (len(gap.group()) - len(self._line_end)), gap.start())  # now it is a single line
-                self._write_lines(b"".join(fitting), gap.start(), sync=False)
-                waiting = sorted({*waiting} - {*fitting})
+            at, last_banner = gap.start(), gap.end() - len(self._line_end)
+            for line in waiting.copy() if gap.group().endswith(self._line_end) else ():
+                end = at + len(line)
+                if end == gap.end() or end <= last_banner:
+                    # Everything up to the next banner becomes one disabled line, and what is left of that stays one.
+                    # Merging the whole gap would stop Go's resolver, which reads nothing after a line of 64 KiB.
+                    self._pwrite(b"#" * (gap.string.index(self._line_end, min(end, last_banner)) - at), at)
+                    self._write_lines(line, at, sync=False)
+                    waiting.remove(line)
+                    at = end
         return waiting
 
     def _list_gaps(self, content: bytes) -> list[re.Match[bytes]]:

@@ -454,6 +454,7 @@ def test_no_line_moves_in_a_file_that_a_resolver_reads_in_pieces(changes: list[s
             after = find_offsets(path.read_bytes())
             assert after.keys() == {line(*one) for one in wanted}
             assert all(after[text] == before[text] for text in before.keys() & after.keys())
+            assert max(map(len, split(path.read_bytes())[1:]), default=0) < 200  # Go gives up at a line of 64 KiB
             assert path.stat().st_size < hosts.ONE_READ_BYTES + 21 * 3 * len(line("n" * 40))
         clear(file)
         assert path.stat().st_size == hosts.ONE_READ_BYTES + 1
