@@ -362,6 +362,8 @@ class Mesh:
             else:
                 self.names.release(address)
         self.names.expire(idle_s, self.revoked.keys)
+        for address in self.peers.by_address.keys() - self.names.entries.keys():
+            self.names.claim_if_free(self.peers.by_address[address])
         return idle_s.keys()
 
     def _close_hosts_file(self, *, keeps_names: bool) -> None:

@@ -94,21 +94,24 @@ class Names:
                 self.hosts.disable(address, except_for=rules.add_suffix(self._pinned, except_for))
 
     def claim(self, peer: Peer) -> None:
-        """Give an accepted peer its name. Only a name that is new can be deferred, or that would release a held one."""
+        """Give an accepted peer its name, unless that would release one that the agent must not be able to."""
         holder = self._address_of.get(rules.add_suffix(self._pinned, peer.name).lower())
         former = None if holder is None else self.entries[holder]
         if peer.is_name_deferred and (former is None or former.name != peer.name):
             return
-        keys: Collection[bytes] = list_revocable_keys(peer.public_key, peer.certificate)
-        if not rules.needs_certificate(self._pinned, peer.name):
-            admission, keys = Admission.UNSIGNED, [peer.public_key]  # nothing has checked what it says about a token
+        if holder is not None and self.is_reserved(holder, peer):  # another spelling of the same line
+            return
+        keys = list_revocable_keys(peer.public_key, peer.certificate)
+        if not rules.needs_certificate(self._pinned, peer.name):  # nothing has checked what it says about a token
+            self._add(peer.overlay_addr, peer.name, Admission.UNSIGNED, peer.public_key)
         elif rules.is_approved(self._pinned, peer):
-            admission = Admission.APPROVED
-        elif former is not None and former.admission is Admission.APPROVED:  # the agent may replay an old certificate
-            admission, keys = Admission.APPROVED, former.keys if former.keys[0] == peer.public_key else keys
-        else:
-            admission = Admission.TOKEN
-        self._add(peer.overlay_addr, peer.name, admission, *keys)
+            self._add(peer.overlay_addr, peer.name, Admission.APPROVED, *keys)
+        elif former is None or former.admission is not Admission.APPROVED:  # the certificate may be an old one
+            self._add(peer.overlay_addr, peer.name, Admission.TOKEN, *keys)
+
+    def claim_if_free(self, peer: Peer) -> None:
+        if rules.add_suffix(self._pinned, peer.name).lower() not in self._address_of:
+            self.claim(peer)
 
     def release(self, *addresses: Address) -> None:
         for address in self.entries.keys() & addresses:

@@ -388,7 +388,21 @@ def test_replaying_a_token_certificate_does_not_shorten_the_hold_of_an_approved_
     helper = holding(OWNED, signed(A))
     helper.configured(former).drop(former)
     helper.wait(3 * DAY_S)
-    assert helper.rebooted().lines == lines_of(former)
+    assert helper.rebooted().lines == lines_of(A)
+
+
+def test_a_token_gets_no_name_outside_its_prefix_by_way_of_the_suffix() -> None:
+    helper = Helper(replace(OWNED, hosts_suffix="lab")).configured(
+        signed(A), by_token(peer("node-a.lab", 7), "node-a.")
+    )
+    assert helper.lines == {(A.overlay_addr, "node-a.lab")}
+
+
+def test_a_tokens_node_gets_its_name_once_the_approved_one_is_revoked() -> None:
+    successor = by_token(moved(replace(A, public_key=B.public_key)))
+    helper = holding(OWNED, signed(A)).configured(successor)
+    helper.revoke(A.public_key)
+    assert helper.lines == lines_of(successor)
 
 
 def test_revoking_its_former_token_does_not_release_the_name_of_an_approved_node() -> None:
