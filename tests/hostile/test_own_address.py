@@ -13,6 +13,7 @@ from privhelper.addressing import Address
 from privhelper.protocol import VERSION, Op
 from tests.hostile.helper_machine import RECORDS, HelperMachine
 from tests.hostile.operator_settings import GATEWAY, GATEWAY6, OVERLAY, OVERLAY6
+from tests.lab import until
 from wesher.agent.tunnels.helper_client import encode_request
 
 pytestmark = [pytest.mark.root, pytest.mark.guards("F-164")]
@@ -41,6 +42,8 @@ def machine(routed_machine: HelperMachine) -> Iterator[HelperMachine]:
 
 def trace(machine: HelperMachine, address: Address) -> str:
     """Return where a local program's packet for `address` goes: "here", "router" or "nowhere"."""
+    if f" {address}/" in machine.node.run("ip", "-6", "address").stdout:  # the kernel adds its route asynchronously
+        until(lambda: machine.node.run("ip", "-6", "route", "show", "table", "local", str(address)).stdout, 5, "local")
     route = machine.node.run("ip", "route", "get", str(address), check=False).stdout.split()
     return "here" if "local" in route else "router" if "via" in route else "nowhere"
 
