@@ -65,8 +65,8 @@ class Names:
 
     def is_reserved(self, address: Address, peer: Peer | None = None) -> bool:
         """Return whether `address` belongs to a name with a certificate, which `peer`, or else this node, may not
-        replace. An approved peer may replace any name, and a token's node only those that its token covers. Otherwise
-        the agent could release the name, and hand its traffic to an accomplice."""
+        replace. An approved peer may replace any name, and a token's node only those that its token could have
+        admitted. Otherwise the agent could release the name, and hand its traffic to an accomplice."""
         entry = self.entries.get(address)
         if entry is None or entry.admission is Admission.UNSIGNED:
             return False
@@ -75,6 +75,8 @@ class Names:
         if peer is None or not rules.needs_certificate(self._pinned, peer.name):
             return True
         prefix = peer.name[: get_prefix_length(peer)]  # empty for an approved peer
+        if prefix and entry.admission is Admission.APPROVED:
+            return entry.name != peer.name
         return not entry.name.lower().startswith(prefix.lower())
 
     def can_vacate(self, address: Address, *, except_for: str = "") -> bool:
@@ -118,19 +120,20 @@ class Names:
             del self._address_of[self.entries.pop(address).hosts_name.lower()]
 
     def expire(self, idle_s: Mapping[Address, float], revoked: Collection[bytes]) -> None:
-        """Release the held names whose time has come. `idle_s` says how long each has been without a tunnel."""
+        """Release the revoked names, and the held ones whose time has come. `idle_s` says how long each of those
+        has been without a tunnel."""
+        if revoked:
+            self.release(*(ip for ip, entry in self.entries.items() if any(key in revoked for key in entry.keys)))
 
         def may_stay(address: Address) -> bool:
             entry = self.entries[address]
-            is_revoked = any(key in revoked for key in entry.keys)
-            is_valid = entry.verdict is HostsVerdict.ACCEPTED
-            return is_valid and not is_revoked and idle_s[address] <= HELD_FOR_S[entry.admission]
+            return entry.verdict is HostsVerdict.ACCEPTED and idle_s[address] <= HELD_FOR_S[entry.admission]
 
         def rank(address: Address) -> tuple[int, float]:
             return list(Admission).index(self.entries[address].admission), idle_s[address]
 
-        staying = sorted(filter(may_stay, idle_s), key=rank)[: self._pinned.max_peers]
-        self.release(*idle_s.keys() - staying)
+        staying = sorted((ip for ip in idle_s if ip in self.entries and may_stay(ip)), key=rank)
+        self.release(*idle_s.keys() - staying[: self._pinned.max_peers])
 
     def write(self, *, held: Collection[Address], at_exit: bool = False) -> None:
         """Make the acceptable names our only lines. A name that the operator uses gets its line back once they stop.

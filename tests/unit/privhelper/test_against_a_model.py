@@ -245,7 +245,10 @@ class Promises(RuleBasedStateMachine):
 
     def _is_reserved(self, claim: Claim) -> bool:
         holder = self.helper.mesh.names.entries.get(claim.peer.overlay_addr)
-        return claim.has_token and holder is not None and not holder.name.lower().startswith("web-")
+        if holder is None or not claim.has_token:
+            return False
+        is_approved = holder.admission == "approved"
+        return holder.name != claim.peer.name if is_approved else not holder.name.lower().startswith("web-")
 
     def _has_room(self, peer: Peer) -> bool:
         def is_replaced(other: Peer) -> bool:

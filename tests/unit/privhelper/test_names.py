@@ -398,10 +398,18 @@ def test_a_token_gets_no_name_outside_its_prefix_by_way_of_the_suffix() -> None:
     assert helper.lines == {(A.overlay_addr, "node-a.lab")}
 
 
-def test_a_tokens_node_gets_its_name_once_the_approved_one_is_revoked() -> None:
-    successor = by_token(moved(replace(A, public_key=B.public_key)))
+def test_a_token_that_covers_an_approved_name_does_not_get_its_address_for_another() -> None:
+    instance = by_token(B)
+    helper = holding(OWNED, signed(replace(A, overlay_addr=B.overlay_addr)))
+    assert helper.set(instance) is PeerVerdict.ADDRESS_RESERVED
+
+
+@pytest.mark.parametrize("attempt", [0, 1])
+def test_a_tokens_node_gets_its_name_once_the_approved_one_is_revoked(attempt: int) -> None:
+    successor = by_token(moved(replace(A, public_key=B.public_key), attempt))
     helper = holding(OWNED, signed(A)).configured(successor)
     helper.revoke(A.public_key)
+    helper.drop(successor)
     assert helper.lines == lines_of(successor)
 
 
