@@ -163,15 +163,22 @@ def _await_identity(world: World, computer: Computer, name: str, lost_key: str) 
     revoked = base64.b64decode(lost_key).hex()
     for other in _list_others(world, computer):
         until(partial(pings, other.machine, name), HEAL_S, f"{other.name} reaches {name}")
-        has_revocation = partial(other.machine.run, "grep", revoked, "/var/lib/wesher-priv/wgoverlay.revoked")
-        until(lambda run=has_revocation: run().status == 0, HEAL_S, f"{other.name} has the revocation")
+        until(partial(_has_revocation, other, revoked), HEAL_S, f"{other.name} has the revocation")
 
 
 def _await_name(world: World, computer: Computer, name: str, lost_name: str) -> None:
     until(lambda: not _has_file(computer, _RECORD), _TRIAL_S, "the change is over")
     for other in _list_others(world, computer):
         until(partial(pings, other.machine, name), HEAL_S, f"{other.name} reaches {name}")
-        until(lambda one=other: lost_name not in _list_states(one), HEAL_S, f"{other.name} forgets {lost_name}")
+        until(partial(_has_forgotten, other, lost_name), HEAL_S, f"{other.name} forgets {lost_name}")
+
+
+def _has_revocation(computer: Computer, hex_key: str) -> bool:
+    return computer.machine.run("grep", hex_key, "/var/lib/wesher-priv/wgoverlay.revoked").status == 0
+
+
+def _has_forgotten(computer: Computer, name: str) -> bool:
+    return name not in _list_states(computer)
 
 
 def _list_others(world: World, computer: Computer) -> list[Computer]:
