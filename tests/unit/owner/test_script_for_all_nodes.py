@@ -95,6 +95,11 @@ def test_an_error_or_a_rollback_on_the_first_node_leaves_the_others_alone(comput
     assert (computer.run("apply", "mesh.toml").status, computer.pop("changed")) == (1, [])
 
 
+def test_apply_cannot_be_forced(computer: Computer) -> None:
+    """Without the rollback, one wrong rule would lock the owner out of every node."""
+    assert (computer.run("apply", "--force", "mesh.toml").status, computer.pop("changed")) == (1, [])
+
+
 def test_apply_changes_the_nodes_that_it_can_and_names_the_others(computer: Computer) -> None:
     computer.write("db1.offline")
     computer.write("web1.quirk", "[ $1 != set ] || { echo WESHER_MTU=1380 >&2; exit 5; }")
