@@ -24,9 +24,11 @@ LOOK = """
   sed -E 's/ state [A-Z]+//; s/NO-CARRIER,//; s/ (valid_lft|preferred_lft|expires) [0-9]+sec//g'
 cat /etc/hosts
 find /run /var/lib /tmp /dev/shm -printf '%p %U:%G %m\\n' | sort
-find /run /var/lib /tmp /dev/shm -type f ! -path '/run/wesher-priv/settings/*' -printf '%p %s %T+\\n' | sort
-find /run /var/lib /tmp /dev/shm -type f -exec md5sum {} + | sort
+find /run /var/lib /tmp /dev/shm -type f ! -name '*.public' ! -path '/run/wesher-priv/settings/*' \\
+  -printf '%p %s %T+\\n' | sort
+find /run /var/lib /tmp /dev/shm -type f ! -name '*.public' -exec md5sum {} + | sort
 """
+"""The agent rewrites its .public file whenever someone opens it, so that is left closed."""
 
 
 def everything(node: Node) -> str:
