@@ -179,11 +179,12 @@ def test_leave_as_root_ends_only_the_helper_of_the_interface(make_lab: Callable[
     decoys = {what: first.start_program(*command, "sh", "-c", wait) for what, command in DECOYS.items()}
     for what, decoy in decoys.items():
         until(lambda d=decoy: has_helper(d), 10, what)
+    until(lambda: "inet " in first.run("ip", "address", "show", "wgother").stdout, 20, "the other has its address")
 
     first.wesher("leave")
 
     assert has_nothing_left(first)
-    assert closed_addresses(first) == 0
+    assert closed_addresses(first) == 1  # the other instance's own
     assert [] == [what for what, decoy in decoys.items() if not has_helper(decoy)]
     assert other.alive()
     until(lambda: not states(second), 2, "the other node has forgotten it")

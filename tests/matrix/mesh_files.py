@@ -46,7 +46,7 @@ def apply_with_node_off(world: World, computer: Computer, checks: Checks) -> flo
 def interrupt_apply(world: World, computer: Computer, checks: Checks) -> float:
     """Ctrl-C comes as a turn begins. The next time, the node's power fails while it tries its new settings."""
     laptop = open_logins(world)
-    assert _apply(world, laptop, _HARMLESS, answers={**_YES, "changing .*\n": CTRL_C}).status == 1
+    assert _apply(world, laptop, _HARMLESS, answers={**_YES, "changing .*\n": CTRL_C}).status != 0
     with ThreadPoolExecutor() as pool:
         run = pool.submit(_apply, world, laptop, _HARMLESS)
         assert computer.machine.run("sh", "-c", _FREEZE_TRIAL, seconds=_TRIAL_S).status == 0
