@@ -299,7 +299,8 @@ class Machine:
         return frozenset(map(bytes.fromhex, self.system.revocations.decode().split()[::2]))
 
     def copy_disk_from(self, original: Machine) -> None:
-        """Get the node key and the state file of another machine, as the clone of a virtual machine does."""
+        """Get the node key, the token's range and the state file of another machine, as its clone would."""
+        self.address_range = original.address_range
         self._first_at, self._node_keys, self.disk.content = (
             original._first_at,
             original._node_keys,
