@@ -51,10 +51,17 @@ def make_banner(interface: str) -> bytes:
 
 
 @lru_cache(maxsize=1)
+def _scan_operators_lines(content: bytes) -> tuple[list[bytes], int]:
+    """Return the operator's lines, and where the last one ends. This is the slowest part of a write."""
+    found = list(_OPERATORS_LINE.finditer(content))
+    return [line.group() for line in found], found[-1].end() if found else 0
+
+
+@lru_cache(maxsize=1)
 def parse_names(content: bytes) -> frozenset[str]:
     """Return the names in the operator's lines of a hosts file, in lower case."""
     names: set[str] = set()
-    for line in _OPERATORS_LINE.findall(content):
+    for line in _scan_operators_lines(content)[0]:
         entry, _, _ = line.partition(b"#")
         fields = entry.replace(b"\0", b" ").split()  # C programs stop at a NUL and others don't, so count both sides
         names.update(field.decode("ascii", "replace").lower() for field in fields[1:])
@@ -183,8 +190,7 @@ class HostsFile:
 
     def _list_gaps(self, content: bytes) -> list[re.Match[bytes]]:
         """Return the gaps after the operator's last line."""
-        fixed = max((line.end() for line in _OPERATORS_LINE.finditer(content)), default=0)
-        return list(self._gap.finditer(content, fixed))
+        return list(self._gap.finditer(content, _scan_operators_lines(content)[1]))
 
     def _append(self, lines: bytes, *, sync: bool) -> int:
         """Append all of `lines`, or none if the disk is full. Return the offset of their end."""
