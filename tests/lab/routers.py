@@ -6,6 +6,7 @@ All have the same private addresses inside.
     office = Router(lab, [desk], Kind.RANDOM)    # or any other `Kind`
     home.move()                                  # the provider gives the router another address
     home.block_tunnels()                         # WireGuard's packets are lost, but not gossip
+    home.allow_only_tcp(443)                     # a hotel: no UDP, and no other TCP port
     connect_ipv6(home, office)                   # they also route IPv6, and let in only answers
 """
 
@@ -76,6 +77,18 @@ table ip block {
     chain pass { type filter hook forward priority filter - 1; udp dport 51820 drop; }
 }
 """
+ONLY_TCP: Final = """
+table inet only_tcp
+delete table inet only_tcp
+table inet only_tcp {{
+    chain pass {{
+        type filter hook forward priority filter - 1
+        iifname inside tcp dport {port} accept
+        oifname inside tcp sport {port} accept
+        meta l4proto {{ tcp, udp }} drop
+    }}
+}}
+"""
 
 
 class Router(Gateway):
@@ -133,6 +146,14 @@ class Router(Gateway):
     def unblock_tunnels(self) -> None:
         """Let WireGuard's packets pass again."""
         self.router.nft("delete table ip block")
+
+    def allow_only_tcp(self, port: int) -> None:
+        """Drop all UDP, and all TCP except to `port`, in both IP versions. This includes established flows."""
+        self.router.nft(ONLY_TCP.format(port=port))
+
+    def allow_all(self) -> None:
+        """Undo `allow_only_tcp`."""
+        self.router.nft("delete table inet only_tcp")
 
 
 def connect_ipv6(*routers: Router) -> None:
