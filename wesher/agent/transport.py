@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.protocol import Peer
+from wesher.agent.dialler import Dialler
 from wesher.agent.relay.forwarding import PacketRelay
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
@@ -83,6 +84,7 @@ class GossipTransport:
         self._tcp = tcp
         self._on_event = on_event
         self._loop = asyncio.get_running_loop()
+        self.dialler = Dialler(node.identity.port)
         self._server: asyncio.Server | None = None
         self._streams: dict[int, asyncio.Transport] = {}
         self._closing: list[asyncio.Transport] = []
@@ -369,7 +371,7 @@ class GossipTransport:
 
     async def _dial(self, stream: int, to: Endpoint) -> None:
         try:
-            await self._loop.create_connection(lambda: _Stream(self, stream, accepted=False), str(to.ip), to.port)
+            await self.dialler.connect(lambda: _Stream(self, stream, accepted=False), to)
         except ConnectionRefusedError:
             self.on_stream_input(StreamEnded(stream, CONNECTION_REFUSED))
         except OSError as error:

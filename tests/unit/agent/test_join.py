@@ -77,13 +77,19 @@ def list_dialled(*contacts: Contact, attempts: int = 1) -> list[Endpoint]:
     return asyncio.run(run())
 
 
-def test_a_contact_without_a_port_is_dialled_on_the_cluster_port():
+def test_a_contact_is_dialled_on_the_cluster_port_and_on_any_port_that_it_names():
     """Port 0 means that the user gave no port."""
     without_port, with_port = Contact("192.0.2.1", 0), Contact("192.0.2.2", 7000)
     assert list_dialled(without_port, with_port) == [
         Endpoint(IPv4Address("192.0.2.1"), 7946),
         Endpoint(IPv4Address("192.0.2.2"), 7000),
+        Endpoint(IPv4Address("192.0.2.2"), 7946),
     ]
+
+
+def test_a_node_does_not_dial_its_own_second_port():
+    """All nodes may share one list of contacts."""
+    assert list_dialled(Contact(str(endpoint(1).ip), 443), Contact(str(endpoint(2).ip), 0)) == [endpoint(2)]
 
 
 @pytest.mark.guards("C-73")
@@ -299,7 +305,8 @@ def test_each_attempt_tries_a_random_sample_of_very_many_contacts(caplog):
     assert "and 59 more" in caplog.text
 
 
-def test_a_contact_that_is_no_member_is_still_tried_after_the_join():
+@pytest.mark.parametrize("port", [0, 443])
+def test_a_contact_that_is_no_member_is_still_tried_after_the_join(port):
     """It may be on the other side of a network partition. Contacts that are members are not tried."""
 
     async def run() -> list[Endpoint]:
@@ -307,7 +314,7 @@ def test_a_contact_that_is_no_member_is_still_tried_after_the_join():
         alive = Alive(1, "other", endpoint(2).ip.packed, endpoint(2).port, b"")
         node.receive_datagram(encrypt_packet([encode(alive)], node.keyring, bytes(12)), endpoint(2), START)
         dialler = Dialler()
-        named = [Contact(str(at.ip), at.port) for at in (endpoint(2), endpoint(3))]
+        named = [Contact(str(endpoint(2).ip), port), Contact(str(endpoint(3).ip), 0)]
         with pytest.raises(StopAsyncIteration):
             await ClusterJoin(node, dialler, lambda: named, is_own, Random(0), LimitedBackoff(4)).keep_retrying()
         return dialler.dialled

@@ -12,6 +12,7 @@ from tests.lab import bound
 from wesher.agent import transport as gossip
 from wesher.launcher.sockets import bind
 from wesher.swim.io import Action, CloseStream, SendStream, StreamAccepted, StreamInput
+from wesher.swim.member import Identity
 
 SIZE = 16_000_000
 
@@ -20,6 +21,7 @@ class GenerousNode:
     """A node that answers each connection with more data than any buffer can store."""
 
     def __init__(self) -> None:
+        self.identity = Identity("generous", bytes(4), 7946)
         self.counters: Counter[str] = Counter()
         self._actions: list[Action] = []
 

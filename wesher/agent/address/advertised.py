@@ -17,6 +17,7 @@ from typing import Final
 from privhelper.addressing import Address
 from wesher.agent.address.choice import Host, choose_address
 from wesher.agent.config import AgentConfig
+from wesher.agent.dialler import Dialler
 from wesher.agent.discovery.join import resolve
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -73,14 +74,17 @@ def find_fixed_address(config: AgentConfig, interfaces: InterfaceReader, saved: 
     return None if is_replaced else (last.addr, "the other nodes know this address")
 
 
-async def resolve_contacts(config: AgentConfig) -> list[Endpoint]:
-    """Return the addresses in --join that resolve in time, with port 0."""
+async def resolve_contacts(config: AgentConfig, dialler: Dialler | None = None) -> list[Endpoint]:
+    """Return the addresses in --join that resolve in time, with port 0, and tell `dialler` about them."""
     found: list[Endpoint] = []
     with suppress(TimeoutError):
         async with asyncio.timeout(RESOLVE_TIMEOUT_S):
             for contact in config.join:
                 with suppress(OSError, UnicodeError):
-                    found += await resolve(contact.host, 0, config.interface)
+                    endpoints = await resolve(contact.host, 0, config.interface)
+                    found += endpoints
+                    if dialler is not None:
+                        dialler.on_contact_resolved(contact, endpoints)
     return found
 
 

@@ -35,6 +35,7 @@ from privhelper.addressing import Address
 from wesher.agent.address.advertised import resolve_contacts
 from wesher.agent.address.choice import is_same_link
 from wesher.agent.config import AgentConfig
+from wesher.agent.dialler import HEAD_START_S
 from wesher.agent.discovery.join import list_endpoints
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
@@ -118,7 +119,7 @@ class OuterAddress:
         is_newly_approved = self._has_asked_unsigned and bool(self._local_node.ownership.chain)
         if not self._is_automatic or (is_settled and not is_newly_approved):
             return
-        found = [contact.ip for contact in await resolve_contacts(self._config)]
+        found = await self._resolve_contacts()
         known = [(ip_address(node.gossip_addr), node) for node in self._known_nodes.nodes]
         known.sort(key=lambda one: one[1].last_state is not LastState.ALIVE)
         found += [at for ip, node in known if not is_hidden(ip, node.meta) for at in (ip, node.proven_ip) if at]
@@ -203,7 +204,7 @@ class OuterAddress:
         found = [ip for member in self._node.get_live_others() for ip in self._list_askable_addresses(member)]
         self._asked.intersection_update(found)
         self._rng.shuffle(found)
-        contacts = self._drop_revoked([contact.ip for contact in await resolve_contacts(self._config)])
+        contacts = self._drop_revoked(await self._resolve_contacts())
         found[:0] = [ip for ip in contacts if not (is_private(ip) or is_of_this_host(ip)) and self._has_route(ip)][:1]
         found.sort(key=self._rank, reverse=True)
         own_version, new, self._new = self._node.identity.own_ip.version, self._new, None
@@ -211,6 +212,9 @@ class OuterAddress:
         # Only IPv4 is translated, so a node that advertises IPv6 needs an answer to learn its other public address.
         ipv4 = [ip for ip in found if ip.version == 4] if own_version == 6 else []
         return [*dict.fromkeys([*chosen, *ipv4[:1]])]
+
+    async def _resolve_contacts(self) -> list[Address]:
+        return [contact.ip for contact in await resolve_contacts(self._config, self._gossip.dialler)]
 
     async def _ask_and_advertise(self, members: Sequence[Address]) -> list[Address]:
         """Ask `members` how they reach this node, and advertise accordingly. Go members reply with their member list
@@ -226,6 +230,8 @@ class OuterAddress:
         referrals: list[Address] = []
         tasks = [asyncio.ensure_future(query) for query in queries]
         timeout = CALLBACK_TIMEOUT_S + (KNOCK_TIMEOUT_S if self._local_node.ownership.chain else 0.0)
+        if any(ip in self._gossip.dialler.other_ports for ip in members):
+            timeout += 2 * HEAD_START_S  # a knock has a connection of its own
         try:
             for task in asyncio.as_completed(tasks, timeout=timeout):
                 found = await task

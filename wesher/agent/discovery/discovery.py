@@ -53,6 +53,7 @@ class MemberDiscovery:
         rng: Random,
         addresses: MemberAddresses,
         ask_address: Callable[[], Awaitable[None]] | None = None,
+        on_resolved: Callable[[Contact, Sequence[Endpoint]], None] = lambda *_: None,
     ) -> None:
         self._is_bound_to_all = ip_address(config.bind_addr).is_unspecified
         self._has_join_contacts = bool(config.join)
@@ -67,6 +68,7 @@ class MemberDiscovery:
             Backoff(rng),
             ask_address,
             config.interface,
+            on_resolved,
         )
         self._addresses = addresses
         self._reconnector = Reconnector(
@@ -76,7 +78,10 @@ class MemberDiscovery:
     @classmethod
     def from_core(cls, core: Core, ask_address: Callable[[], Awaitable[None]]) -> MemberDiscovery:
         addresses = MemberAddresses(core.node.identity, core.local_node.session.pinned.accepted_subnets)
-        return cls(core.config, core.node, core.local_node, core.known_nodes, core.rng, addresses, ask_address)
+        on_resolved = core.gossip.dialler.on_contact_resolved
+        return cls(
+            core.config, core.node, core.local_node, core.known_nodes, core.rng, addresses, ask_address, on_resolved
+        )
 
     @property
     def is_turned_away(self) -> bool:

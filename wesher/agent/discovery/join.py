@@ -6,6 +6,8 @@ simply start later.
 If another node joins this one first, the attempts go on quietly until a contact answers. Otherwise, nodes that start
 while their contact is slow could form a separate mesh among themselves. Even after the join, contacts from --join that
 aren't members are retried, since a partition may heal or a node may start there.
+
+A contact with another port than this node's is tried at both, because its own may just be a redirect (dialler.py).
 """
 
 from __future__ import annotations
@@ -53,6 +55,7 @@ class ClusterJoin:
     is_own         tells whether an endpoint is this node
     ask_address    asks the contacts how they reach this node; called before every attempt but the first
     interface      the mesh's, whose lines in the hosts file don't say where a contact is
+    on_resolved    called with each contact that resolves, before it is dialled
     """
 
     def __init__(
@@ -65,7 +68,9 @@ class ClusterJoin:
         backoff: Backoff,
         ask_address: Callable[[], Awaitable[None]] | None = None,
         interface: str = "",
+        on_resolved: Callable[[Contact, Sequence[Endpoint]], None] = lambda *_: None,
     ) -> None:
+        self._on_resolved = on_resolved
         self._interface = interface
         self._node = node
         self._local_node = local_node
@@ -190,17 +195,15 @@ class ClusterJoin:
         unresolved: dict[Contact, str] = {}
         for contact in self._sample_contacts():
             try:
-                resolved[contact] = await resolve(
-                    contact.host, contact.port or self._node.identity.port, self._interface
-                )
+                resolved[contact] = await self._resolve_contact(contact)
             except OSError as error:
                 unresolved[contact] = error.strerror or str(error)
             except UnicodeError:  # a label is empty or too long, so no resolver was asked
                 unresolved[contact] = "not a valid host name"
         members = self._list_live_endpoints() if skip_members else set()
-        others = dict.fromkeys(at for found in resolved.values() for at in found if not self._is_own(at))
+        others = dict.fromkeys(at for found in resolved.values() for at in found if not self._is_this_node(at))
         self.resolved = set(others)
-        dialed = [at for at in others if at not in members]
+        dialed = [at for at in others if members.isdisjoint((at, self._with_cluster_port(at)))]
         answers = dict(zip(dialed, await asyncio.gather(*map(self._local_node.join, dialed)), strict=True))
         for contact, found in resolved.items():
             self._self_contacts.pop(contact, None)
@@ -211,6 +214,19 @@ class ClusterJoin:
                 self._missing[contact] = found
         self._missing |= dict.fromkeys(unresolved, ())
         return answers, [f"{contact.host}: {why}" for contact, why in unresolved.items()]
+
+    async def _resolve_contact(self, contact: Contact) -> list[Endpoint]:
+        """Return a contact's endpoints, at its own port and at this node's. Raise as `resolve` does."""
+        found = await resolve(contact.host, contact.port or self._node.identity.port, self._interface)
+        self._on_resolved(contact, found)
+        return [*dict.fromkeys([*found, *map(self._with_cluster_port, found)])]
+
+    def _is_this_node(self, at: Endpoint) -> bool:
+        """Any port at this node's address counts as its own, except on loopback, where it may be an ssh tunnel."""
+        return self._is_own(at if at.ip.is_loopback else self._with_cluster_port(at))
+
+    def _with_cluster_port(self, endpoint: Endpoint) -> Endpoint:
+        return Endpoint(endpoint.ip, self._node.identity.port)
 
     def _sample_contacts(self) -> Sequence[Contact]:
         contacts = self._get_contacts()

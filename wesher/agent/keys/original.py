@@ -123,7 +123,7 @@ class OriginalSearch:
     async def _ask(self, previous: Collection[Address]) -> _Answers:
         """Ask for the members and for the tunnel to this node's name. Return the answers, including refusals."""
         config, request = self._core.config, TunnelRequest(self._name)
-        contacts = [contact.ip for contact in await resolve_contacts(config)]
+        contacts = [contact.ip for contact in await resolve_contacts(config, self._core.gossip.dialler)]
         addresses = dict.fromkeys((*previous, *self._original_addresses, *contacts, *self._sample_remembered()))
         queries = {
             ip: asyncio.create_task(self._core.gossip.query_view(Endpoint(ip, config.cluster_port), request))

@@ -1,0 +1,86 @@
+"""Outgoing TCP connections to other nodes, including those that also answer at a second port.
+
+Some networks let out nothing but TCP port 443, so a node's firewall may redirect that port to its cluster port. A
+contact such as `vps.example.org:443` in --join says so. Connections to the cluster port at that contact's addresses
+then try both ports, and use whichever connects first. The cluster port gets a head start, because the redirect may be
+lost one day, or a web server may take its place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from privhelper.addressing import Address
+from wesher.options import Contact
+from wesher.swim.io import Endpoint
+
+HEAD_START_S: Final = 0.25
+"""How long the cluster port is tried alone. RFC 8305 recommends this delay for the same choice between IP versions."""
+
+MAX_ADDRESSES_PER_CONTACT: Final = 64  # a DNS answer may have thousands
+
+ProtocolFactory = Callable[[], asyncio.BaseProtocol]
+
+
+class Dialler:
+    """Opens TCP connections for a node that gossips at `cluster_port`."""
+
+    def __init__(self, cluster_port: int) -> None:
+        self._cluster_port = cluster_port
+        self._addresses: dict[Contact, Sequence[Address]] = {}
+        self.other_ports: Mapping[Address, int] = {}
+        """The ports other than the cluster port that --join names, by address. It is replaced when it changes."""
+
+    def on_contact_resolved(self, contact: Contact, found: Sequence[Endpoint]) -> None:
+        """Record where a contact is now. If its name stops resolving, the last addresses remain."""
+        if contact.port not in (0, self._cluster_port):
+            self._addresses[contact] = [at.ip for at in found[:MAX_ADDRESSES_PER_CONTACT]]
+            self.other_ports = {ip: one.port for one, addresses in self._addresses.items() for ip in addresses}
+
+    async def connect(self, make_protocol: ProtocolFactory, to: Endpoint) -> None:
+        """Connect to `to`, and call `make_protocol` at most once. Raise the OSError of `to` if no port answers."""
+        if to.port == self._cluster_port and to.ip in self.other_ports:
+            await _connect_to_either(make_protocol, to, Endpoint(to.ip, self.other_ports[to.ip]))
+        else:
+            await asyncio.get_running_loop().create_connection(make_protocol, str(to.ip), to.port)
+
+
+async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint, other: Endpoint) -> None:
+    """Connect to `preferred`, and also to `other` once that has failed or used up its head start."""
+    winner: Endpoint | None = None
+    errors: dict[Endpoint, OSError] = {}
+
+    def claim(to: Endpoint) -> asyncio.BaseProtocol:
+        nonlocal winner
+        if winner is not None:  # both connected within one iteration of the event loop
+            return _HangUp()
+        winner = to
+        return make_protocol()
+
+    async def attempt(to: Endpoint) -> bool:
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: claim(to), str(to.ip), to.port)
+        except OSError as error:
+            errors[to] = error
+            return False
+        return winner == to
+
+    attempts = [asyncio.create_task(attempt(preferred))]
+    try:
+        await asyncio.wait(attempts, timeout=HEAD_START_S)
+        if winner is None:
+            attempts.append(asyncio.create_task(attempt(other)))
+        for finished in asyncio.as_completed(attempts):
+            if await finished:
+                return
+    finally:
+        for task in attempts:
+            task.cancel()
+    raise errors[winner or preferred]
+
+
+class _HangUp(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport.close()
