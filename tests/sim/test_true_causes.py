@@ -135,3 +135,12 @@ def test_a_laptop_with_an_old_cluster_key_blames_the_key(cluster: Cluster, is_re
         laptop.power_on()
     cluster.run(60)
     assert [*map(expect_cause(Fault.OTHER_KEY).is_start_of, laptop.check_status())] == [True]
+
+
+def test_a_new_node_does_not_seem_to_have_reached_the_mesh_before_its_request_is_listed(cluster: Cluster) -> None:
+    """`wesher join` prints the owner's command as soon as approval is the only problem, and a script then runs it."""
+    world = start(cluster, make=OwnedWorld)
+    laptop = world.add_computer(world.add_site(Kind.HOME, IPV4))
+    world.join(laptop)
+    cluster.until(lambda: laptop.list_problems() == ["NOT_SIGNED_HERE"], within=10, what="only approval is missing")
+    assert [one.request.name for one in world.hub.node.list_waiting(cluster.underlay.now)] == [laptop.name]

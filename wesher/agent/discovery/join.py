@@ -82,7 +82,9 @@ class ClusterJoin:
         self._has_joined = False
         self._self_contacts: dict[Contact, Endpoint] = {}
         self._missing: dict[Contact, Sequence[Endpoint]] = {}
-        self.contact_fault = Fault.ACCEPTED  # why the last attempt left this node alone
+        self.contact_fault = Fault.NO_ANSWER if local_node.ownership.needs_approval else Fault.ACCEPTED
+        """Why the last attempt left this node alone. Without a fault here, a node that lacks approval would seem to
+        have asked for it already."""
         self.resolved: set[Endpoint] = set()  # the contacts' endpoints as of the last attempt
         self._attempted_at = monotonic()
         self._retry_requested = asyncio.Event()
