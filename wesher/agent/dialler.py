@@ -55,7 +55,7 @@ async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint
     def claim(to: Endpoint) -> asyncio.BaseProtocol:
         nonlocal winner
         if winner is not None:  # both connected within one iteration of the event loop
-            return _HangUp()
+            return HangUp()
         winner = to
         return make_protocol()
 
@@ -81,6 +81,8 @@ async def _connect_to_either(make_protocol: ProtocolFactory, preferred: Endpoint
     raise errors[winner or preferred]
 
 
-class _HangUp(asyncio.Protocol):
+class HangUp(asyncio.Protocol):
+    """Closes its connection at once."""
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport.close()

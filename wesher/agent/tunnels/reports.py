@@ -15,6 +15,7 @@ from privhelper.addressing import Address
 from privhelper.options import Pinned
 from privhelper.protocol import LEARNED, Peer
 from privhelper.rules import list_access_patterns
+from wesher.agent.dialler import HangUp
 from wesher.agent.local_node import LocalNode
 from wesher.agent.transport import GossipTransport
 from wesher.agent.tunnels.first_packets import send_into_tunnel
@@ -110,7 +111,7 @@ class TunnelReporter:
         """Describe how this node reaches the member `name`, which takes up to DIAL_TIMEOUT_S. During a tunnel test,
         also send a packet back to it. Raises HelperGone."""
         member = next((member for member in self._node.members() if member.name == name), None)
-        is_tcp_open = None if member is None else await _probe_tcp_port(self._node.locate(member))
+        is_tcp_open = None if member is None else await _probe_tcp_port(self._gossip, self._node.locate(member))
         peer = self._peer_sync.active_peers.get(name)
         tunnel = None if peer is None else (await self._tunnels.read_tunnels()).get(peer.public_key)
         if peer is not None and tunnel is not None and self._track_received_bytes(name, tunnel.rx_bytes):
@@ -169,12 +170,11 @@ def _find_unexpected_source(peer: Peer, tunnel: PeerStatus) -> Address | None:
     return tunnel.endpoint if tunnel.last_handshake and not is_expected else None
 
 
-async def _probe_tcp_port(endpoint: Endpoint) -> bool:
+async def _probe_tcp_port(gossip: GossipTransport, endpoint: Endpoint) -> bool:
     """Return whether a member accepts connections on its gossip port. Nothing is sent, so this costs it little."""
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(str(endpoint.ip), endpoint.port)
+            await gossip.dialler.connect(HangUp, endpoint)
     except OSError:
         return False
-    writer.close()
     return True

@@ -39,7 +39,7 @@ class Receiver:
             lambda name: "CLOCK" if name in parts.get("skewed", ()) else "",
         )
 
-    async def connect(self, endpoint: Any) -> bool:
+    async def connect(self, _: Any, endpoint: Any) -> bool:
         """Note the connection, and wait until the test continues."""
         self.dialled.append(endpoint.ip.packed[-1])
         await self.may_connect.wait()
