@@ -50,6 +50,8 @@ _FORGET: Final = "run: sudo wesher forget {name.argument}"
 _START: Final = "on {name}, [start]"
 _JOIN_AGAIN: Final = "run `sudo wesher invite --at ADDRESS` on that node, then `sudo wesher join` on this one"
 _SHOWS_COMMAND: Final = "`sudo wesher check[unit]` on that node shows the command"
+_IF_ONLY_443: Final = " (or ADDRESS:443, if this network allows no other port; see docs/guides/blocked-udp.md)"
+_REDIRECTS: Final = "accepts TCP port {other_port} and redirects it to {port} (docs/guides/blocked-udp.md)"
 _MAKE_WRITABLE: Final = "free up disk space or make the file writable"
 _NO_FIXED_ADDRESS: Final = "[without --advertise-addr --bind-addr --bind-iface]"
 _ENABLE_NAT_TRAVERSAL: Final = (
@@ -356,6 +358,15 @@ class Fault(Enum):
     UDP_CLOSED = ("{endpoint} responds over TCP but not over UDP",
         "either end may be dropping the packets: check that this host's network allows outbound UDP; if it does, then "
         f"on {{name}}, open UDP port {{port}}; {_SHOWS_COMMAND}")
+    ONLY_TCP = ("{endpoint} responds over TCP but not over UDP, so this node will use TCP, which is slower and needs a "
+        "relay at that end",
+        "if this host's network blocks UDP, there is nothing to fix; otherwise, on {name}, open UDP ports {port} and "
+        "{wireguard_port}")
+    OTHER_PORT_SILENT = (
+        "wesher responds on port {port} of {name} but not on port {other_port}, so it cannot be reached from networks "
+        "that allow only that port", f"check that {{name}} {_REDIRECTS}")
+    BOTH_PORTS_SILENT = ("wesher is not responding on port {other_port} or {port} of {name}",
+        f"check this host's network, that wesher is running on {{name}}, and that it {_REDIRECTS}")
     UDP_BLOCKED = ("UDP is not getting through between this host and {name}, although it works for {other}",
         "allow outbound UDP to ports {port} and {wireguard_port} in this host's network, or use another network; if "
         "that is already allowed, check whether the firewall on {name} filters by source address")
@@ -450,10 +461,12 @@ class Fault(Enum):
     OLD_TOKEN = "{host} now has a different cluster key", "run `sudo wesher invite` on that node and use the new token"
     NO_CONTACT_ANSWERS = ("no node responded ({failures})",
         "start one of these nodes and open its TCP port {port}, or create a new token with an ADDRESS that this host "
-        "can reach: sudo wesher invite --at ADDRESS")
+        f"can reach: sudo wesher invite --at ADDRESS{_IF_ONLY_443}")
+    NO_PORT_ANSWERS = ("no node responded ({failures})",
+        f"check this host's network, that one of these nodes is running, and that it {_REDIRECTS}")
     NO_TOKEN_CONTACT_ANSWERS = ("no node responded ({failures})",
         "start one of these nodes and open its TCP port {port}, or have the owner create a token with an ADDRESS that "
-        "this host can reach: wesher-owner HOST invite --for '{prefix}*' --at ADDRESS")
+        f"this host can reach: wesher-owner HOST invite --for '{{prefix}}*' --at ADDRESS{_IF_ONLY_443}")
     NO_ROUTE_TO_CONTACTS = ("this host has no {version} route to any node in the token ({failures})",
         "connect this host to the network; if it only supports the other IP version, create the token on a node that "
         "supports both")

@@ -200,6 +200,12 @@ class Contact(NamedTuple):
     host: str
     port: int
 
+    def __str__(self) -> str:
+        """Return the contact as --join takes it."""
+        if not self.port:
+            return self.host
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
 
 class MetricsEndpoint(NamedTuple):
     """The IP address and port of `--metrics`. None stands for the overlay address."""
@@ -233,10 +239,11 @@ def parse_cluster_key(text: str) -> bytes:
 
 def parse_join(text: str) -> tuple[Contact, ...]:
     """Return the contacts of a comma-separated list. Ports are optional: `a,192.0.2.1:7946,[fd00::1]:7946,fd00::2`."""
-    return tuple(_parse_contact(entry.strip()) for entry in text.split(",") if entry.strip())
+    return tuple(parse_contact(entry.strip()) for entry in text.split(",") if entry.strip())
 
 
-def _parse_contact(text: str) -> Contact:
+def parse_contact(text: str) -> Contact:
+    """Split HOST[:PORT], without checking the host. Raises ValueError."""
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not host or not bracket or (rest and not rest.startswith(":")):
@@ -250,6 +257,15 @@ def _parse_contact(text: str) -> Contact:
     return Contact(text, 0)
 
 
+def parse_shared_contact(text: str) -> Contact:
+    """Return a contact that other hosts can use too, so its host is a DNS name or an address that a node can
+    advertise. Raises ValueError."""
+    host, port = parse_contact(text)
+    if "%" in host:
+        raise ValueError("an address with a zone only works on one host")
+    return Contact(host if is_dns_name(host) else str(parse_advertise_addr(host)), port)
+
+
 def is_dns_name(text: str) -> bool:
     """Return whether `text` is a host name with a domain, and so can mean the same host everywhere. The last label must
     begin with a letter, or a mistyped address would pass."""
@@ -259,7 +275,7 @@ def is_dns_name(text: str) -> bool:
 def parse_metrics_endpoint(text: str) -> MetricsEndpoint:
     """Return an address and a TCP port, such as `overlay:17946`, `127.0.0.1:17946` or `[::1]:17946`."""
     try:
-        host, port = _parse_contact(text)
+        host, port = parse_contact(text)
         if port:
             return MetricsEndpoint(None if host == "overlay" else ip_address(host), port)
     except ValueError:
@@ -370,7 +386,7 @@ def _parse_route(text: str) -> Route:
     if not equals:
         return route
     try:
-        host, port = _parse_contact(target)
+        host, port = parse_contact(target)
         address = ip_address(host)
     except ValueError:
         raise ValueError(f"'{target}' is not a valid address; use that of a host in {route.network}") from None
@@ -549,8 +565,8 @@ META_FORMATS: Final = ("auto", "0.2", "0.3")
 
 AGENT_OPTIONS: Final = (
     Option("join", "HOST,...", "", parse_join, OptionGroup.FIRST_START,
-        "Join the mesh through these nodes, by name or address. Default: the nodes known from the last run, or a new "
-        "mesh on the first start."),
+        "Join the mesh through these nodes, by name or address. With HOST:PORT, TCP connections to that node try PORT "
+        "as well as the cluster port. Default: the nodes known from the last run, or a new mesh on the first start."),
     Option("cluster-key-file", "FILE", "", str, OptionGroup.FIRST_START,
         "Read the base64 cluster key from FILE. Default: the saved key, or a new key on the first start."),
     Option("cluster-key", "KEY", "", parse_cluster_key, OptionGroup.FIRST_START,

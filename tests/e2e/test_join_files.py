@@ -122,3 +122,8 @@ def test_a_terminal_passes_on_a_long_paste_and_leaves_nothing_for_the_shell(tmp_
     assert select.select([keyboard], [], [], 0)[0] == [], os.read(keyboard, 9000)
     os.close(keyboard)
     os.close(terminal)
+
+
+def test_the_agent_gets_the_port_of_a_contact(tmp_path: Path) -> None:
+    assert join(tmp_path, replace(TOKEN, contacts=(TokenContact("web1", "2001:db8::1", 443),))).returncode == 0
+    assert "WESHER_JOIN=[2001:db8::1]:443" in read_lines(tmp_path / "agent.env")

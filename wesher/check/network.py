@@ -13,7 +13,7 @@ from privhelper.options import Pinned
 from privhelper.rules import matches_name, own_address
 from privhelper.sandbox import NET_ADMIN
 from wesher.check.start import START_FAILURES, CheckOutput, Component, Level, PlannedStart, ok, rate_failure, warning
-from wesher.diagnosis.contacts import ContactResult, find_contact_fault
+from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault
 from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.probes import compute_overlay_mtu, compute_packet_size
 from wesher.diagnosis.saved_ruleset import find_saved_access_rules
@@ -89,7 +89,11 @@ def check_join(start: PlannedStart) -> CheckOutput:
         return
     gossip, tunnels = start.config.cluster_port, start.pinned.wireguard_port
     for contact, result in zip(start.config.join, start.contact_results, strict=True):
-        ports = contact.port or gossip, tunnels  # not from the untrusted result, because the user will open these
+        if fault := find_port_fault(escape_name(contact.host), result, contact.port, gossip):
+            yield warning(str(fault))
+            continue
+        # The numbers don't come from the untrusted result, because the user will open these ports.
+        ports = gossip if result.cluster_port_results else contact.port or gossip, tunnels
         yield from _report_contact(
             escape_name(contact.host),
             result,
@@ -107,12 +111,15 @@ def _report_contact(
     elif best is None:
         yield ok(f"{name} is this node itself, and is skipped")
     elif fault := find_contact_fault(name, best, ports, get_open_command):
-        yield warning(f"{name}: {fault}")
+        is_hidden = best.is_own_ip_reached is False  # and the contact is no Go node, which wouldn't have said so
+        is_replaced = fault.fault is Fault.UDP_CLOSED and is_hidden
+        yield warning(f"{name}: {Fault.ONLY_TCP(**fault.values) if is_replaced else fault}")
     elif best.is_udp_answered is None:
         yield ok(f"{name} responds at {best.endpoint} over TCP; testing UDP needs the cluster key")
     else:
         return_path = ", and can reach this node in return" if best.is_own_port_reached else ""
-        yield ok(f"{name} responds at {best.endpoint} over TCP and UDP{return_path}")
+        udp = f"at port {ports[0]} over UDP" if result.cluster_port_results else "UDP"
+        yield ok(f"{name} responds at {best.endpoint} over TCP and {udp}{return_path}")
 
 
 def check_path_mtu(start: PlannedStart) -> CheckOutput:

@@ -12,10 +12,11 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_address
 
 import click
 
-from privhelper.addressing import Address, Network
+from privhelper.addressing import Network
 from wesher.cli.options import pass_daemon
 from wesher.cli.owner import owner_key_option
 from wesher.control.answers import InvitationData
@@ -28,14 +29,24 @@ from wesher.host.running_helper import find_helper_service
 from wesher.installer.repack import write_installer
 from wesher.joining.token import Invitation, TokenContact, encode_token
 from wesher.messages import UserError
-from wesher.options import is_dns_name, parse_address_range, parse_advertise_addr, parse_overlay_net, parse_owners
+from wesher.options import (
+    Contact,
+    is_dns_name,
+    parse_address_range,
+    parse_advertise_addr,
+    parse_contact,
+    parse_overlay_net,
+    parse_owners,
+)
 from wesher.owner.mesh import encode_key, open_mesh
 from wesher.owner.tokens import issue_token, list_tokens, parse_pattern
-from wesher.text import Name, format_table
+from wesher.text import format_table
 
 
 @click.command()
-@click.option("--at", metavar="HOST", default="", help="Put this host's public address or DNS name in the token.")
+@click.option(
+    "--at", metavar="HOST[:PORT]", default="", help="Put this host's public address or DNS name in the token."
+)
 @click.option("--installer", is_flag=True, help="Print wesher with the token, to pipe into `ssh HOST sudo sh`.")
 @click.option(
     "--for", "pattern", metavar="PREFIX*", help="Let nodes with matching names join without the owner's approval."
@@ -63,7 +74,8 @@ def invite(
     the same architecture. There is no prompt then either, because ssh may be using the terminal.
 
     If this host's public address can change, pass its DNS name with --at. Nodes that join with the token look it up
-    whenever they lose contact, and pass it on in their own tokens.
+    whenever they lose contact, and pass it on in their own tokens. The same goes for a port, as in HOST:443, which lets
+    them in from networks that block all others. This host's firewall must redirect it to the cluster port.
 
     With --for 'web-*', the owner signs a token with which any number of machines with such names admit themselves,
     until `wesher revoke 'web-*'` removes the token and all of them. Their overlay addresses come from a range that all
@@ -114,19 +126,20 @@ def _invite(
     use_service(find_helper_service(daemon.interface))
     configured = daemon.settings
     overlay_net = configured.get("overlay-net", answer.overlay_net)
-    contacts: list[tuple[Name, Address | str]] = [(one.name, one.addr) for one in answer.contacts]
+    contacts = [TokenContact(one.name.raw, str(one.addr)) for one in answer.contacts]
+    inherited = [*answer.port_contacts, *(Contact(name, 0) for name in answer.dns_names)]
     public_addr = _parse_address(at, overlay_net)
-    lacks_address = not (public_addr or answer.hidden or answer.dns_names) and _are_private(contacts)
+    lacks_address = not (public_addr or answer.hidden or inherited) and _are_private(contacts)
     if lacks_address and can_ask:
-        click.echo(f"Other nodes reach this host at {contacts[0][1]}, which is a private address.")
+        click.echo(f"Other nodes reach this host at {contacts[0].address}, which is a private address.")
         public_addr = ask_for_address()
     if public_addr is not None:
-        contacts = [*dict.fromkeys([(answer.name, public_addr), *contacts])]
+        contacts = [TokenContact(answer.name.raw, *public_addr), *contacts]
     # A name in --join may be any member's, but `wesher join` doesn't rely on the names of contacts.
-    contacts = [*dict.fromkeys([*contacts, *((contacts[0][0], name) for name in answer.dns_names)])]
+    contacts = [*contacts, *(TokenContact(contacts[0].name, *contact) for contact in inherited)]
     invitation = Invitation(
         cluster_key=answer.cluster_key,
-        contacts=tuple(TokenContact(name.raw, str(addr)) for name, addr in contacts),
+        contacts=_merge_contacts(contacts, answer.cluster_port),
         overlay_net=str(overlay_net),
         cluster_port=configured.get("cluster-port", answer.cluster_port),
         wireguard_port=configured.get("wireguard-port", answer.wireguard_port),
@@ -144,12 +157,22 @@ def _invite(
         )
         if answer.hidden:
             fix = "first add a node that they can reach"
-        network = f"This token works only in the network of {contacts[0][1]}"
+        network = f"This token works only in the network of {contacts[0].address}"
         if any(not is_private(one.addr) for one in answer.contacts):
             network += " and over IPv6"
         click.echo(f"{network}. For hosts elsewhere, {fix}.", err=True)
     if release is not None:
         write_installer(release, encode_token(invitation), sys.stdout.buffer)
+
+
+def _merge_contacts(contacts: Sequence[TokenContact], cluster_port: int) -> tuple[TokenContact, ...]:
+    """Return one contact for each address, with the first other port that any of `contacts` has for it."""
+    merged: dict[str, TokenContact] = {}
+    for name, address, port in contacts:
+        first = merged.setdefault(address, TokenContact(name, address))
+        if not first.port and port != cluster_port:
+            merged[address] = first._replace(port=port)
+    return tuple(merged.values())
 
 
 def _get_release() -> str:
@@ -173,18 +196,18 @@ def _print_token(invitation: Invitation) -> None:
     click.echo(f"Anyone who has it {risk}. Treat it like a password.", err=True)
 
 
-def _are_private(contacts: Sequence[tuple[Name, Address | str]]) -> bool:
+def _are_private(contacts: Sequence[TokenContact]) -> bool:
     """Return whether all contacts are private addresses; a DNS name counts as public. If there are IPv4 addresses, the
     IPv6 ones are ignored, because many hosts have no IPv6."""
-    addresses = [addr for _, addr in contacts if not isinstance(addr, str)]
+    addresses = [ip_address(one.address) for one in contacts if not is_dns_name(one.address)]
     versions = {addr.version for addr in addresses}
     return len(addresses) == len(contacts) and all(is_private(one) for one in addresses if one.version == min(versions))
 
 
-def _ask_for_address(daemon: Daemon) -> Address | str | None:
+def _ask_for_address(daemon: Daemon) -> Contact | None:
     """Prompt for this host's public address or DNS name. Return None if the user just presses Enter."""
     parse = partial(_parse_address, overlay_net=parse_overlay_net(daemon.settings.get_text("overlay-net")))
-    found: Address | str | None = click.prompt(
+    found: Contact | None = click.prompt(
         "In a cloud, enter its public address (the one you use for ssh). Otherwise, press Enter",
         default="",
         show_default=False,
@@ -193,19 +216,22 @@ def _ask_for_address(daemon: Daemon) -> Address | str | None:
     return found
 
 
-def _parse_address(text: str, overlay_net: Network) -> Address | str | None:
-    """Return a DNS name or an address outside the overlay, or None for empty text. Raises BadParameter, on which
-    `click.prompt` asks again."""
+def _parse_address(text: str, overlay_net: Network) -> Contact | None:
+    """Return a DNS name or an address outside the overlay with an optional port, or None for empty text. Raises
+    BadParameter, on which `click.prompt` asks again."""
     if not text.strip():
         return None
-    if is_dns_name(text.strip()):
-        return text.strip()
     try:
-        address = parse_advertise_addr(text.strip())
+        host, port = parse_contact(text.strip())
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--at") from None
+    if is_dns_name(host):
+        return Contact(host, port)
+    try:
+        address = parse_advertise_addr(host)
     except ValueError:
         raise click.BadParameter(
-            f"{text.strip()!r} is neither a usable IP address nor a fully qualified DNS name; use this host's public "
-            "address",
+            f"{host!r} is neither a usable IP address nor a fully qualified DNS name; use this host's public address",
             param_hint="--at",
         ) from None
     if address in overlay_net:
@@ -213,4 +239,4 @@ def _parse_address(text: str, overlay_net: Network) -> Address | str | None:
             f"{address} is inside the overlay, which only nodes of the mesh can reach; use the address you ssh to",
             param_hint="--at",
         )
-    return address
+    return Contact(str(address), port)

@@ -13,6 +13,7 @@ also deletes the node key (joining/identity.py).
 from __future__ import annotations
 
 import os
+import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -33,7 +34,14 @@ from wesher.host.instance import read_variables
 from wesher.host.programs import make_start_command
 from wesher.joining.containers import write_container_files
 from wesher.joining.identity import FOREIGN_KEY_FAULTS, choose_node, delete_node_key, list_faults, read_settled_status
-from wesher.joining.preflight import check_configured_key, check_previous_mesh, has_held_key, is_partitioned, probe_mesh
+from wesher.joining.preflight import (
+    MeshContacts,
+    check_configured_key,
+    check_previous_mesh,
+    has_held_key,
+    is_partitioned,
+    probe_mesh,
+)
 from wesher.joining.self_signing import SelfSigning, settle_owners
 from wesher.joining.service import Finding, InstalledService, ManualService, find_service
 from wesher.joining.settings import check_owner, list_mesh_settings, merge_settings, strip_join_settings
@@ -60,7 +68,7 @@ class _ForeignKey(CommandError):
 
 
 @click.command()
-@click.argument("target", metavar="[HOST]", required=False)
+@click.argument("target", metavar="[HOST[:PORT]]", required=False)
 @click.option(
     "--unit",
     default="wesher",
@@ -124,12 +132,13 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
     use_interface(service.interface)
     invitation = None
     if host:
-        port = service.unit.options.parse("cluster-port")
-        contacts = [Contact(contact.host, contact.port or port) for contact in parse_join(host)]
+        contacts = MeshContacts(parse_join(host), service.unit.options.parse("cluster-port"))
         key, variables = read_secret("Cluster key: ", parse_cluster_key), {"WESHER_JOIN": host}
     else:
         invitation = settle_owners(_read_invitation(token), owners)
-        contacts = [Contact(contact.address, invitation.cluster_port) for contact in invitation.contacts]
+        contacts = MeshContacts(
+            [Contact(one.address, one.port) for one in invitation.contacts], invitation.cluster_port
+        )
         key, variables = invitation.cluster_key, list_mesh_settings(invitation)
     try:
         _join_mesh(service, contacts, key, variables, invitation)
@@ -139,17 +148,18 @@ def _join(service: InstalledService, host: str | None, token: str | None, owners
 
 def _join_mesh(
     service: InstalledService,
-    contacts: Sequence[Contact],
+    contacts: MeshContacts,
     key: bytes,
     variables: Mapping[str, str],
     invitation: Invitation | None,
 ) -> None:
     """`variables` are the mesh's settings, and `invitation` is None if the user has entered the cluster key."""
     saved, former = service.load_state(), read_text(service.settings_file)
+    has_own_contacts = _check_own_contacts(service, former, contacts)
     if invitation is not None:
         binding = strip_join_settings(former) if saved.cluster_key is None else former  # leaving releases the owner
         check_owner(service.settings_file, service.find_setting("WESHER_OWNER", binding), variables["WESHER_OWNER"])
-        if service.find_setting("WESHER_JOIN", strip_join_settings(former)):
+        if has_own_contacts:
             variables = {**variables, "WESHER_JOIN": ""}  # the administrator's own contacts take precedence
 
     is_same_mesh = has_held_key(saved, key)
@@ -165,8 +175,8 @@ def _join_mesh(
         status, variables = None, {"WESHER_ADDRESS_RANGE": "", **variables}
 
     # A host that has already joined is left alone, unless the token has something new to offer.
-    known_names = "", read_variables(former).get("WESHER_JOIN")
-    has_new_names = invitation is not None and variables["WESHER_JOIN"] not in known_names
+    can_add_contacts = not has_own_contacts and bool(invitation or contacts.with_other_port)
+    has_new_contacts = can_add_contacts and _offers_new_contacts(former, variables)
     has_new_range = signing is not None and signing.is_other_range()
     if signing is not None and signing.sign(status) and isinstance(service, ManualService):
         _wait_for_tunnel(service, WAIT_S)
@@ -174,7 +184,7 @@ def _join_mesh(
     is_split = status is not None and is_partitioned(service, status, contacts, key)
     if (
         is_same_mesh
-        and not (has_new_names or has_new_range or is_split or needs_new_key)
+        and not (has_new_contacts or has_new_range or is_split or needs_new_key)
         and ((signing is None and _report_if_awaiting_approval(service)) or _test_tunnels_and_report_success(service))
     ):
         return
@@ -191,8 +201,8 @@ def _join_mesh(
         check_previous_mesh(service, saved, view)
     check_configured_key(service, key)
     assert view.cluster_key is not None  # noqa: S101 - a member has answered
-    members = ",".join(f"[{contact.addr}]" for contact in view.contacts)
-    _print_findings_and_fail_on_error(service.check_start({**variables, "WESHER_JOIN": members}, view.cluster_key))
+    checked = {**variables, "WESHER_JOIN": contacts.list_for_check(view)}
+    _print_findings_and_fail_on_error(service.check_start(checked, view.cluster_key))
 
     record = KeyRecord(view.cluster_key, view.epoch, view.grace, KeyPhase.USED)
     keys = None if is_same_mesh else merge_record(ClusterKeys.from_key(key), record, seconds_since_2020())
@@ -200,6 +210,11 @@ def _join_mesh(
         delete_node_key(service)
         click.echo(f"deleted the node key of another name, so {name} joins as a new node", err=True)
     service.start(settings, tuple(SavedNode(one.name.raw, str(one.addr), None) for one in view.contacts), keys)
+    _finish_join(service, name, signing)
+
+
+def _finish_join(service: InstalledService, name: str, signing: SelfSigning | None) -> None:
+    """Wait for the service that has just been started, or say how to start it."""
     if isinstance(service, ManualService):
         then = "" if signing is None else ", and then repeat this join so that the token can sign the node"
         command = qualify_commands(make_start_command(service.settings_file))
@@ -211,6 +226,20 @@ def _join_mesh(
         if signing is not None:
             signing.sign_once_running()
         _wait_for_tunnel(service, WAIT_S)
+
+
+def _check_own_contacts(service: InstalledService, settings: str, contacts: MeshContacts) -> bool:
+    """Return whether the administrator has set --join. If so, warn of each port in `contacts` that it lacks."""
+    own = parse_join(service.find_setting("WESHER_JOIN", strip_join_settings(settings)))
+    for contact in contacts.with_other_port:
+        if own and contact not in own:
+            command = qualify_commands(f"sudo wesher set {shlex.quote(f'join+={contact}')}")
+            warn(f"this host has its own join setting, which lacks {contact}; to use that port, run: {command}")
+    return bool(own)
+
+
+def _offers_new_contacts(settings: str, variables: Mapping[str, str]) -> bool:
+    return variables["WESHER_JOIN"] not in ("", read_variables(settings).get("WESHER_JOIN"))
 
 
 def _print_findings_and_fail_on_error(findings: Sequence[Finding]) -> None:

@@ -16,7 +16,14 @@ from typing import Annotated, ClassVar, Final, Literal
 
 from privhelper.addressing import Network
 from wesher.faults import Diagnosis, Explanation, Fault, read_fault, read_reason
-from wesher.options import is_dns_name, parse_cluster_key, parse_overlay_net, parse_owners
+from wesher.options import (
+    Contact,
+    is_dns_name,
+    parse_cluster_key,
+    parse_overlay_net,
+    parse_owners,
+    parse_shared_contact,
+)
 from wesher.swim.io import Endpoint
 from wesher.text import Name
 from wesher.wire.extensions import SignedStatement
@@ -483,6 +490,7 @@ class InvitationData:
     name: MemberName
     hidden: bool
     dns_names: tuple[Annotated[str, _validate_dns_name], ...]
+    port_contacts: tuple[Annotated[Contact, parse_shared_contact], ...] = ()  # those in --join with another port
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -37,17 +37,37 @@ ContactFailure = Literal["", "UNRESOLVED", "NO_NAME_SERVER", "UNTESTED"]
 @dataclass(frozen=True, slots=True)
 class ContactResult:
     """The result for one contact. `endpoint_results` covers those of its `endpoints` that were tried, and ends with the
-    one that answered, if any. If none could be tried, `failure` is the code of the fault."""
+    one that answered, if any. If none could be tried, `failure` is the code of the fault.
+
+    A contact's port may be a redirect of TCP alone (agent/dialler.py). So if it is not the cluster port, and doesn't
+    answer over UDP, `cluster_port_results` has the results for the cluster port at the same addresses."""
 
     failure: ContactFailure = ""
     endpoints: tuple[GossipAddress, ...] = ()
     endpoint_results: tuple[EndpointResult, ...] = ()
+    cluster_port_results: tuple[EndpointResult, ...] = ()
 
     @property
     def best_result(self) -> EndpointResult | None:
-        """The result for the address that answered, or failing that, for the last one tried."""
-        answering = [result for result in self.endpoint_results if result.is_udp_answered]
-        return answering[-1] if answering else self.endpoint_results[-1] if self.endpoint_results else None
+        """The result for the address that answered, or failing that, for the last one tried. If only the cluster
+        port answers, it is the result for that port. If the contact's own port does, only its UDP results are."""
+        named, usual = _choose_result(self.endpoint_results), _choose_result(self.cluster_port_results)
+        if named is None or usual is None or usual.has_cluster_key is False:
+            return named
+        if not named.is_node:
+            return usual if usual.is_node or usual.is_udp_answered else named
+        return replace(
+            named,
+            is_udp_answered=usual.is_udp_answered,
+            is_own_port_reached=usual.is_own_port_reached,
+            max_packet_bytes=usual.max_packet_bytes,
+            is_wireguard_port_closed=usual.is_wireguard_port_closed,
+        )
+
+
+def _choose_result(results: Sequence[EndpointResult]) -> EndpointResult | None:
+    answering = [result for result in results if result.is_udp_answered]
+    return answering[-1] if answering else results[-1] if results else None
 
 
 def probe_contacts_as_agent(
@@ -71,7 +91,8 @@ def probe_contacts(contacts: Sequence[Contact], settings: ProbeSettings) -> tupl
 
     def is_own(endpoint: Endpoint) -> bool:
         is_bound = settings.bind_addr.is_unspecified and is_of_this_host(endpoint.ip)
-        return endpoint.port == settings.gossip_port and (is_bound or endpoint.ip == settings.advertised_addr)
+        is_own_port = endpoint.port == settings.gossip_port or not endpoint.ip.is_loopback  # as for the agent
+        return is_own_port and (is_bound or endpoint.ip == settings.advertised_addr)
 
     own = settings.bind_addr, settings.gossip_port, settings.node_name, settings.keys
     with OwnPort(*own) as own_port, ThreadPoolExecutor(_MAX_CONCURRENT_PROBES) as pool:
@@ -99,7 +120,23 @@ def _probe_contact(
         return ContactResult("UNRESOLVED")
     found = dict.fromkeys(make_endpoint(one.packed, contact.port or settings.gossip_port) for one in addresses)
     others = [endpoint for endpoint in found if not is_own(endpoint)]
-    return ContactResult(endpoints=tuple(found), endpoint_results=tuple(prober.probe_endpoints(others)))
+    results, usual = prober.probe_endpoints(others), []
+    if contact.port not in (0, settings.gossip_port) and not any(result.is_udp_answered for result in results):
+        reached = [result.endpoint for result in results if result.is_node] or others
+        usual = prober.probe_endpoints([Endpoint(ip, settings.gossip_port) for ip, _ in reached if not ip.is_loopback])
+    return ContactResult(endpoints=tuple(found), endpoint_results=tuple(results), cluster_port_results=tuple(usual))
+
+
+def find_port_fault(name: object, found: ContactResult, other_port: int, cluster_port: int) -> Diagnosis | None:
+    """Return the fault if the contact `name` has `other_port` and wesher doesn't answer there, unless
+    `find_contact_fault` has a more specific one."""
+    best, values = found.best_result, {"name": name, "other_port": other_port, "port": cluster_port}
+    if best is None or not found.cluster_port_results or any(result.is_node for result in found.endpoint_results):
+        return None
+    if best.is_node:
+        return Fault.OTHER_PORT_SILENT(**values)
+    is_explained = best.is_udp_answered or best.tcp_errno in (0, ENETUNREACH)
+    return None if is_explained else Fault.BOTH_PORTS_SILENT(**values)
 
 
 def find_contact_fault(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from errno import ECONNREFUSED
@@ -16,13 +16,14 @@ from typing import Final
 from privhelper.addressing import Address
 from wesher.control.answers import (
     End,
+    InvitationData,
     Key,
     ListedPeer,
     NodeStatus,
     TunnelEnds,
 )
 from wesher.control.daemon import Daemon
-from wesher.diagnosis.contacts import ContactResult, find_contact_fault, probe_contacts_as_agent
+from wesher.diagnosis.contacts import ContactResult, find_contact_fault, find_port_fault, probe_contacts_as_agent
 from wesher.diagnosis.echo import can_ping, describe_ping_ban, measure_round_trip
 from wesher.diagnosis.firewall import suggest_firewall_commands
 from wesher.diagnosis.health import (
@@ -44,6 +45,7 @@ from wesher.diagnosis.steps import (
     broken,
     examine,
     find_cause,
+    good,
     is_ignoring,
 )
 from wesher.faults import Diagnosis, Fault
@@ -157,6 +159,21 @@ class TunnelExaminer:
         rule = f"{self.own_name}:{port}" if port else self.own_name
         return Fault.NOT_ALLOWED(name=far, other_name=self.own_name, target=target, rule=rule)
 
+    def list_port_contacts(self) -> Sequence[Contact]:
+        """Return the contacts in --join that name another port than the cluster port."""
+        try:
+            return self._daemon.get(InvitationData).port_contacts
+        except UserError:
+            return ()
+
+    def examine_port_contact(self, contact: Contact) -> Step:
+        """Return the step that says whether wesher answers at the port of one of those contacts."""
+        name, found, cluster_port = Name(contact.host), self._probe_contact(contact), self._read_ports()[0]
+        if any(result.is_node for result in found.endpoint_results):
+            return good(f"wesher responds on TCP port {contact.port} of {name}")
+        fault = find_port_fault(name, found, contact.port, cluster_port)
+        return broken(fault or Fault.BOTH_PORTS_SILENT(name=name, other_port=contact.port, port=cluster_port))
+
     def _guess_relay(self, facts: TunnelFacts) -> Name | None:
         """Return a public node that two nodes behind NAT could use. The agent won't pick one whose tunnel is down."""
         is_missing = any(problem.fault is Fault.NO_RELAY for problem in self._status.problems)
@@ -214,6 +231,9 @@ class TunnelExaminer:
     def _add_outer_probe(self, tests: LocalTests, gossip: Endpoint) -> LocalTests:
         """Probe the peer's gossip port outside the tunnel, and return a copy of `tests` with the results."""
         outer = self._probe_contact(Contact(str(gossip.ip), gossip.port)).best_result
+        if outer is not None and outer.tcp_errno and (contacts := self.list_port_contacts()):
+            redirected = self._probe_contact(Contact(str(gossip.ip), contacts[0].port)).best_result
+            outer = redirected if redirected is not None and redirected.is_node else outer
         is_silent = outer is not None and outer.tcp_errno != 0
         return replace(tests, outer=outer, answers_echo=is_silent and measure_round_trip(gossip.ip) is not None)
 
@@ -279,18 +299,25 @@ class TunnelExaminer:
             (contact,) = parse_join(host)
         except ValueError:
             return Fault.NO_SUCH_MACHINE(name=name)
-        found = self._probe_contact(contact).best_result
+        result = self._probe_contact(contact)
+        found = result.best_result
         if found is None:
             return Fault.NO_SUCH_MACHINE(name=name)
         gossip_port, wireguard_port = self._read_ports()
-        name, is_node = Name(contact.host), found.has_cluster_key is not None or found.is_udp_answered
-        if contact.port not in (0, gossip_port) and not is_node:  # probably the port of some other service
-            return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
+        name = Name(contact.host)
+        is_node = any(one.has_cluster_key is not None or one.is_udp_answered for one in result.endpoint_results)
+        if contact.port not in (0, gossip_port) and not is_node:
+            if contact not in self.list_port_contacts():  # probably the port of some other service
+                return Fault.NO_NODE_AT_PORT(name=name, port=contact.port)
+            if fault := find_port_fault(name, result, contact.port, gossip_port):
+                return fault
         if found.tcp_errno not in (0, ECONNREFUSED) and not is_node and _is_remote_private(found.endpoint.ip):
             return Fault.NO_SUBNET(name=name)
-        ports = contact.port or gossip_port, wireguard_port
+        ports = gossip_port if result.cluster_port_results else contact.port or gossip_port, wireguard_port
         fault = find_contact_fault(name, found, ports, self._suggest_firewall_commands)
-        return fault or Fault.NO_MEMBER_HERE(name=name)
+        if fault is None or (fault.fault is Fault.UDP_CLOSED and result.cluster_port_results):
+            return Fault.NO_MEMBER_HERE(name=name)  # such a port exists for networks without UDP
+        return fault
 
     def _find_diverting_rules(self) -> Iterator[StatusFault]:
         """Yield a fault for each routing rule that diverts mesh traffic from the tunnels."""

@@ -104,6 +104,11 @@ class EndpointResult:
     is_own_ip_reached: bool | None = None  # the node can connect back to that address
     is_foreign: bool = False  # something accepts the connection, but doesn't answer as a node would
 
+    @property
+    def is_node(self) -> bool:
+        """Whether a node of this mesh answers over TCP. Without a key, whatever accepts the connection counts."""
+        return not self.tcp_errno and not self.is_foreign and self.has_cluster_key is not False
+
 
 @dataclass(frozen=True, slots=True)
 class ProbeSettings:
@@ -188,7 +193,7 @@ class EndpointProbe:
         tried: list[EndpointResult] = []
         for endpoint in endpoints:
             result = self._probe_tcp(endpoint, deadline)
-            if not result.tcp_errno and not result.is_foreign and result.has_cluster_key is not False:
+            if result.is_node:
                 return [*tried, self._probe_udp(self._ask_for_own_address(result))]
             tried.append(result)
         if self._keyring is not None and all(result.tcp_errno for result in tried):

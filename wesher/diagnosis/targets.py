@@ -30,7 +30,7 @@ from wesher.diagnosis.steps import Step, StepState, broken, find_cause, good, un
 from wesher.faults import Diagnosis, Fault
 from wesher.host.addresses import find_source_address
 from wesher.messages import CommandError
-from wesher.options import DISCARD_PORT, parse_join
+from wesher.options import DISCARD_PORT, Contact, parse_join
 from wesher.swim.io import Endpoint
 from wesher.text import Name, abbreviate_list
 
@@ -55,7 +55,9 @@ def examine_target(daemon: Daemon, status: NodeStatus, target: str) -> tuple[Nam
     steps = examine_pair(examiner, examiner.own_name, far)
     if member is None and (cause := find_cause(steps)) is not None and cause.fault is Fault.NOT_RUNNING:
         return far, {"member": broken(Fault.NO_NODE_THERE(name=far, endpoint=cause.values["endpoint"]))}
-    if port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
+    if port and member is not None and Contact(host, port) in examiner.list_port_contacts():
+        steps["connection"] = examiner.examine_port_contact(Contact(host, port))
+    elif port and member is not None and member.overlay_addr is not None and "tunnel" in steps:
         steps["connection"] = _examine_tcp_port(far, Endpoint(member.overlay_addr, port))
         if (silence := steps["connection"].fault) and silence.fault is Fault.SERVICE_SILENT:
             steps["connection"] = broken(examiner.find_forbidding_rule(far, port, f"port {port}") or silence)

@@ -27,7 +27,7 @@ def write_container_files(directory: str, invitation: Invitation) -> None:
     agent = {
         "WESHER_CLUSTER_KEY_FILE": "/run/secrets/cluster-key",
         "WESHER_CLUSTER_PORT": helper.pop("WESHER_CLUSTER_PORT"),
-        "WESHER_JOIN": ",".join(f"[{contact.address}]" for contact in invitation.contacts),
+        "WESHER_JOIN": ",".join(f"[{host}]:{port}" if port else f"[{host}]" for _, host, port in invitation.contacts),
         "WESHER_OWNER": helper["WESHER_OWNER"],
     }
     key, key_file = base64.b64encode(invitation.cluster_key).decode("ascii"), f"{directory}/cluster-key"

@@ -26,7 +26,7 @@ from typing import Final, TypeVar
 
 from privhelper.addressing import Address
 from privhelper.owner import revocation_statement
-from wesher.control.answers import Base64, ClusterKey, ContactAnswer
+from wesher.control.answers import Base64, ClusterKey, ContactAnswer, GossipAddress
 from wesher.diagnosis.probes import OtherClusterKey, exchange
 from wesher.diagnosis.unprivileged import call_unprivileged
 from wesher.host.bind_address import is_private
@@ -36,7 +36,7 @@ from wesher.mesh.cluster_keys import ClusterKeys, merge_record
 from wesher.mesh.metadata import is_hidden, read_public_key
 from wesher.mesh.statements import read_chain
 from wesher.options import Contact
-from wesher.swim.io import make_endpoint
+from wesher.swim.io import Endpoint, make_endpoint
 from wesher.swim.view_query import decode_user_state, make_view_query, read_reports
 from wesher.text import Name
 from wesher.wire.extensions import KeyRecord, TunnelRequest
@@ -67,6 +67,7 @@ class MeshView:
     """The mesh as seen by the first contact that answers.
 
     failures       an errno, or one of the constants above, for each contact that didn't answer
+    answered       where the other contacts did
     cluster_key    the key now in use, with its epoch and grace; None if no contact answered
     contacts       the other members that answered, each with the first address at which it did
     members        some of the live members, with their advertised addresses
@@ -77,6 +78,7 @@ class MeshView:
     """
 
     failures: tuple[int, ...]
+    answered: tuple[GossipAddress, ...] = ()
     cluster_key: ClusterKey | None = field(default=None, repr=False)
     epoch: int = 0
     grace: int = 0
@@ -95,7 +97,7 @@ def view_mesh(
     own_public_key: bytes,
     token_key: bytes = b"",
 ) -> MeshView:
-    """Query all `contacts`, which must share a port, as the user `agent`. Raises OSError or ValueError.
+    """Query all `contacts`, whose ports must not be 0, as the user `agent`. Raises OSError or ValueError.
 
     `own_name` is the name we would have in the mesh. If our daemon is already running, it may be among the contacts,
     and `own_public_key` identifies it. `token_key` is the public key of a token that is to admit us.
@@ -110,20 +112,22 @@ def _query_mesh(
     and for members that we can't reach."""
     keyring, now = Keyring([key]), seconds_since_2020()
 
-    def query(contact: Contact) -> tuple[Address, PushPull | DoorAnswer] | int:
+    def query(contact: Contact) -> tuple[Endpoint, PushPull | DoorAnswer] | int:
         return _ask(contact, make_view_query(None), (PushPull, DoorAnswer), keyring)
 
     with ThreadPoolExecutor(len(contacts)) as pool:
         results = list(pool.map(query, contacts))
     failures = tuple(answer for answer in results if isinstance(answer, int))
     answers = [answer for answer in results if not isinstance(answer, int)]
-    views = [(ip, answer) for ip, answer in answers if isinstance(answer, PushPull)]
+    answered = tuple(at for at, _ in answers)
+    views = [(at, answer) for at, answer in answers if isinstance(answer, PushPull)]
     if not views:
-        shown = [(ip, one) for ip, one in answers if isinstance(one, DoorAnswer)]
+        shown = [(at.ip, one) for at, one in answers if isinstance(one, DoorAnswer)]
         doors, revocation = _list_doors(shown, own_public_key), revocation_statement(token_key)
         signatures = (one.signature for _, answer in shown for one in answer.statements if one.statement == revocation)
         return MeshView(
             failures=failures,
+            answered=answered,
             cluster_key=key if answers else None,
             contacts=doors,
             members=doors,
@@ -137,13 +141,13 @@ def _query_mesh(
     advertised = {name: make_endpoint(entry.addr, 0).ip for name, entry in live.items()}
     names = {ip: name for name, ip in advertised.items()}
     reached: dict[str, Address] = {}
-    for ip, answer in views:
+    for (ip, _), answer in views:
         # A server that doesn't know its public address yet advertises another, but it always lists itself first.
         reached.setdefault(names.get(ip) or answer.nodes[0].name, ip)
 
     def answers_ping(name: str) -> bool:
         """Return whether a member answers at its advertised address."""
-        contact, ping = Contact(str(advertised[name]), contacts[0].port), Ping(secrets.randbits(32), name)
+        contact, ping = Contact(str(advertised[name]), live[name].port), Ping(secrets.randbits(32), name)
         return not isinstance(_ask(contact, ping, (Ack,), keyring), int)
 
     def probe_member(name: str) -> bool:
@@ -153,7 +157,7 @@ def _query_mesh(
         if not is_hidden(advertised[name], live[name].meta):
             return answers_ping(name)
         # Only members can reach a hidden node, so a contact tries on our behalf.
-        contact = Contact(str(first), contacts[0].port)
+        contact = Contact(str(first.ip), first.port)
         answer = _ask(contact, make_view_query(TunnelRequest(name)), (PushPull,), keyring)
         report = None if isinstance(answer, int) else read_reports(answer[1])[1]
         return report is not None and report.is_tcp_open is True
@@ -161,11 +165,14 @@ def _query_mesh(
     others = [name for name in live if name not in own]
     public = [name for name in others if not is_hidden(advertised[name], live[name].meta)]
     # A lone member may advertise the wrong address, which it corrects once others join.
-    is_doubtful = is_private(first) and len(public) > 1 and all(reached.get(one) != advertised[one] for one in public)
+    is_doubtful = (
+        is_private(first.ip) and len(public) > 1 and all(reached.get(one) != advertised[one] for one in public)
+    )
     is_elsewhere = is_doubtful and not any(map(answers_ping, public[:_MAX_ASKED]))
     namesakes = (name for name in others if name.casefold() == own_name.casefold() and probe_member(name))
     return MeshView(
         failures=failures,
+        answered=answered,
         cluster_key=keys.primary.key,
         epoch=keys.primary.epoch,
         grace=keys.primary.grace,
@@ -191,8 +198,8 @@ def _list_doors(answers: Sequence[tuple[Address, DoorAnswer]], own_public_key: b
 
 def _ask(
     contact: Contact, request: Ping | PushPull, kinds: tuple[type[_T], ...], keyring: Keyring
-) -> tuple[Address, _T] | int:
-    """Send `request` over TCP, and return the contact's address and answer, or a number as in `MeshView.failures`."""
+) -> tuple[Endpoint, _T] | int:
+    """Send `request` over TCP, and return the contact's endpoint and answer, or a number as in `MeshView.failures`."""
     try:
         stream = socket.create_connection(contact, _TIMEOUT_S)
     except socket.gaierror:
@@ -209,4 +216,4 @@ def _ask(
         return NOT_WESHER
     if not isinstance(answer, kinds) or answer == request:  # an echo service returns the request itself
         return errno.EBUSY if isinstance(answer, ErrorReply) else NOT_WESHER  # see wesher/swim/rate_limit.py
-    return make_endpoint(ip.packed, 0).ip, answer
+    return make_endpoint(ip.packed, contact.port), answer

@@ -10,6 +10,7 @@ import errno
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import NoReturn
 
@@ -27,6 +28,35 @@ from wesher.options import Contact
 from wesher.text import abbreviate_list
 
 
+@dataclass(frozen=True, slots=True)
+class MeshContacts:
+    """The contacts from a token or the command line, and the mesh's cluster port."""
+
+    given: Sequence[Contact]
+    cluster_port: int
+
+    @property
+    def with_other_port(self) -> list[Contact]:
+        return [contact for contact in self.given if contact.port not in (0, self.cluster_port)]
+
+    @property
+    def attempts(self) -> list[Contact]:
+        """Every host at the port that it names, and at the cluster port, as the agent will try them."""
+        ports = ((host, one) for host, port in self.given for one in (port or self.cluster_port, self.cluster_port))
+        return [Contact(*pair) for pair in dict.fromkeys(ports)]
+
+    def list_for_check(self, view: MeshView) -> str:
+        """Return the --join for `wesher check`: the members that have answered, and all contacts with another port, so
+        that a port which doesn't answer gets a warning."""
+        covered = {at.ip for at in view.answered if at.port != self.cluster_port}
+        members = [member.addr for member in view.contacts if member.addr not in covered]
+        return ",".join(map(str, [*self.with_other_port, *members]))
+
+    def describe(self, contact: Contact) -> str:
+        """Return one of `attempts` for a message, with its port if that isn't always the same."""
+        return str(contact) if self.with_other_port else contact.host
+
+
 def _refuse_to_join(fault: Diagnosis) -> NoReturn:
     raise CommandError(f"nothing was changed, because {fault}")
 
@@ -39,21 +69,23 @@ def has_held_key(saved: SavedState, key: bytes) -> bool:
     return key in keys.raw_keys or fingerprint(key) in {gone.fingerprint for gone in keys.dropped}
 
 
-def is_partitioned(service: InstalledService, status: NodeStatus, contacts: Sequence[Contact], key: bytes) -> bool:
+def is_partitioned(service: InstalledService, status: NodeStatus, contacts: MeshContacts, key: bytes) -> bool:
     """Query the contacts, and return whether some answer but none of those is among this node's live peers. That
     happens when neighbours lose their server and still have each other. A node without live peers gets False."""
     live = {peer.name for peer in status.peers if peer.state in ("alive", "suspect")}
     if not live:
         return False
     with suppress(OSError, ValueError):
-        view = view_mesh(service.user, contacts, key, status.node.name.raw, base64.b64decode(status.node.public_key))
+        view = view_mesh(
+            service.user, contacts.attempts, key, status.node.name.raw, base64.b64decode(status.node.public_key)
+        )
         return bool(view.contacts) and live.isdisjoint(contact.name for contact in view.contacts)
     return False
 
 
 def probe_mesh(
     service: InstalledService,
-    contacts: Sequence[Contact],
+    contacts: MeshContacts,
     key: bytes,
     own_name: str,
     status: NodeStatus | None,
@@ -64,7 +96,7 @@ def probe_mesh(
     own_public_key = b"" if status is None else base64.b64decode(status.node.public_key)
     token_key = b"" if signing is None else signing.grant.public_key
     try:
-        view = view_mesh(service.user, contacts, key, own_name, own_public_key, token_key)
+        view = view_mesh(service.user, contacts.attempts, key, own_name, own_public_key, token_key)
     except (OSError, ValueError) as error:
         raise CommandError(f"cannot query the mesh: {error}; nothing was changed, so try again") from None
     if view.cluster_key is None:
@@ -81,22 +113,25 @@ def probe_mesh(
     return view
 
 
-def _diagnose_silence(contacts: Sequence[Contact], errors: Sequence[int], signing: SelfSigning | None) -> Diagnosis:
+def _diagnose_silence(contacts: MeshContacts, errors: Sequence[int], signing: SelfSigning | None) -> Diagnosis:
     """Return the most specific reason why no contact answered. `errors` are the failures of a MeshView."""
-    hosts = [contact.host for contact in contacts]
+    hosts, port = [contact.host for contact in contacts.attempts], contacts.cluster_port
+    shown = [contacts.describe(contact) for contact in contacts.attempts]
     if OTHER_KEY in errors:
         return Fault.OLD_TOKEN(host=hosts[errors.index(OTHER_KEY)])
     if NOT_WESHER in errors:
-        return Fault.NOT_WESHER(endpoint=hosts[errors.index(NOT_WESHER)])
+        return Fault.NOT_WESHER(endpoint=shown[errors.index(NOT_WESHER)])
     reasons = {number: os.strerror(number) for number in errors} | {UNRESOLVED: "unknown name"}
-    failures = abbreviate_list([f"{host}: {reasons[number]}" for host, number in zip(hosts, errors, strict=True)])
+    failures = abbreviate_list([f"{host}: {reasons[number]}" for host, number in zip(shown, errors, strict=True)])
     versions = {_describe_ip_version(host) for host in hosts}
     if set(errors) <= {errno.ENETUNREACH, errno.EADDRNOTAVAIL} and len(versions) == 1:
         return Fault.NO_ROUTE_TO_CONTACTS(version=versions.pop(), failures=failures)
+    if contacts.with_other_port:
+        return Fault.NO_PORT_ANSWERS(failures=failures, other_port=contacts.with_other_port[0].port, port=port)
     if signing is not None:
-        return Fault.NO_TOKEN_CONTACT_ANSWERS(failures=failures, port=contacts[0].port, prefix=signing.grant.prefix)
+        return Fault.NO_TOKEN_CONTACT_ANSWERS(failures=failures, port=port, prefix=signing.grant.prefix)
     fault = Fault.NO_PRIVATE_CONTACT_ANSWERS if all(map(_is_private_address, hosts)) else Fault.NO_CONTACT_ANSWERS
-    return fault(failures=failures, port=contacts[0].port)
+    return fault(failures=failures, port=port)
 
 
 def _describe_ip_version(host: str) -> str:

@@ -34,10 +34,11 @@ _UNUSED_DOMAINS: Final = ("alt", "example", "lab", "mesh", "test")
 
 
 def list_mesh_settings(invitation: Invitation) -> dict[str, str]:
-    """Return the token's settings as variables. WESHER_JOIN only gets DNS names, because addresses go to the state
-    file. A plain token says nothing about the range, so a node that another one has admitted keeps its address."""
+    """Return the token's settings as variables. WESHER_JOIN only gets DNS names and contacts with a port, because
+    addresses go to the state file. A plain token says nothing about the range, so a node that another one has admitted
+    keeps its address."""
     settings = {
-        "WESHER_JOIN": ",".join(invitation.dns_names),
+        "WESHER_JOIN": ",".join(map(str, invitation.lasting_contacts)),
         "WESHER_OVERLAY_NET": invitation.overlay_net,
         "WESHER_CLUSTER_PORT": str(invitation.cluster_port),
         "WESHER_WIREGUARD_PORT": str(invitation.wireguard_port),

@@ -5,7 +5,8 @@ array holds the version, name prefix, seed, cluster key, owner's signature, owne
 overlay net, cluster port, WireGuard port and hosts suffix.
 
 Prefix, seed and signature are empty, except in a token with which machines admit themselves (owner/tokens.py). Such a
-token also has its range of addresses, at the end of the array.
+token also has its range of addresses, at the end of the array. A contact is an array of a name, an address and,
+unless it is the cluster port, a port.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from typing import Any, Final, NamedTuple
 import msgpack  # type: ignore[import-untyped, unused-ignore]  # no type information published
 
 from wesher.options import (
+    Contact,
     describe_value,
     is_dns_name,
     parse_address_range,
@@ -47,11 +49,12 @@ class _MissingRange(Exception):
 
 
 class TokenContact(NamedTuple):
-    """A member to join through, on the cluster port of an address or DNS name. A member may appear several times, with
-    its most public address first."""
+    """A member to join through, at an address or DNS name. It answers on the cluster port, and on `port` unless that is
+    0. A member may appear several times, with its most public address first."""
 
     name: str
     address: str
+    port: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,13 +71,13 @@ class Invitation:
     grant: Grant | None = None
 
     @property
-    def dns_names(self) -> list[str]:
-        """The contacts that stay valid when a member's address changes."""
-        return [contact.address for contact in self.contacts if is_dns_name(contact.address)]
+    def lasting_contacts(self) -> list[Contact]:
+        """The contacts that gossip can't replace: DNS names, which outlast a change of address, and other ports."""
+        return [Contact(address, port) for _, address, port in self.contacts if port or is_dns_name(address)]
 
 
 def encode_token(invitation: Invitation) -> str:
-    contacts = [list(contact) for contact in invitation.contacts]
+    contacts = [[name, address, port] if port else [name, address] for name, address, port in invitation.contacts]
     shared = [
         invitation.overlay_net,
         invitation.cluster_port,
@@ -148,7 +151,7 @@ def _parse_invitation(fields: Any) -> Invitation:
         )
     return Invitation(
         cluster_key=_parse_bytes(key, CLUSTER_KEY_SIZE),
-        contacts=tuple(TokenContact(parse_node_name(name), _parse_address(str(address))) for name, address in contacts),
+        contacts=tuple(_parse_contact(*contact) for contact in contacts),
         overlay_net=str(_parse_text(net, parse_overlay_net)),
         cluster_port=parse_port(str(cluster_port)),
         wireguard_port=parse_port(str(wireguard_port)),
@@ -156,6 +159,11 @@ def _parse_invitation(fields: Any) -> Invitation:
         owners=parse_owners(describe_value(tuple(owners))) if owners else (),
         grant=grant,
     )
+
+
+def _parse_contact(name: Any, address: object, port: object = None) -> TokenContact:
+    number = 0 if port is None else parse_port(str(port))
+    return TokenContact(parse_node_name(name), _parse_address(str(address)), number)
 
 
 def _parse_bytes(value: object, size: int) -> bytes:

@@ -12,6 +12,7 @@ from tests.lab.until import until
 from tests.unit.cli.fake_daemon import serving
 from tests.unit.cli.terminal import KEY, Terminal
 from tests.unit.command_line import Run
+from wesher.joining.settings import list_mesh_settings
 from wesher.joining.token import decode_token
 
 PUBLIC, PRIVATE = "45.33.32.11", "172.31.5.2"
@@ -47,7 +48,7 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 
 
 def read_contacts(token: str) -> list[tuple[str, str]]:
-    return [tuple(contact) for contact in decode_token(token).contacts]
+    return [(contact.name, contact.address) for contact in decode_token(token).contacts]
 
 
 def test_on_a_terminal_the_operator_gives_the_public_address(invitation: dict[str, Any], terminal: Terminal) -> None:
@@ -122,7 +123,39 @@ def test_a_token_carries_dns_names(ask_daemon: Run, invitation: dict[str, Any]) 
     assert (code, read_contacts(token)) == (0, [("db1", "home.example.org"), ("db1", PRIVATE)])
     assert "works only" not in hints
     invitation["dns_names"] = ["hub.example.org"]
-    assert decode_token(ask_daemon("invite")[1]).dns_names == ["hub.example.org"]
+    assert decode_token(ask_daemon("invite")[1]).lasting_contacts == [("hub.example.org", 0)]
+
+
+@pytest.mark.parametrize(
+    ("at", "setting"),
+    [
+        ("home.example.org:443", "home.example.org:443"),
+        (f"{PUBLIC}:443", f"{PUBLIC}:443"),
+        (f"{PRIVATE}:443", f"{PRIVATE}:443"),
+        ("[2a01:4f8::1]:443", "[2a01:4f8::1]:443"),
+        ("2a01:4f8::443", ""),
+        (f"{PUBLIC}:7946", ""),
+    ],
+)
+def test_a_port_ends_up_in_the_settings_of_the_new_node(
+    ask_daemon: Run, invitation: dict[str, Any], at: str, setting: str
+) -> None:
+    token = decode_token(ask_daemon("invite", "--at", at)[1])
+    assert list_mesh_settings(token)["WESHER_JOIN"] == setting
+    assert [contact.address for contact in token.contacts].count(PRIVATE) == 1
+
+
+def test_a_node_passes_on_the_ports_that_it_has_joined_with(ask_daemon: Run, invitation: dict[str, Any]) -> None:
+    invitation["port_contacts"] = [f"{PRIVATE}:443", "hub.example.org:443"]
+    assert decode_token(ask_daemon("invite")[1]).lasting_contacts == [(PRIVATE, 443), ("hub.example.org", 443)]
+
+
+@pytest.mark.parametrize("contact", ["127.0.0.1:443", "[2a01:4f8::1%a\nb]:443", "$(id).example.org:443"])
+def test_an_agent_cannot_put_just_any_contact_into_a_token(
+    ask_daemon: Run, invitation: dict[str, Any], contact: str
+) -> None:
+    invitation["port_contacts"] = [contact]
+    assert ask_daemon("invite")[:2] == (1, "")
 
 
 def test_a_public_ipv6_address_does_not_replace_the_public_ipv4_one(
@@ -136,6 +169,7 @@ def test_a_public_ipv6_address_does_not_replace_the_public_ipv4_one(
     ("address", "reason"),
     [
         ("203.0.113", f"'203.0.113' {UNUSABLE}"),
+        ("127.0.0.1:443", f"'127.0.0.1' {UNUSABLE}"),
         ("127.0.0.1", f"'127.0.0.1' {UNUSABLE}"),
         (
             "10.59.73.60",

@@ -35,9 +35,11 @@ ranges = st.sampled_from(["10.88.16.0/20", "fd88::4000/114"]).map(ip_network)
 invitations = st.builds(
     Invitation,
     cluster_key=st.binary(min_size=32, max_size=32),
-    contacts=st.lists(st.builds(TokenContact, st.just("web1"), st.ip_addresses().map(str)), min_size=1, max_size=5).map(
-        tuple
-    ),
+    contacts=st.lists(
+        st.builds(TokenContact, st.just("web1"), st.ip_addresses().map(str), st.integers(0, 65535)),
+        min_size=1,
+        max_size=5,
+    ).map(tuple),
     overlay_net=st.sampled_from(["10.0.0.0/8", "fd00::/8"]),
     cluster_port=ports,
     wireguard_port=ports,

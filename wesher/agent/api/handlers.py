@@ -14,6 +14,7 @@ import base64
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -35,7 +36,7 @@ from wesher.faults import CommandRefused, Fault
 from wesher.host.bind_address import is_private
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.metadata import decode_or_none, is_hidden, is_transient
-from wesher.options import describe_value, is_dns_name
+from wesher.options import Contact, describe_value, is_dns_name, parse_shared_contact
 from wesher.swim.io import Endpoint
 from wesher.swim.member import Identity, Member
 from wesher.swim.members import MIN_VALID_TIME_S
@@ -44,6 +45,7 @@ from wesher.wire.messages import NodeState
 
 MAX_CONTACTS: Final = 5  # a token has to fit on one line
 MAX_DNS_NAMES: Final = 2
+MAX_PORT_CONTACTS: Final = 2
 
 log = logging.getLogger("agent")
 
@@ -185,6 +187,7 @@ class ControlApi:
             "hidden": identity.is_hidden,
             "contacts": [{"name": name, "addr": str(ip)} for name, ip in choose_contacts(identity, others)],
             "dns_names": dns_names[:MAX_DNS_NAMES],
+            "port_contacts": _list_port_contacts(joined, identity.port)[:MAX_PORT_CONTACTS],
             "overlay_net": str(pinned.overlay_net),
             "cluster_port": self._node.identity.port,
             "wireguard_port": pinned.wireguard_port,
@@ -291,3 +294,13 @@ def choose_contacts(identity: Identity, members: Iterable[Member]) -> list[tuple
     own = [identity.own_ip] if identity.is_hidden else [ip for ip in dict.fromkeys(public) if ip is not None]
     found = others if identity.is_hidden and others else [*((identity.name, ip) for ip in own), *others]
     return found[:MAX_CONTACTS]
+
+
+def _list_port_contacts(contacts: Iterable[Contact], cluster_port: int) -> list[str]:
+    """Return the contacts that name another port, except those that only this host can use."""
+    shared = []
+    for contact in contacts:
+        if contact.port not in (0, cluster_port):
+            with suppress(ValueError):
+                shared.append(str(parse_shared_contact(str(contact))))
+    return shared

@@ -1,0 +1,75 @@
+"""A machine joins from a network that lets out nothing but TCP port 443. tests/matrix has the same with reboots."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable
+
+import pytest
+
+from tests.e2e.mesh import start, status
+from tests.e2e.test_tokens import SETTINGS, assert_refused, join
+from tests.lab import Lab, Node, Router, make_public, pages, until
+from tests.lab.faults import expect, expect_cause
+from wesher.faults import Fault
+from wesher.joining.token import decode_token
+from wesher.options import Contact
+
+pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
+
+
+def redirect_port(server: Node) -> None:
+    """Load the guide's rule."""
+    (rules,) = re.findall(r"(?ms)^table .*?^}$", pages.BLOCKED_UDP.find("sudo tee"))
+    server.inside.nft(f"{rules}\n")
+
+
+def set_up(lab: Lab) -> tuple[Node, Node, Router]:
+    """Return a running public server, a laptop, and the laptop's router."""
+    server, laptop = lab.nodes
+    make_public(server)
+    router = Router(lab, [laptop])
+    start(server)
+    until(lambda: status(server), 10, "the server is up")
+    return server, laptop, router
+
+
+def invite(node: Node, *options: str) -> str:
+    return node.wesher("invite", *options).stdout.strip()
+
+
+@pytest.mark.cures("NO_PORT_ANSWERS")
+def test_a_machine_joins_through_port_443_alone_and_passes_the_port_on(make_lab: Callable[[int], Lab]) -> None:
+    server, laptop, hotel = set_up(make_lab(2))
+    contact = Contact(server.address, 443)
+    hotel.allow_only_tcp(443)
+    token = invite(server, "--at", str(contact))
+    assert_refused(join(laptop, token), expect(Fault.NO_PORT_ANSWERS, other_port=443, port=7946))
+
+    redirect_port(server)
+    prepared = join(laptop, token)
+    assert prepared.returncode == 0, prepared
+    assert prepared.stderr.splitlines() == [f"warning: join: {server.address}: " + expect(Fault.ONLY_TCP, port=7946)]
+    assert f"\nWESHER_JOIN={contact}\n" in laptop.read(SETTINGS).decode()
+
+    laptop.start_program(*shlex.split(prepared.stdout.splitlines()[-1])[1:])
+    until(lambda: status(laptop), 10, "the laptop is up")
+    until(lambda: status(laptop)["mesh"]["size"] == 2, 10, "the laptop has joined")
+    assert decode_token(invite(laptop)).lasting_contacts == [contact]
+
+
+@pytest.mark.cures("OTHER_PORT_SILENT")
+def test_a_missing_redirect_gets_a_warning_at_home_and_keeps_nobody_out(make_lab: Callable[[int], Lab]) -> None:
+    server, laptop, _ = set_up(make_lab(2))
+    contact = f"{server.address}:443"
+    fault = expect_cause(Fault.OTHER_PORT_SILENT, name=server.address, other_port=443, port=7946)
+    prepared = join(laptop, invite(server, "--at", contact))
+    assert (prepared.returncode, fault.is_in(prepared.stderr)) == (0, True), prepared
+
+    laptop.start_program(*shlex.split(prepared.stdout.splitlines()[-1])[1:])
+    until(lambda: laptop.ping(server.name), 20, "the laptop reaches the server")
+    assert status(laptop)["problems"] == []
+    assert fault.is_in(laptop.wesher("why", contact, check=False).stdout)
+    redirect_port(server)
+    assert laptop.wesher("why", contact, check=False).returncode == 0
