@@ -77,6 +77,10 @@ class Checks:
         """Check that the others reach a computer that sends no probes itself."""
         self._check_flows([flow for flow in self._world.traffic.flows if flow.source != name], f"while {name} is idle")
 
+    def check_traffic(self, when: str) -> None:
+        """Check that all flows come up, by whatever path."""
+        self._check_flows(self._world.traffic.flows, when)
+
     def check_recovery(self, since: float) -> None:
         """Check the mesh after its last fault, which ended at `since` by the monotonic clock."""
         self._await_health(since)

@@ -16,6 +16,7 @@ from tests.lab import pages, until
 from tests.matrix.checks import Checks
 from tests.matrix.computer import Computer
 from tests.matrix.guides import issue_token, localize_owner_command
+from tests.matrix.hotels import visit_network_with_only_443, visit_network_without_udp
 from tests.matrix.mesh_files import apply_lockout, apply_with_node_off, interrupt_apply
 from tests.matrix.renames import interrupt_rename, readdress, rename, rename_unseen, set_name
 from tests.matrix.sites import DYNAMIC_NAME
@@ -195,6 +196,8 @@ GUIDE_EVENTS: Final[dict[str, Event]] = {
     "rename-interrupted": interrupt_rename,
     "fixed-address": readdress,
     "set-name": set_name,
+    "blocked-udp": visit_network_without_udp,
+    "port-443": visit_network_with_only_443,
     "late-opt": boot_with_late_opt,
     "revocation": revoke,
     "missed-revocation": miss_revocation,

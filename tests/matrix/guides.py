@@ -133,7 +133,7 @@ GUIDES: Final = {
     "quick-start": Guide(
         follow_quick_start,
         {("server",): CloudRegion, ("desktop",): Home, ("laptop",): Home},
-        {"set-name": ["desktop"]},
+        {"blocked-udp": ["laptop"], "port-443": ["laptop"], "set-name": ["desktop"]},
         direct_pair=("desktop", "laptop"),
     ),
     "two-clouds": Guide(follow_quick_start, {("aws1", "aws2"): CloudRegion, ("gcp1",): CloudRegion}),
@@ -143,6 +143,8 @@ GUIDES: Final = {
         follow_owner_page,
         {("db1",): CloudRegion, ("web1",): Home, ("web2",): Office},
         {
+            "blocked-udp": ["web2"],
+            "port-443": ["web2"],
             "revocation": ["web1", "web2"],
             "missed-revocation": ["web2"],
             "new-host-name": ["db1", "web1"],
