@@ -38,7 +38,6 @@ GROUPS: Final = (
 """The notifications that `Host` reads."""
 
 _MAX_NOTIFICATIONS: Final = 4096  # read in one go, before other work has its turn
-_RTM_F_FIB_MATCH: Final = 0x2000  # asks for the matching route itself, and so for all its next hops
 
 
 def instance_number(interface: str) -> int:
@@ -283,7 +282,7 @@ class Host:
 
     def judge_route(self, endpoint: Address) -> PeerVerdict:
         """Ask the kernel where it would send a packet for `endpoint`. It must leave this host, outside the tunnels."""
-        route = self.routing.ask(rt.GET_ROUTE, rt.encode_route(endpoint, flags=_RTM_F_FIB_MATCH))
+        route = self.routing.ask(rt.GET_ROUTE, rt.encode_route(endpoint, flags=rt.RTM_F_FIB_MATCH))
         if route is None:  # the network may yet come up
             return PeerVerdict.ACCEPTED
         if rt.route_type(route) in rt.OF_THIS_HOST:

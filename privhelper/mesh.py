@@ -148,7 +148,7 @@ class Mesh:
         patterns = rules.list_access_patterns(self.pinned, peer)
         self._block(address)
         self.names.vacate(address, except_for=peer.name)
-        self.routes.add_tunnel(address)
+        self.routes.route_peer(address, is_relayed=bool(peer.relay_port))
         if self.access is not None:  # an address loses its old rights before another peer can send from it
             self.access.withdraw(address, except_for=patterns)
         former_address = self._set_on_device(peer, allowed_ips)

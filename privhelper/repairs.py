@@ -43,6 +43,9 @@ class Repairs:
             for address in (found.routed & mesh.blocked.keys()) - tunnelled:
                 mesh.remove_tunnel(address)
             repaired += mesh.routes.repair(found, mesh.blocked, tunnelled)
+            for peer in mesh.peers.by_key.values():
+                if peer.relay_port:
+                    mesh.routes.route_peer(peer.overlay_addr, is_relayed=True)
             self._compared_at = counts
         return repaired
 

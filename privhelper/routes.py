@@ -12,6 +12,9 @@ the link is deleted or the helper is killed. Its attributes are chosen as follow
     scope       "global", so that the kernel still accepts the address as a gateway
     ssthresh    marks which instance of wesher made the route. No packet takes the route, so it has no other effect
 
+A relayed packet travels through two tunnels, and at full size would be fragmented in between. So the tunnel route of a
+relayed peer has a smaller MTU, which open connections follow at once, and a matching MSS, which tells the other end.
+
 An accepted subnet has the same two routes, which never change, because a failover only touches WireGuard's allowed IPs.
 Their metrics are high, so a local network with the same prefix wins. A wider local network would lose to the longer
 prefix, so while the host is attached to one, we add a *direct route* that sends the subnet's traffic there. The other
@@ -25,7 +28,7 @@ rest. The rule stays as long as the blocking routes do, and its `suppress_ifgrou
 import errno
 from collections.abc import Collection, Container, Iterable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from privhelper import rtnetlink as rt
 from privhelper.addressing import Address, Network
@@ -45,6 +48,12 @@ RULE_PRIORITY: Final = 100
 _LOWEST_RULE_PRIORITY: Final = 10
 """wg-quick needs a few numbers below ours, or the kernel puts its rules in the wrong order."""
 
+_IP_HEADER_BYTES: Final = {4: 20, 6: 40}
+_TCP_HEADER_BYTES: Final = 20
+_WIREGUARD_BYTES: Final = 40  # the UDP header, and WireGuard's own header and tag
+_PADDING_BYTES: Final = 16  # WireGuard pads a packet to a multiple of this
+_MIN_MTU_BYTES: Final = {4: 68, 6: 1280}
+
 _FRA_SUPPRESS_IFGROUP: Final = 13
 _FRA_SUPPRESS_PREFIXLEN: Final = 14
 _FRA_PROTOCOL: Final = 21
@@ -53,6 +62,16 @@ _SCOPE_LINK: Final = 253
 _IFA_F_NODAD: Final = 0x2  # no duplicate address detection, since nobody on this link could answer
 
 ALREADY_GONE: Final = (errno.ESRCH, errno.ENODEV, errno.EADDRNOTAVAIL, errno.ENOENT)
+
+
+class _Sizes(NamedTuple):
+    """A route's MTU and advertised MSS in bytes, or 0 for the link's."""
+
+    mtu: int = 0
+    mss: int = 0
+
+    def encode(self) -> bytes:
+        return nested(rt.RTA_METRICS, attribute(rt.RTAX_MTU, u32(self.mtu)), attribute(rt.RTAX_ADVMSS, u32(self.mss)))
 
 
 class Routes:
@@ -98,8 +117,21 @@ class Routes:
     def add_tunnel(self, to: Address | Network) -> None:
         self._add(self._encode_tunnel(to))
 
+    def route_peer(self, address: Address, *, is_relayed: bool) -> None:
+        """Add a peer's tunnel route, or adapt it to the peer's path without ever leaving the address unrouted."""
+        route, present = self._encode_tunnel(address), self._read_sizes(address)
+        wanted = _compute_relayed_sizes(self._pinned.mtu, address.version) if is_relayed else _Sizes()
+        if present is None:
+            self._add(route + wanted.encode())
+        elif present != wanted and address.version == 4:
+            self._add(route + wanted.encode())
+            self._delete(rt.DELETE_ROUTE, route + present.encode())
+        elif present != wanted:  # IPv6 can't have both, but it replaces the first route, and puts none before ours
+            self._routing.change(rt.NEW_ROUTE, route + wanted.encode(), REPLACE)
+
     def remove_tunnel(self, to: Address | Network) -> None:
-        self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
+        for _ in range(2):  # `route_peer` may have been interrupted
+            self._delete(rt.DELETE_ROUTE, self._encode_tunnel(to))
 
     def delete_link(self, blocked: Iterable[Address]) -> None:
         """Delete the link if it still exists, or only empty it. Its tunnel routes lead to some of `blocked`."""
@@ -190,6 +222,20 @@ class Routes:
 
     # --- messages
 
+    def _read_sizes(self, address: Address) -> _Sizes | None:
+        """Return the sizes of the route that packets for `address` take, or None if that isn't our tunnel route."""
+        body = self._routing.ask(rt.GET_ROUTE, rt.encode_route(address, flags=rt.RTM_F_FIB_MATCH))
+        if body is None:
+            return None
+        _, length, _, _, table, *_ = rt.ROUTE.unpack_from(body)
+        found = attributes(body, rt.ROUTE.size)
+        link, metric = (unpack_int(found.get(kind, b"")) for kind in (rt.RTA_OIF, rt.RTA_PRIORITY))
+        ours = address.max_prefixlen, rt.MAIN_TABLE, self._link, TUNNEL_METRIC[address.version]
+        if (length, table, link, metric) != ours:
+            return None
+        metrics = attributes(found.get(rt.RTA_METRICS, b""))
+        return _Sizes(*(unpack_int(metrics.get(kind, b"")) for kind in (rt.RTAX_MTU, rt.RTAX_ADVMSS)))
+
     def _add(self, route: bytes, flags: int = 0) -> None:
         """This never replaces a route, because an existing one might not be ours, and would be lost for good."""
         self._routing.change(rt.NEW_ROUTE, route, CREATE | flags, harmless=(errno.EEXIST,))
@@ -234,6 +280,13 @@ class Routes:
 def is_own_rule(body: bytes, interface: str) -> bool:
     """Return whether `body` describes the routing rule of the instance with `interface`."""
     return attributes(body, rt.ROUTE.size).get(_FRA_SUPPRESS_IFGROUP) == u32(instance_number(interface))
+
+
+def _compute_relayed_sizes(link_mtu: int, version: int) -> _Sizes:
+    """Return the sizes at which an encrypted packet still fits into the tunnel to the relay."""
+    header = _IP_HEADER_BYTES[version]
+    fitting = (link_mtu - header - _WIREGUARD_BYTES) // _PADDING_BYTES * _PADDING_BYTES
+    return _Sizes(max(fitting, _MIN_MTU_BYTES[version]), fitting - header - _TCP_HEADER_BYTES)
 
 
 def _encode_link_route(to: Address | Network, protocol: int, link: int, metric: int) -> bytes:

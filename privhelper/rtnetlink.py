@@ -33,6 +33,7 @@ ROUTE: Final = struct.Struct("=8BI")
 has the same layout."""
 EVERYTHING: Final = bytes(ROUTE.size)  # the request that lists all routes, or all rules
 _RTM_F_CLONED: Final = 0x200
+RTM_F_FIB_MATCH: Final = 0x2000  # asks for the matching route itself, and so for all its next hops
 
 # Attributes of a route. A rule uses the same numbers for its destination, priority and table.
 RTA_DST: Final = 1
@@ -44,7 +45,7 @@ RTA_METRICS: Final = 8
 RTA_MULTIPATH: Final = 9
 RTA_TABLE: Final = 15
 RTA_VIA: Final = 18
-RTAX_SSTHRESH: Final = 6  # inside RTA_METRICS
+RTAX_MTU, RTAX_SSTHRESH, RTAX_ADVMSS = 2, 6, 8  # inside RTA_METRICS
 _NEXT_HOP: Final = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, hops, link
 
 MAIN_TABLE: Final = 254

@@ -191,6 +191,8 @@ class FakeLink:
     state: dict[str, bool] = field(default_factory=lambda: dict.fromkeys(("alias", "MTU", "link down"), True))
     """Whether the alias, the MTU and the state of the link are correct, by the labels of their repairs."""
     assigned: Address | None = None
+    relayed: set[Address] = field(default_factory=set)
+    """The addresses whose tunnel route was last given the smaller MTU."""
     _change_count: int = 0
 
     def lose(self) -> None:
@@ -217,6 +219,10 @@ class FakeLink:
     def add_tunnel(self, address: Address) -> None:
         self._step("route", address)
         self.routes.add(address)
+
+    def route_peer(self, address: Address, *, is_relayed: bool) -> None:
+        self.add_tunnel(address)
+        (self.relayed.add if is_relayed else self.relayed.discard)(address)
 
     def remove_tunnel(self, address: Address) -> None:
         self.kernel.step("unroute", address)

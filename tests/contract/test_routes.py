@@ -15,6 +15,7 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_network
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -25,7 +26,7 @@ from privhelper.lifetime import TunnelsLost
 from privhelper.netlink import Netlink, connect
 from privhelper.options import AcceptedSubnet, Pinned
 from privhelper.protocol import LEARNED, Peer
-from privhelper.routes import Routes
+from privhelper.routes import TUNNEL_METRIC, Routes
 from privhelper.rtnetlink import HostLink
 from privhelper.rules import PeerVerdict, Surroundings, is_local_address
 from privhelper.wireguard import UserspaceDevice
@@ -101,7 +102,7 @@ class Link:
             self.routes.remove_tunnel(address)
         for address in wanted:
             self._block(address)
-            self.routes.add_tunnel(address)
+            self.routes.route_peer(address, is_relayed=False)
         self.tunnelled = set(wanted)
 
     def unblock(self, addresses: Collection[Address]) -> None:
@@ -279,6 +280,54 @@ def test_a_peers_route_leads_into_the_tunnel(link: Link, overlay: tuple[Network,
     link.route({peer})
     (way,) = ip("route", "get", str(peer))
     assert (NAME, str(own)) == (way["dev"], way["prefsrc"])
+
+
+def list_route_mtus(peer: Address) -> list[int | None]:
+    """Return the MTU of each tunnel route to `peer`."""
+    rows = ip(f"-{peer.version}", "route", "show", str(peer), "dev", NAME)
+    return [row.get("metrics", [{}])[0].get("mtu") for row in rows]
+
+
+def test_a_peers_route_has_a_smaller_mtu_while_it_is_relayed(
+    link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink, index: int
+) -> None:
+    """The next helper takes the route as it finds it, even if --mtu has changed."""
+    own, peer, *_ = overlay[1]
+    link.assign(own)
+    link.route({peer})
+    smaller = {4: 1312, 6: 1296}[peer.version]
+    for is_relayed in (True, True, False, False, True):
+        link.routes.route_peer(peer, is_relayed=is_relayed)
+        assert list_route_mtus(peer) == [smaller if is_relayed else None]
+        assert link.check() == []
+    successor = make_link(netlink, index, overlay[0], mtu=1380 + 16)
+    successor.routes.route_peer(peer, is_relayed=True)
+    assert list_route_mtus(peer) == [smaller + 16]
+    successor.routes.remove_tunnel(peer)
+    assert list_route_mtus(peer) == []
+
+
+def test_a_change_of_path_keeps_the_peer_routed_and_foreign_routes_intact(
+    link: Link, overlay: tuple[Network, list[Address]], machine: Machine, netlink: Netlink
+) -> None:
+    """The foreign route has our metric, and would take over if ours were gone for a moment."""
+    own, peer, *_ = overlay[1]
+    link.assign(own)
+    link.route({peer})
+    machine.ip(*LAN, f"route append {peer} dev lan metric {TUNNEL_METRIC[peer.version]}")
+    change, taken = netlink.change, set()
+
+    def change_and_look(*arguments: Any, **options: Any) -> None:
+        change(*arguments, **options)
+        taken.add(ip("route", "get", str(peer))[0]["dev"])
+
+    with patch.object(netlink, "change", change_and_look):
+        for is_relayed in (True, False):
+            link.routes.route_peer(peer, is_relayed=is_relayed)
+    assert taken == {NAME}
+    machine.ip(f"route flush {peer} dev {NAME}", f"route del unreachable {peer}")  # now the foreign one is first
+    link.routes.route_peer(peer, is_relayed=True)
+    assert ip(f"-{peer.version}", "route", "show", str(peer), "dev", "lan")
 
 
 def test_a_link_can_be_deleted_twice(link: Link, overlay: tuple[Network, list[Address]], netlink: Netlink) -> None:

@@ -90,11 +90,12 @@ class Homes:
     def connect(self) -> Iterator[tuple[socket.socket, socket.socket]]:
         """Yield the laptop's and the desk's end of a TCP connection through the tunnel."""
         address, timeout = self.laptop.resolve(self.desk.name), bound(10)
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
         with ExitStack() as stack:
             with inside(self.desk.inside):
-                listener = stack.enter_context(socket.create_server((address, 0)))
+                listener = stack.enter_context(socket.create_server((address, 0), family=family))
             with inside(self.laptop.inside):
-                client = stack.enter_context(socket.create_connection(listener.getsockname(), timeout))
+                client = stack.enter_context(socket.create_connection(listener.getsockname()[:2], timeout))
             server = stack.enter_context(listener.accept()[0])
             server.settimeout(timeout)
             yield client, server

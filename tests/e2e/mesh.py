@@ -173,6 +173,11 @@ def count_relayed(node: Node) -> int:
     return read_counter(node, "wesher_relayed_packets_total")
 
 
+def count_arrived(node: Node) -> int:
+    """Return the number of packets that have come out of the node's tunnels."""
+    return int(node.read(f"/sys/class/net/{INTERFACE}/statistics/rx_packets"))
+
+
 def complaints(text: str) -> list[str]:
     """Return the lines of a log, except those about members that come or go, and about how they reach this node."""
     return [line for line in text.splitlines() if not re.search(" INFO agent: (node |tunnel to)", line)]

@@ -81,7 +81,7 @@ def test_hidden_members_use_their_own_network_or_a_relay(make_lab: MakeLab, begi
     until(lambda: way(laptop, nas) == nas.address and way(nas, laptop) == laptop.address, 30, "neighbours meet")
     assert way(laptop, desk) == way(desk, laptop) == public.name
     assert way(nas, desk) == way(desk, nas) == public.name
-    laptop.run("ping", "-c1", "-M", "do", "-s", "1392", desk.name)
+    laptop.run("ping", "-c1", "-s", "1392", desk.name)
 
 
 def make_virtual(lab: Lab, machine: Node, host: Node) -> None:

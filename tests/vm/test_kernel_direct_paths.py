@@ -7,13 +7,14 @@ import pytest
 from tests.e2e import labs
 from tests.e2e.homes import FALLBACK_S, SWITCH_S, assert_pauses_below, build_homes, keep_pinging
 from tests.e2e.mesh import count_relayed, status
+from tests.e2e.relayed_tcp import check_connection_follows_its_path
 from tests.lab import Kind, Lab, Pinging
 
 pytestmark = [pytest.mark.vm, pytest.mark.nightly]
 
 make_lab, lab = labs.make_lab, labs.lab
 
-FULL_SIZE = "-M", "do", "-s", "1392"  # 1420 bytes with the headers
+FULL_SIZE = "-s", "1392"  # 1420 bytes with the headers, which only a direct path carries in one piece
 
 
 @pytest.mark.parametrize(
@@ -36,3 +37,9 @@ def test_packets_of_full_size_switch_to_a_direct_path_and_back(
         assert_pauses_below(FALLBACK_S, pinging)
         assert count_relayed(homes.relay) > relayed
         print(lab.report())  # a slow guest may need several attempts
+
+
+def test_a_connection_that_falls_back_to_the_relay_is_not_fragmented(lab: Lab) -> None:
+    with build_homes(lab) as homes:
+        check_connection_follows_its_path(homes)
+        assert status(homes.laptop)["node"]["backend"] == "kernel"

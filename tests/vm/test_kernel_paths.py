@@ -49,7 +49,7 @@ def test_a_mesh_of_mixed_backends_fails_over_to_another_relay(make_lab: Callable
         until(lambda n=node: status(n), 10, f"{node.name} is up")
     await_mesh(lab.nodes)
     assert [status(node)["node"]["backend"] for node in lab.nodes] == [KERNEL, USERSPACE, KERNEL, USERSPACE]
-    laptop.run("ping", "-c1", "-M", "do", "-s", "1392", desk.name)
+    laptop.run("ping", "-c1", "-s", "1392", desk.name)
 
     relays = {relay.name: relay for relay in (first, second)}
     relays.pop(str(find_relay(laptop, desk))).link_down()

@@ -26,12 +26,13 @@ class _Icmp(NamedTuple):
     request_type: int
     reply_type: int
     ip_header_bytes: int
-    do_not_fragment: tuple[int, int, int]  # MTU_DISCOVER = PMTUDISC_DO, which Python has no names for
+    do_not_fragment: tuple[int, int, int]
+    """MTU_DISCOVER = PMTUDISC_PROBE, which Python has no names for. It ignores the smaller MTU of a relayed route."""
 
 
 _ICMP: Final = {
-    4: _Icmp(socket.AF_INET, socket.IPPROTO_ICMP, 8, 0, 20, (socket.IPPROTO_IP, 10, 2)),
-    6: _Icmp(socket.AF_INET6, socket.IPPROTO_ICMPV6, 128, 129, 40, (socket.IPPROTO_IPV6, 23, 2)),
+    4: _Icmp(socket.AF_INET, socket.IPPROTO_ICMP, 8, 0, 20, (socket.IPPROTO_IP, 10, 3)),
+    6: _Icmp(socket.AF_INET6, socket.IPPROTO_ICMPV6, 128, 129, 40, (socket.IPPROTO_IPV6, 23, 3)),
 }
 
 _HEADER: Final = struct.Struct("!BxHHH")  # type, checksum, identifier, sequence number

@@ -94,6 +94,16 @@ def test_the_routing_table_is_not_read_again_unless_something_has_changed(helper
     helper.link.read_own_routes.assert_called_once()
 
 
+def test_a_relayed_peers_route_is_repaired_as_such() -> None:
+    relayed = replace(B, endpoint=A.overlay_addr, relay_port=7946)
+    helper = Helper().configured(A, relayed)
+    assert helper.link.relayed == {B.overlay_addr}
+    helper.link.routes.clear()
+    helper.link.relayed.clear()
+    assert helper.check() == ["routes"]
+    assert helper.link.relayed == {B.overlay_addr}
+
+
 def test_the_operators_route_through_the_interface_stays(helper: Helper) -> None:
     helper.link.routes.add(C.overlay_addr)
     helper.check()
