@@ -43,6 +43,7 @@ PURE = (
     "wesher.gateway.guests",
     "wesher.text",
     "wesher.agent.relay.forwarding",
+    "wesher.agent.relay.queues",
     "wesher.launcher.start_options",
     "wesher.launcher.wireguard.overlay_check",
     "privhelper.addressing",

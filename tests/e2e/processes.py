@@ -22,7 +22,7 @@ HELPER_DESCRIPTORS = {
 AGENT_DESCRIPTORS = {
     "seqpacket": 1,
     "unix": 3,
-    "udp": 1,
+    "udp": 2,
     "tcp": 1,
     "epoll": 1,
     "/proc/self/net/if_inet6": 1,

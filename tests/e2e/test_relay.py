@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import os
+import re
+import signal
 import sys
-from collections.abc import Callable, Sequence
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
-from tests.e2e.mesh import count_relayed, managed_names, pings_by_name, start, status
-from tests.lab import Daemon, Kind, Lab, Node, Router, make_public, until
+from tests.e2e.homes import build_homes
+from tests.e2e.mesh import INTERFACE, count_arrived, count_relayed, managed_names, pings_by_name, start, status
+from tests.e2e.relayed_tcp import assert_relayed_whole, check_connection_follows_its_path
+from tests.lab import Daemon, Kind, Lab, Node, Pinging, Router, make_public, until
+from tests.tools.bench.node import read_cpu_seconds
 
 pytestmark = [pytest.mark.root, pytest.mark.hosts("plain", because="it makes its own networks")]
 
@@ -31,20 +41,28 @@ while True:
 FLOOD = """
 import socket, sys, time
 sender = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-end = time.monotonic() + 5
-while time.monotonic() < end:
+while True:
     for _ in range(20):
-        sender.sendto(b"a secret" * 150, (sys.argv[1], 9))
-    time.sleep(0.001)
+        sender.sendto(bytes(1200), (sys.argv[1], 9))
+    time.sleep(0.005)
 """
-"""Sends up to 20,000 packets per second, which are four times as many as a relay forwards."""
+"""Sends up to 4,000 packets per second. Many more would overflow the sender's own interface."""
+
+FLOOD_S = 12  # longer than it takes to declare a silent node failed
+
+PING_AT_FULL_SIZE = """
+import ipaddress, sys
+from wesher.diagnosis.echo import measure_round_trip
+sys.exit(measure_round_trip(ipaddress.ip_address(sys.argv[1]), int(sys.argv[2])) is None)
+"""
+"""What `wesher set` does to confirm a new MTU."""
 
 
-def start_hidden(lab: Lab, nodes: Sequence[Node], contact: Node) -> list[Daemon]:
+def start_hidden(lab: Lab, nodes: Sequence[Node], contact: Node, *options: str) -> list[Daemon]:
     """Start nodes behind a router each, and return when they ping each other by name."""
     for node in nodes:
         Router(lab, [node], Kind.RANDOM)
-    running = [start(node, "--join", contact.address, "--log-level", "debug") for node in nodes]
+    running = [start(node, "--join", contact.address, "--log-level", "debug", *options) for node in nodes]
     for node in nodes:
         for other in nodes:
             if other is not node:
@@ -53,25 +71,105 @@ def start_hidden(lab: Lab, nodes: Sequence[Node], contact: Node) -> list[Daemon]
     return running
 
 
-def test_a_flood_through_a_relay_makes_no_member_suspect_and_shows_no_traffic(make_lab: Callable[[int], Lab]) -> None:
-    """The relay's machine sees only what WireGuard has encrypted."""
+@contextmanager
+def limit_cpu(pid: int, share: float) -> Iterator[None]:
+    """Stop the process whenever it has had more than this `share` of a core."""
+    is_over, began, used_before_s = threading.Event(), time.monotonic(), read_cpu_seconds(pid)
+
+    def supervise() -> None:
+        while not is_over.wait(0.002):
+            is_ahead = read_cpu_seconds(pid) - used_before_s > share * (time.monotonic() - began)
+            os.kill(pid, signal.SIGSTOP if is_ahead else signal.SIGCONT)
+        os.kill(pid, signal.SIGCONT)
+
+    with ThreadPoolExecutor() as pool:
+        supervisor = pool.submit(supervise)
+        try:
+            yield
+        finally:
+            is_over.set()
+        supervisor.result()
+
+
+def count_overflows(node: Node) -> list[int]:
+    """Return how many datagrams the kernel has dropped at each socket on the gossip port, the fewest first."""
+    rows = map(str.split, node.run("cat", "/proc/net/udp", "/proc/net/udp6").stdout.splitlines())
+    return sorted(int(row[-1]) for row in rows if row[1].endswith(f":{7946:X}"))
+
+
+def test_a_flood_that_saturates_a_relay_gets_nobody_declared_failed(make_lab: Callable[[int], Lab]) -> None:
+    """WireGuard can't deliver enough packets to saturate an agent on the same machine, so the agent gets only a part
+    of the CPU time that the flood costs it: first too little to forward it, and then too little even to read it."""
     lab = make_lab(4)
     relay, sender, receiver, other = lab.nodes
     make_public(relay)
     running = [start(relay, "--log-level", "debug")]
     until(lambda: status(relay), 10, "the relay is up")
-    running += start_hidden(lab, [sender, receiver, other], relay)
-    capture = relay.start_program(sys.executable, "-c", CAPTURE, "wgoverlay")
+    running += start_hidden(lab, [sender, receiver, other], relay, "--no-direct")
+    agent, pinging = running[0].agent_pid, Pinging(other.start_program, receiver.name, 0.05)
+    sender.start_program(sys.executable, "-c", FLOOD, managed_names(sender)[receiver.name])
+    until(lambda: count_arrived(relay) > 1000, 10, "the flood has begun")
+    used_s = read_cpu_seconds(agent)
+    time.sleep(2)
+    needed_share = (read_cpu_seconds(agent) - used_s) / 2
+
+    relayed, arrived = count_relayed(relay), count_arrived(relay)
+    with limit_cpu(agent, needed_share / 3):
+        time.sleep(5)
+    relayed, arrived = count_relayed(relay) - relayed, count_arrived(relay) - arrived
+    answered = len(pinging.answered) / max(pinging.answered)
+    print(f"{relayed} of {arrived} packets were relayed, and {answered:.0%} of the other pair's pings answered")
+    assert relayed < arrived * 0.9, "the agent was saturated"
+    assert answered > relayed / arrived, "a ping passes the relay twice, and still fares better than the flood"
+
+    with limit_cpu(agent, needed_share / 8):
+        time.sleep(FLOOD_S)
+    overflows = count_overflows(relay)
+    print(f"dropped by the kernel: {overflows}")
+    assert overflows[-1] > 0, "the agent couldn't read the flood"
+    assert [line for one in running for line in re.findall(r"node '.*' failed.*", one.stderr_text())] == []
+    assert overflows[0] == 0, "gossip has lost nothing"
+
+
+def test_a_relay_sees_only_what_wireguard_has_encrypted(lab: Lab) -> None:
+    relay, sender, receiver = lab.nodes
+    make_public(relay)
+    start(relay)
+    until(lambda: status(relay), 10, "the relay is up")
+    start_hidden(lab, [sender, receiver], relay)
+    capture = relay.start_program(sys.executable, "-c", CAPTURE, INTERFACE)
     until(capture.stdout_text, 5, "the capture has begun")
-    before = count_relayed(relay)
 
-    sender.run(sys.executable, "-c", FLOOD, managed_names(sender)[receiver.name])
+    sender.run("ping", "-c100", "-i0.005", "-s1200", "-p", b"a secret".hex(), receiver.name)
 
-    until(lambda: other.ping(receiver.name), 5, "the last packets of the flood are through")
-    assert count_relayed(relay) > before + 1000
+    until(lambda: "relayed" in capture.stdout_text(), 5, "the capture has seen the pings")
     assert capture.stdout_text() == "ready\n100 relayed\n"
-    for daemon in running:
-        assert "does not answer" not in daemon.stderr_text()
+
+
+@pytest.mark.parametrize(
+    ("overlay_net", "mtu"),
+    [
+        ("10.0.0.0/8", 1420),
+        ("fd00::/64", 1280),
+        pytest.param("fd00::/64", 1420, marks=pytest.mark.nightly),
+        pytest.param("10.0.0.0/8", 577, marks=pytest.mark.nightly),
+    ],
+)
+def test_relayed_tcp_is_not_fragmented(lab: Lab, overlay_net: str, mtu: int) -> None:
+    """Larger packets of other protocols still arrive."""
+    with build_homes(lab) as homes:
+        homes.start(
+            lambda node, *more: start(node, "--no-direct", f"--overlay-net={overlay_net}", f"--mtu={mtu}", *more)
+        )
+        until(lambda: [path for path, _ in homes.list_paths()] == ["relayed"] * 2, 10, "both ends use the relay")
+        with homes.connect() as ends:
+            assert_relayed_whole(homes, ends)
+        homes.laptop.run(sys.executable, "-c", PING_AT_FULL_SIZE, homes.laptop.resolve(homes.desk.name), str(mtu))
+
+
+def test_a_connection_that_falls_back_to_the_relay_is_not_fragmented(lab: Lab) -> None:
+    with build_homes(lab) as homes:
+        check_connection_follows_its_path(homes)
 
 
 def test_a_node_with_no_relay_forwards_nothing(make_lab: Callable[[int], Lab]) -> None:

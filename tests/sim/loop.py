@@ -296,6 +296,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Stop calling back for `fd`."""
         return self._readers.pop(fd, None) is not None
 
+    def remove_writer(self, fd: Any) -> bool:
+        """Do nothing, because simulated sockets never block."""
+        return False
+
     def add_signal_handler(self, sig: int, callback: Callable[..., Any], *args: Any) -> None:
         """Call back instead of ending the process."""
         self._signals[sig] = lambda: callback(*args)

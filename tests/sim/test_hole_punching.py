@@ -114,9 +114,9 @@ def test_the_switch_loses_less_than_half_a_second(cluster: Cluster, routers: tup
     assert pair.is_direct
     assert sum(traffic.list_pauses()) < 0.5
     relay = pair.world.hub.agent.core.gossip.relay
-    relayed = relay.packets
+    relayed = relay.queues.packets
     cluster.run(5)
-    assert relay.packets == relayed
+    assert relay.queues.packets == relayed
 
 
 def test_a_tunnel_becomes_direct_even_if_a_neighbour_had_taken_wireguards_port(cluster: Cluster) -> None:

@@ -69,7 +69,7 @@ class AgentConfig:
     routes: tuple[Route, ...] = ()
     """The subnets that this node is a gateway for."""
     socket_count: int = 2
-    """How many sockets the launcher has opened: two for gossip, and one more with `--metrics`."""
+    """How many sockets the launcher has opened: two for gossip, and then one each for `--metrics` and a relay."""
     has_metrics_for_overlay: bool = False
     """Whether the metrics are restricted to the mesh and this host. Their socket is then bound to all addresses."""
     prepared_sandbox: Mapping[str, Any] = field(default_factory=dict)

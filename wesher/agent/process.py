@@ -89,8 +89,11 @@ async def _run(config: AgentConfig) -> None:
     service_manager = ServiceManager(os.environ)
     for name in ServiceManager.VARIABLES:
         os.environ.pop(name, None)
-    udp, tcp, *metrics_listeners = (socket.socket(fileno=FIRST_SOCKET_FD + i) for i in range(config.socket_count))
+    udp, tcp, *others = (socket.socket(fileno=FIRST_SOCKET_FD + i) for i in range(config.socket_count))
     udp.setblocking(False)
+    metrics_listeners = [one for one in others if one.type == socket.SOCK_STREAM]
+    relay_udp = next((one for one in others if one.type == socket.SOCK_DGRAM), udp)
+    relay_udp.setblocking(False)
     control = ControlServer(f"{config.runtime_dir}/{config.interface}.sock", {})
     try:
         listener = control.listen()
@@ -116,6 +119,7 @@ async def _run(config: AgentConfig) -> None:
             return
         state = prepare_state(config, file, saved)
         agent = Agent(config, file, state, helper, session, signals, service_manager, (udp, tcp), interfaces)
+        agent.core.gossip.relay_udp = relay_udp
         routes = agent.api.get_routes()
         control.add_handlers(routes, agent.api.get_commands())
         public_file.start(agent.api.get_public_view)

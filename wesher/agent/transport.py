@@ -20,6 +20,7 @@ from privhelper.addressing import Address
 from privhelper.protocol import Peer
 from wesher.agent.dialler import Dialler
 from wesher.agent.relay.forwarding import PacketRelay
+from wesher.agent.relay.queues import Envelope
 from wesher.host.addresses import IP_PKTINFO
 from wesher.host.clock import monotonic, seconds_since_2020
 from wesher.mesh.traversal.demand import Demand
@@ -52,6 +53,9 @@ _MAX_DATAGRAMS_PER_DRAIN: Final = 256
 
 _MAX_DRAINS_BEFORE_TIMER: Final = 16
 """Together, this many drains read more datagrams than the kernel buffers by default."""
+
+_MAX_RELAYED_PER_TURN: Final = 32
+"""Packets relayed before the socket is read again. By default, the kernel buffers fewer than 200 in the meantime."""
 
 _LINGER_TIMEOUT_S: Final = 10.0
 """How long a closed stream may take to send its buffered bytes."""
@@ -92,11 +96,15 @@ class GossipTransport:
         self._timer: asyncio.TimerHandle | None = None
         self._dials: dict[int, asyncio.Task[None]] = {}
         self._is_running = False
+        self._has_input = False  # since `process_output`, a datagram has arrived that wasn't of a cached flow
+        self._is_relaying_due = False  # the event loop will call `_relay_packets`
         self._exchanges: dict[_ExchangeKey, _Exchange] = {}
         self.failed_dials: Counter[Endpoint] = Counter()
         """The number of consecutive failed connections to each endpoint, for exchanges of any kind."""
         self._timer_ran = asyncio.Event()
         self.relay: PacketRelay | None = None
+        self.relay_udp = udp
+        """The socket at which the relay's data packets arrive (launcher/sockets.py), to be set before `start`."""
         self.on_traversal_message: Callable[[traversal.TraversalMessage, Endpoint], None] = lambda *_: None
         self.tunnel_index: int | None = None
         """The index of the WireGuard interface. Only what arrives there is relayed or counts for NAT traversal, because
@@ -114,6 +122,8 @@ class GossipTransport:
     def set_tunnels(self, peer_addrs: Collection[Address], own_addr: Address) -> None:
         """Set the overlay addresses of the peers and of this node. Datagrams to a peer are then sent from `own_addr`,
         even if gossip is bound to another address, because tunnels accept no other source."""
+        if self.relay is not None and own_addr != self._overlay_addr:
+            self.relay.queues.forget(lambda _: True)
         self._peer_addrs, self._overlay_addr = peer_addrs, own_addr
 
     def set_relay_clients(self, active_peers: Iterable[Peer]) -> None:
@@ -123,7 +133,8 @@ class GossipTransport:
 
     async def start(self) -> None:
         """Start receiving, and send whatever the node has queued."""
-        self._loop.add_reader(self._udp, self._on_readable)
+        for udp in dict.fromkeys((self._udp, self.relay_udp)):
+            self._loop.add_reader(udp, self._on_readable, udp)
         self._server = await self._loop.create_server(self._create_accepted_stream, sock=self._tcp)
         self.start_dialling()
 
@@ -137,8 +148,7 @@ class GossipTransport:
         self._is_running = False
         if self._timer is not None:
             self._timer.cancel()
-        self._loop.remove_reader(self._udp)
-        self._udp.close()
+        self._close_udp()
         if self._server is not None:
             self._server.close()
         else:
@@ -151,16 +161,25 @@ class GossipTransport:
 
     def unbind(self) -> None:
         """Replace the UDP socket with an unbound one that only sends, because the bound address is gone."""
-        self._loop.remove_reader(self._udp)
         family = self._udp.family
-        self._udp.close()
+        self._close_udp()
         self._udp = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        self.relay_udp = self._udp
+
+    def _close_udp(self) -> None:
+        if self.relay is not None:
+            self.relay.queues.forget(lambda _: True)
+        for udp in dict.fromkeys((self._udp, self.relay_udp)):
+            self._loop.remove_reader(udp)
+            self._loop.remove_writer(udp)
+            udp.close()
 
     def process_output(self) -> None:
         """Perform the node's actions, pass on its events and reset its timer. Call this after every input to the node.
         It does nothing before `start_dialling` or after `stop`."""
         if not self._is_running:
             return
+        self._has_input = False
         try:
             self._process_actions_and_events()
         finally:  # even after an error, because a node without a timer does nothing and yet looks healthy
@@ -248,23 +267,31 @@ class GossipTransport:
         try:
             self._node.set_wall_clock(seconds_since_2020(), monotonic())
             for _ in range(_MAX_DRAINS_BEFORE_TIMER):  # an ack may be queued behind many other datagrams
-                if self._server is None or not self._drain_datagrams():
+                if self._server is None or not self._drain_datagrams(self._udp):
                     break
             self._node.handle_timer(monotonic())
         finally:
             self.process_output()
 
-    def _on_readable(self) -> None:
+    def _on_readable(self, udp: socket.socket) -> None:
         try:
-            self._drain_datagrams()
+            self._drain_datagrams(udp)
         finally:
-            self.process_output()
+            if self._has_input:
+                self.process_output()
 
-    def _drain_datagrams(self) -> bool:
+    def _drain_datagrams(self, udp: socket.socket) -> bool:
         """Pass waiting datagrams to the relay or the node, up to a limit. Return whether there may be more."""
+        has_more = self._read_datagrams(udp)
+        if not self._is_relaying_due:
+            self._relay_packets()
+        return has_more
+
+    def _read_datagrams(self, udp: socket.socket) -> bool:
+        relay = self.relay
         for _ in range(_MAX_DATAGRAMS_PER_DRAIN):
             try:
-                data, ancillary, _, source = self._udp.recvmsg(MAX_DATAGRAM_BYTES, _PKTINFO_SIZE)
+                data, ancillary, _, source = udp.recvmsg(MAX_DATAGRAM_BYTES, _PKTINFO_SIZE)
             except BlockingIOError:
                 return False
             except OSError:
@@ -273,22 +300,48 @@ class GossipTransport:
                 continue
             if not data:
                 continue  # a hidden member's keepalive
+            flow = source, data[:8], *ancillary
+            if relay is not None and relay.queues.add_if_known(flow, data):
+                continue
+            self._has_input = True
             endpoint, now = _parse_endpoint(source), monotonic()
             local_ip, interface = _parse_arrival(ancillary)
             is_tunnelled = interface == self.tunnel_index
             if is_tunnelled and data.startswith(traversal.MAGIC):
                 self._on_traversal_datagram(data, endpoint)
                 continue
-            receivers = self.relay.route(data, endpoint, now) if self.relay is not None and is_tunnelled else None
-            if receivers is None:
+            receivers = relay.route(data, endpoint, now) if relay is not None and is_tunnelled else None
+            if relay is None or receivers is None:
                 if local_ip is not None and local_ip not in ALL_ON_LINK.values():
                     self._arrivals[endpoint.ip] = local_ip
-                if local_ip is None or local_ip != self.ignored_ip:
+                if udp is self._udp and (local_ip is None or local_ip != self.ignored_ip):  # both get a broadcast
                     self._node.receive_datagram(data, endpoint, now, local_ip)
             else:
                 for receiver in receivers:
-                    self.send(receiver, data)
+                    relay.queues.add(flow, data, endpoint.ip, receiver.ip, self._make_envelope(receiver))
         return True
+
+    def _relay_packets(self) -> None:
+        """Send some of the relay's packets, and leave the rest for the event loop's next round.
+
+        If they fill the send buffer, because the link is slower than the agent, they wait in their queues, so
+        that the pairs still take turns."""
+        self._is_relaying_due = False
+        if self.relay is None:
+            return
+        try:
+            self.relay.queues.send(self.relay_udp.sendmsg, _MAX_RELAYED_PER_TURN, self._count_send_error)
+        except BlockingIOError:
+            self._loop.add_writer(self.relay_udp, self._on_writable)
+        else:
+            if self.relay.queues.is_empty:
+                return
+            self._loop.call_soon(self._relay_packets)
+        self._is_relaying_due = True
+
+    def _on_writable(self) -> None:
+        self._loop.remove_writer(self.relay_udp)
+        self._relay_packets()
 
     def _on_traversal_datagram(self, data: bytes, source: Endpoint) -> None:
         try:
@@ -356,6 +409,15 @@ class GossipTransport:
         """Send a datagram from the gossip port. Errors are only counted."""
         if self.demands and to.ip in self.demands:
             self.demands[to.ip].on_own_datagram(len(data), to.ip.version)
+        try:
+            self._udp.sendmsg([data], *self._make_envelope(to))
+        except OSError:
+            self._count_send_error()
+
+    def _count_send_error(self) -> None:
+        self._node.counters["send error"] += 1  # a missing route has the same effect as a lost packet
+
+    def _make_envelope(self, to: Endpoint) -> Envelope:
         mapped = self._udp.family == socket.AF_INET6 and to.ip.version == 4
         host = f"::ffff:{to.ip}" if mapped else str(to.ip)
         source = self._arrivals.get(to.ip)
@@ -364,10 +426,7 @@ class GossipTransport:
         ancillary = [] if source is None else [_make_source_pktinfo(source)]
         if to.ip in ALL_ON_LINK.values():
             ancillary = [_make_source_pktinfo(self._node.identity.own_ip, self.link_index)]
-        try:
-            self._udp.sendmsg([data], ancillary, 0, (host, to.port))
-        except OSError:
-            self._node.counters["send error"] += 1  # a missing route has the same effect as a lost packet
+        return ancillary, 0, (host, to.port)
 
     async def _dial(self, stream: int, to: Endpoint) -> None:
         try:

@@ -50,7 +50,7 @@ from wesher.launcher.sandbox.agent import add_sandbox_to_config, prepare_agent_s
 from wesher.launcher.sandbox.prepare import (
     check_kernel_support,
 )
-from wesher.launcher.sockets import restore_sockets, store_sockets
+from wesher.launcher.sockets import open_relay_socket, restore_sockets, store_sockets
 from wesher.launcher.spawn import (
     LaunchError,
     block_signals,
@@ -244,6 +244,14 @@ def _open_and_store_sockets(plan: LaunchPlan) -> list[int]:
     with act_as(plan.agent_user):  # a firewall may filter packets by the owner of their socket
         sockets = plan.open_sockets(restored)
     store_sockets(sockets, manager)
+    if plan.agent_config.is_relay:
+        try:
+            with act_as(plan.agent_user):
+                sockets = [*sockets, open_relay_socket(sockets[0])]
+        except OSError as error:
+            messages.warn(
+                f"relayed packets will share gossip's socket, since they can't have their own: {error.strerror}"
+            )
     return [opened.detach() for opened in sockets]
 
 

@@ -6,6 +6,8 @@ before the agent starts, because its sandbox forbids both.
 Any local user may bind those ports. One who grabbed them during a restart could keep this node out of the mesh, or
 report false metrics. So systemd keeps a duplicate of each socket (FDSTORE=1 in sd_notify(3)) and passes it to the next
 start, until the unit is stopped. Without systemd, the sockets are not kept.
+
+A relay has a second UDP socket on gossip's port. It isn't kept, because the first one holds the port.
 """
 
 from __future__ import annotations
@@ -15,8 +17,10 @@ import fcntl
 import os
 import socket
 import stat
+import struct
+from array import array
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
@@ -34,6 +38,15 @@ _FD_NAME: Final = "gossip"
 _BARRIER_TIMEOUT_S: Final = 5.0
 
 _RECEIVE_BUFFER_BYTES: Final = 2 * 1024 * 1024  # as in memberlist; the kernel may grant less
+
+_SO_ATTACH_REUSEPORT_CBPF: Final = 51
+_BPF_INSTRUCTION: Final = struct.Struct("=HBBI")  # operation, how many to skip if true and if false, operand
+_STEERING_PROGRAM: Final = (
+    (0x20, 0, 0, 0),  # load the first four bytes of the datagram
+    (0x15, 0, 1, 0x04000000),  # if they are those of WireGuard's data packets,
+    (0x06, 0, 0, 1),  # choose the port's second socket,
+    (0x06, 0, 0, 0),  # and otherwise its first
+)
 
 _METRICS_BACKLOG: Final = 32
 """The agent can't change this later, because listen(2) has no effect inside its sandbox."""
@@ -187,6 +200,27 @@ def _is_bound_as_wanted(opened: socket.socket, family: int, address: IPv4Address
         return False
     only_ipv6 = family == socket.AF_INET6 and opened.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
     return bool(only_ipv6) == (family == socket.AF_INET6 and not address.is_unspecified)
+
+
+def open_relay_socket(gossip: socket.socket) -> socket.socket:
+    """Return a socket that takes WireGuard's data packets off gossip's wildcard UDP socket, so that no flood of them
+    can fill its buffers. Only the user who owns that socket can share its port. Raises OSError."""
+    with ExitStack() as on_failure:
+        relay = on_failure.enter_context(socket.socket(gossip.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK))
+        if gossip.family == socket.AF_INET6:
+            relay.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            relay.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+        else:
+            relay.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
+        relay.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
+        for opened in (gossip, relay):
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        relay.bind(gossip.getsockname())
+        code = array("B", b"".join(_BPF_INSTRUCTION.pack(*row) for row in _STEERING_PROGRAM))
+        program = struct.pack("HP", len(_STEERING_PROGRAM), code.buffer_info()[0])  # a length and a pointer
+        relay.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_REUSEPORT_CBPF, program)
+        on_failure.pop_all()
+    return relay
 
 
 def is_for_overlay(endpoint: MetricsEndpoint, overlay_net: Network) -> bool:

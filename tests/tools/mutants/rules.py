@@ -93,6 +93,7 @@ SETS: Final = {
             "tests/unit/mesh/test_transient_nodes.py",
             "tests/unit/agent/relay/test_forwarding.py",
             "tests/unit/agent/relay/test_index_file.py",
+            "tests/unit/agent/relay/test_queues.py",
         ),
         excuses={
             "Members.sample: * > tries -> * >= tries": "at the threshold, both ways are right",

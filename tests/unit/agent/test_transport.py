@@ -169,7 +169,7 @@ def test_the_packets_of_hidden_members_go_to_the_relay_and_their_gossip_to_the_n
                 gossip.bind(("127.0.0.2", 0))
                 gossip.sendto(packet, (str(node.endpoint.ip), node.endpoint.port))
                 await wait_until(lambda: bool(node.node.counters))
-            assert node.gossip.relay.packets == 1
+            assert node.gossip.relay.queues.packets == 1
 
     run_scenario(scenario, "a", address=IPv4Address(0))
 

@@ -228,8 +228,8 @@ class ControlApi:
             gossip_errors=self._node.counters,
             helper_requests=self._helper.request_count,
             helper_request_bytes=self._helper.request_bytes,
-            relayed_packets=relay.packets if relay else 0,
-            relayed_bytes=relay.bytes if relay else 0,
+            relayed_packets=relay.queues.packets if relay else 0,
+            relayed_bytes=relay.queues.bytes if relay else 0,
             punch_results=self._tunnels.puncher.results,
             ignored_nodes=len(self._keys.statements.ignored_names),
         )

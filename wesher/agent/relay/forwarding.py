@@ -23,18 +23,14 @@ from math import inf
 from typing import Final, NamedTuple
 
 from privhelper.addressing import Address
+from wesher.agent.relay.queues import DATA, MIN_DATA_BYTES, RelayQueues
 from wesher.swim.io import Endpoint
 
 _INITIATION: Final = b"\x01\0\0\0"
 _RESPONSE: Final = b"\x02\0\0\0"
 _COOKIE: Final = b"\x03\0\0\0"
-_DATA: Final = b"\x04\0\0\0"
 
-_MIN_DATA_BYTES: Final = 32
 _BYTES: Final = {_INITIATION: 148, _RESPONSE: 92, _COOKIE: 64}
-
-_MAX_PACKETS_PER_SECOND: Final = 5000  # gossip shares the process
-_PACKET_BURST: Final = 1000  # a busy host reads a tenth of a second's packets at once
 
 _MAX_NEW_INDEXES_PER_SECOND: Final = 200  # each one takes memory
 _INDEX_BURST: Final = 20_000  # half of it is enough to take over all pairs of 100 clients from another relay
@@ -58,7 +54,7 @@ class Index(NamedTuple):
 
 class PacketRelay:
     """Chooses the receiver of each packet. It starts with the indexes in `known`, oldest first, and reports every
-    further one to `on_new_index`."""
+    further one to `on_new_index`. Whenever a choice may no longer hold, it has its `queues` forget their flows."""
 
     def __init__(
         self, wireguard_port: int, known: Iterable[Index] = (), on_new_index: Callable[[Index], None] = lambda _: None
@@ -68,11 +64,9 @@ class PacketRelay:
         self._by_address: dict[Address, _Client] = {}
         self._by_key: dict[bytes, _Client] = {}
         self._indexes = OrderedDict((index.value, index) for index in known)
-        self._packet_limit = _SharedLimit(_MAX_PACKETS_PER_SECOND, _PACKET_BURST)
         self._index_limit = _SharedLimit(_MAX_NEW_INDEXES_PER_SECOND, _INDEX_BURST)
         self._hash_limit = _SharedLimit(_MAX_HASHES_PER_SECOND, _MAX_HASHES_PER_SECOND)
-        self.packets = 0  # totals of what was forwarded
-        self.bytes = 0
+        self.queues = RelayQueues()
 
     def set_clients(self, keys: Mapping[Address, bytes]) -> None:
         """Relay only between these nodes. `keys` maps their overlay addresses to their public keys."""
@@ -82,6 +76,8 @@ class PacketRelay:
             for address, key in keys.items()
         }
         self._by_key = {client.key: client for client in self._by_address.values()}
+        kept = {address for address, key in keys.items() if (address, key) in known}
+        self.queues.forget(lambda lane: not kept >= {lane.sender, lane.receiver})
 
     def get_client_key(self, address: Address) -> bytes | None:
         client = self._by_address.get(address)
@@ -93,17 +89,18 @@ class PacketRelay:
         for client, peer in (ends, ends[::-1]):
             client.paused_until = {key: at for key, at in client.paused_until.items() if now < at}
             client.paused_until[peer.key] = now + seconds
+        self.queues.forget(lambda lane: {lane.sender, lane.receiver} == {one, other})
 
     def is_paused(self, one: Address, other: Address, now: float) -> bool:
         return self._by_address[one].is_paused(self._by_address[other], now)
 
     def route(self, data: bytes, source: Endpoint, now: float) -> Sequence[Endpoint] | None:
         """Return a datagram's one receiver, nothing if it must be dropped, or None if it isn't meant for the relay. The
-        caller sends it; this records its session index and counts it against the rate limits."""
+        caller queues it; this records its session index and counts it against the rate limits."""
         if source.port != self._port or (sender := self._by_address.get(source.ip)) is None:
             return None
         kind = data[:4]
-        if len(data) != _BYTES.get(kind) and (kind != _DATA or len(data) < _MIN_DATA_BYTES):
+        if len(data) != _BYTES.get(kind) and (kind != DATA or len(data) < MIN_DATA_BYTES):
             return ()
         if kind == _INITIATION:
             receiver = self._find_by_mac1(data, sender, now)
@@ -111,12 +108,8 @@ class PacketRelay:
             receiver = self._find_by_index(data[8:12] if kind == _RESPONSE else data[4:8])
         if receiver is None or receiver is sender or sender.is_paused(receiver, now):
             return ()
-        if not self._packet_limit.take(sender, 1, now):
-            return ()
         if kind in (_INITIATION, _RESPONSE) and not self._admit_handshake(data, sender, receiver, now):
             return ()
-        self.packets += 1
-        self.bytes += len(data)
         return [receiver.endpoint]
 
     def _admit_handshake(self, data: bytes, sender: _Client, receiver: _Client, now: float) -> bool:
@@ -140,6 +133,7 @@ class PacketRelay:
         """Record and report the index unless it is taken or `sender` is over its limit, and return whether it was."""
         while self._indexes and next(iter(self._indexes.values())).expires_at <= now:
             self._indexes.popitem(last=False)
+            self.queues.forget()
         if value in self._indexes or not self._index_limit.take(sender, 1, now):
             return False
         self._indexes[value] = index = Index(value, sender.key, now + INDEX_LIFETIME_S)

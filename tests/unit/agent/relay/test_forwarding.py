@@ -47,7 +47,6 @@ def test_two_members_talk_through_the_relay(prefix: str) -> None:
     assert mesh.send(make_response(of_b, of_a), b) == [a]
     assert mesh.send(make_data(of_b), a) == [b]
     assert mesh.send(make_data(of_a, 1452), b) == [a]
-    assert (mesh.relay.packets, mesh.relay.bytes) == (5, 148 + 64 + 92 + 32 + 1452)
 
 
 def test_datagrams_of_others_belong_to_gossip() -> None:
@@ -55,7 +54,6 @@ def test_datagrams_of_others_belong_to_gossip() -> None:
     mesh = Fixture()
     for source in (Endpoint(ip_address("10.0.0.99"), PORT), mesh.members[0]._replace(port=7946)):
         assert mesh.send(make_initiation(mesh.keys[mesh.members[1].ip], new_index()), source) is None
-    assert mesh.relay.packets == 0
 
 
 @pytest.mark.parametrize(
@@ -201,32 +199,11 @@ def test_another_node_at_the_same_address_gets_no_packets_of_the_former_one() ->
     assert mesh.send(make_data(index), b) == ()
 
 
-def flood(mesh: Fixture, source: Endpoint, data: bytes, seconds: int) -> int:
-    """Send 20,000 packets per second. Return how many were forwarded."""
-    forwarded = 0
-    for _ in range(seconds * 20_000):
-        mesh.now += 1 / 20_000
-        forwarded += len(mesh.send(data, source) or ())
-    return forwarded
-
-
-def test_the_relay_forwards_5000_packets_per_second() -> None:
-    """A short burst can have 1000 more."""
+def test_data_packets_have_no_rate_limit() -> None:
     mesh = Fixture()
     a, b, *_ = mesh.members
-    index, _ = mesh.initiate(a, b)
-    assert 10_000 <= flood(mesh, b, make_data(index), seconds=2) <= 11_000
-
-
-def test_a_flood_from_one_member_leaves_room_for_the_others() -> None:
-    """So the gossip between hidden members continues, which goes through their tunnels."""
-    mesh = Fixture()
-    a, b, c, d = mesh.members
-    of_a, _ = mesh.initiate(a, b)
-    of_c, _ = mesh.initiate(c, d)
-    for _ in range(3):
-        assert flood(mesh, b, make_data(of_a), seconds=1) >= 4800
-        assert [mesh.send(make_data(of_c), d) for _ in range(100)] == [[c]] * 100
+    packet = make_data(mesh.initiate(a, b)[0])
+    assert all(mesh.send(packet, b) for _ in range(10_000))
 
 
 def test_a_flood_of_handshakes_needs_little_memory_and_leaves_room_for_the_others() -> None:

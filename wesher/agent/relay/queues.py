@@ -1,0 +1,124 @@
+"""The packets that a relay has accepted but not yet sent, and the cache that lets most of them skip its rules.
+
+When the relay's socket overflows, the kernel drops the packets of all clients alike. Reading a packet costs only a
+fraction of forwarding it, so the agent empties the socket first and keeps the backlog here, where it can choose what
+to lose. Each pair of clients has a queue for each direction, and another for its handshakes. The queues take turns,
+and a full one drops only its own packets.
+
+A *flow* is whatever the receiver of a data packet depends on, in the form in which the socket reports it: the source,
+the type and session index, and the address and interface at which it arrived. Once the rules (forwarding.py) have
+accepted one packet of a flow, the others go straight to its queue, until the rules call `forget`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from privhelper.addressing import Address
+
+DATA: Final = b"\x04\0\0\0"
+MIN_DATA_BYTES: Final = 32
+"""How a data packet of WireGuard begins, and its length if it is empty."""
+
+BACKLOG_BYTES: Final = 512 * 1024
+"""The room that the busy queues share equally. It holds a burst of 40 ms at 100 Mbit/s."""
+
+MAX_FLOWS: Final = 10_000
+"""A client can start a flow for every index that the relay knows."""
+
+Envelope = tuple[Any, ...]
+"""The arguments of `socket.sendmsg` that follow the data."""
+
+
+class Lane(NamedTuple):
+    """Which queue a packet belongs in. The clients are named by their overlay addresses."""
+
+    sender: Address
+    receiver: Address
+    is_data: bool
+
+
+@dataclass(eq=False, slots=True)
+class _Queue:
+    lane: Lane
+    envelope: Envelope
+    packets: deque[bytes] = field(default_factory=deque)
+    size_bytes: int = 0
+
+
+class RelayQueues:
+    """`packets` and `bytes` count what has been sent."""
+
+    def __init__(self) -> None:
+        self._by_flow: dict[Hashable, _Queue] = {}
+        self._by_lane: dict[Lane, _Queue] = {}
+        self._busy: deque[_Queue] = deque()  # those with packets, in the order of their turns
+        self.packets = 0
+        self.bytes = 0
+
+    def add_if_known(self, flow: Hashable, data: bytes) -> bool:
+        """Take a packet if its flow is cached, and return whether it was."""
+        queue = self._by_flow.get(flow)
+        if queue is None or len(data) < MIN_DATA_BYTES:
+            return False
+        self._append(queue, data)
+        return True
+
+    def add(self, flow: Hashable, data: bytes, sender: Address, receiver: Address, envelope: Envelope) -> None:
+        """Take a packet that the rules have accepted. Handshakes aren't cached, because the rules must see each."""
+        if len(self._by_flow) >= MAX_FLOWS:
+            self.forget()
+        lane = Lane(sender, receiver, data.startswith(DATA))
+        queue = self._by_lane.get(lane)
+        if queue is None:
+            queue = self._by_lane[lane] = _Queue(lane, envelope)
+        if lane.is_data:
+            self._by_flow[flow] = queue
+        self._append(queue, data)
+
+    def forget(self, is_closed: Callable[[Lane], bool] = lambda _: False) -> None:
+        """Empty the cache, and drop the packets that wait in closed lanes."""
+        self._by_flow.clear()
+        self._busy = deque(queue for queue in self._busy if not is_closed(queue.lane))
+        self._by_lane = {queue.lane: queue for queue in self._busy}
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._busy
+
+    def send(self, sendmsg: Callable[..., object], limit: int, on_error: Callable[[], None]) -> None:
+        """Send up to `limit` packets, one from each queue in turn.
+
+        If `sendmsg` raises BlockingIOError, the packet keeps its place. After any other OSError, it is lost."""
+        busy = self._busy
+        for _ in range(limit):
+            if not busy:
+                break
+            queue = busy[0]
+            data = queue.packets[0]
+            try:
+                sendmsg([data], *queue.envelope)
+            except BlockingIOError:
+                raise
+            except OSError:
+                on_error()
+            else:
+                self.packets += 1
+                self.bytes += len(data)
+            queue.packets.popleft()
+            queue.size_bytes -= len(data)
+            if queue.packets:
+                busy.rotate(-1)
+            else:
+                busy.popleft()
+
+    def _append(self, queue: _Queue, data: bytes) -> None:
+        if not queue.packets:
+            self._busy.append(queue)
+        elif queue.size_bytes * len(self._busy) >= BACKLOG_BYTES:
+            return
+        queue.packets.append(data)
+        queue.size_bytes += len(data)
